@@ -1,4 +1,4 @@
-"""What must hold after every step of every scripted cluster."""
+"""The invariants that are checked after every step of a ``CoreCluster``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["Checks", "is_quorum"]
 
 
 def is_quorum(membership: Membership, ids: Collection[int]) -> bool:
-    """Decide by the definition: more than half of the voters, and of the outgoing voters if there are any (§6)."""
+    """Return whether ``ids`` has a majority of the voters, and of the outgoing voters if there are any (§6)."""
     halves = [half for half in (membership.voters, membership.outgoing) if half]
     return bool(membership.voters) and all(2 * len(half.intersection(ids)) > len(half) for half in halves)
 
@@ -33,8 +33,8 @@ def is_quorum(membership: Membership, ids: Collection[int]) -> bool:
 class Checks:
     """The history of a cluster, and the checks against it.
 
-    :ivar committed: every entry that anybody has applied, by index.
-    :ivar leaders: who led, by term.
+    :ivar committed: every entry that any node has applied, by index.
+    :ivar leaders: the leader of each term.
     :ivar check_durability: whether a committed entry has to be durable on a quorum; off where a test destroys disks.
     """
 
@@ -76,12 +76,12 @@ class Checks:
         assert is_quorum(leader.core.membership, have), f"entry {leader.commit} is only on {have}"
 
     def check_committed(self, node: Node, entry: Entry) -> None:
-        """Check that nobody applies anything else at the same index."""
+        """Check that no node applies a different entry at the same index."""
         known = self.committed.setdefault(entry.index, entry)
         assert known == entry, f"node {node.id} applied {entry.id} where {known.id} was committed"
 
     def check_send(self, node: Node, message: Any) -> None:
-        """Check that term and vote behind a message are durable (H-01)."""
+        """Check that the term and vote behind a request are durable (H-01)."""
         if isinstance(message, VoteRequest) and message.pre_vote:
             return
         if isinstance(message, VoteRequest | AppendRequest | HeartbeatRequest | TimeoutNowRequest):
@@ -90,18 +90,18 @@ class Checks:
             assert state.term > message.term or state.voted_for == node.id, f"node {node.id} did not vote for itself"
 
     def check_backed(self, node: Node, request: Envelope | None, message: Any) -> None:
-        """Check that a node which crashed right after this answer would find what the answer says (H-01)."""
+        """Check that everything a reply promises would survive a crash directly after it is sent (H-01)."""
         found = node.disk.durable
         if not isinstance(message, VoteReply | AppendReply | HeartbeatReply) or getattr(message, "pre_vote", False):
             return
-        assert found.hard_state.term >= message.term, f"node {node.id} answered {message} in a term it may forget"
+        assert found.hard_state.term >= message.term, f"node {node.id} replied {message} in a term it may forget"
         if found.hard_state.term > message.term or request is None:
-            return  # as good as an answer that was under way while the term moved on
+            return  # equivalent to a reply that was in flight when the term changed
         if isinstance(message, VoteReply) and message.granted:
             assert found.hard_state.voted_for == request.source, "the vote is not durable"
         if isinstance(message, AppendReply) and message.success and message.match > found.purged.index:
             sent = request.message
             terms = {sent.prev.index: sent.prev.term} | {entry.index: entry.term for entry in sent.entries}
             assert found.term_at(message.match) == terms[message.match], f"entry {message.match} is not durable"
-            # A newer leader may overwrite it by now; then this is an answer that was under way as well.
+            # A newer leader may be overwriting it, which is also equivalent to a reply that was in flight.
             assert message.match <= node.disk.safe() or node.core.term > message.term, "a crash may lose the entry"

@@ -1,8 +1,8 @@
-"""A scripted network of cores: tests say what is delivered, lost, doubled, written and when time passes.
+"""A scripted network of cores, in which the test controls messages, disk writes and time.
 
-Nothing happens by itself. An input's effects put messages on ``wire``, writes on a node's ``disk`` and transfers on
-``transfers``; ``settle`` lets everything through until it is quiet, ``advance`` lets time pass as well. After every
-step the cluster checks what must always hold (``core_checks``).
+Nothing happens by itself. The effects of an input put messages on ``wire``, writes on a node's ``disk`` and snapshots
+on ``transfers``. ``settle`` processes all of them, and ``advance`` also moves the clock. After every step, the cluster
+checks the invariants in ``core_checks``.
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ def member(node_id: int) -> Member:
 
 @dataclass(eq=False)
 class Envelope:
-    """A message under way. A reply has the envelope of its request as ``answers``."""
+    """A message in flight. In a reply, ``in_reply_to`` is the envelope of the request."""
 
     source: int
     target: int
     message: Any
     epoch: int
-    answers: Envelope | None = None
+    in_reply_to: Envelope | None = None
 
 
 @dataclass(eq=False)
 class Transfer:
-    """A snapshot under way."""
+    """A snapshot in transfer."""
 
     source: int
     request: SendSnapshot
@@ -91,7 +91,7 @@ class Node:
         self.removed = False
         self.log_reads: list[raft.LogRead] = []
 
-    # -- life
+    # -- starting and crashing
 
     def start(self) -> None:
         """Start from what is durable."""
@@ -116,7 +116,7 @@ class Node:
         self.start()
 
     def crash(self) -> None:
-        """Lose everything that is not durable; who waits for a reply is told."""
+        """Lose everything that is not durable, and fail the requests that wait for a reply from this node."""
         self.up = False
         for envelope in self.waiting.values():
             if envelope is not None:
@@ -126,7 +126,7 @@ class Node:
     # -- inputs
 
     def input(self, name: str, *args: Any, **options: Any) -> Any:
-        """Call a method of the core with ``now``, and carry out its effects, which are returned."""
+        """Call a method of the core with ``now``, execute its effects, and return them."""
         effects = getattr(self.core, name)(*args, self.cluster.now, **options)
         self.cluster.on_step(self, name, args, effects)
         self._execute(effects)
@@ -141,9 +141,9 @@ class Node:
         return proposed
 
     def write(self, *payloads: bytes, seconds: float = 0.0) -> None:
-        """Propose a batch, and let everything happen that follows from it.
+        """Propose a batch, and process all resulting messages and writes.
 
-        :param seconds: how much time passes then; followers learn the last commit only with the next message.
+        :param seconds: how far to advance the clock, because followers learn of the commit only with the next message.
         """
         self.propose(*payloads)
         if seconds:
@@ -165,7 +165,7 @@ class Node:
         return point
 
     def sync(self, count: int | None = None) -> None:
-        """Make the oldest ``count`` writes durable (all, if not given), and tell the core."""
+        """Make the oldest ``count`` writes durable (by default all), and notify the core."""
         done = self.disk.flush(count)
         if done:
             self.input("persisted", done.seq, done.last)
@@ -175,7 +175,7 @@ class Node:
         request = self.log_reads.pop(0)
         self.input("log_read", request, self.disk.written.serve(request))
 
-    # -- looking
+    # -- inspection
 
     @property
     def role(self) -> Role:
@@ -203,11 +203,11 @@ class Node:
         for send in effects.send:
             cluster.check_send(self, send.message)
             cluster.wire.append(Envelope(self.id, send.peer, send.message, self.epoch))
-        for answer in effects.replies:
-            request = self.waiting.pop(answer.token)  # type: ignore[call-overload]  # KeyError: answered twice
-            cluster.check_backed(self, request, answer.message)
+        for reply in effects.replies:
+            request = self.waiting.pop(reply.token)  # type: ignore[call-overload]  # KeyError: two replies
+            cluster.check_backed(self, request, reply.message)
             if request is not None:
-                cluster.wire.append(Envelope(self.id, request.source, answer.message, request.epoch, request))
+                cluster.wire.append(Envelope(self.id, request.source, reply.message, request.epoch, request))
         self.log_reads += effects.log_reads
         for snapshot in effects.snapshots:
             assert self.disk.snapshot is not None
@@ -237,7 +237,7 @@ class Node:
             self.cluster.check_committed(self, entry)
 
     def take_snapshot(self, source: int, transfer: Transfer, term: int) -> str:
-        """Take a leader's snapshot in, whole."""
+        """Receive and install a leader's snapshot, and return the core's verdict on it."""
         verdict, effects = self.core.snapshot_offered(source, term, transfer.point.last, self.cluster.now)
         self.cluster.on_step(self, "snapshot_offered", (), effects)
         self._execute(effects)
@@ -256,7 +256,7 @@ class Node:
 class CoreCluster(Checks):
     """Members 1 … ``size``, bootstrapped and started.
 
-    :param leader: who has won the first election; 0 for nobody.
+    :param leader: the node that wins the first election, or 0 for no election.
     :param logs: instead of the bootstrapped log: by node id, the terms of the commands after the configuration.
     :param terms: the hard state's terms, by node id (else that of the log's last entry).
     :param settings: fields of :class:`ConsensusConfig`.
@@ -280,7 +280,7 @@ class CoreCluster(Checks):
         self.hold_transfers = False
         self.cut_links: set[tuple[int, int]] = set()
         self.loses: Callable[[Envelope], bool] = lambda _: False
-        """Chooses further messages to lose."""
+        """Returns true for additional messages that are to be lost."""
         self.on_step: Callable[[Node, str, tuple[Any, ...], Effects], None] = lambda *_: None
         """Called for each input of a core, with the name of the method, its arguments and its effects."""
         self._lost: list[tuple[float, Envelope]] = []
@@ -319,10 +319,10 @@ class CoreCluster(Checks):
         source = random.Random(node_id * 7919 + self.nodes[node_id].epoch if node_id in self.nodes else node_id)
         return lambda: ((node_id - 1) % 10 + source.random() / 2) / 10
 
-    # -- letting things happen
+    # -- messages, writes and time
 
     def sent(self, kind: type, source: int | None = None, target: int | None = None) -> list[Envelope]:
-        """Return the messages of a kind that are under way, oldest first."""
+        """Return the messages of a type that are in flight, oldest first."""
         return [
             e
             for e in self.wire
@@ -330,7 +330,7 @@ class CoreCluster(Checks):
         ]
 
     def deliver(self, *envelopes: Envelope) -> None:
-        """Deliver these, in this order; over a cut link, or to a node that is down, they get lost."""
+        """Deliver messages in this order. Those on a cut link, or to a node that is down, are lost."""
         for envelope in envelopes:
             self.wire.remove(envelope)
             target = self.nodes.get(envelope.target)
@@ -338,16 +338,16 @@ class CoreCluster(Checks):
                 self.lose(envelope)
             elif target is None or not target.up:
                 self.lose(envelope, after=0.0)
-            elif envelope.answers is None:
+            elif envelope.in_reply_to is None:
                 self._tokens += 1
                 self.delivered[type(envelope.message)] += 1
                 target.waiting[self._tokens] = envelope
                 target.input("request", self._tokens, envelope.source, envelope.message)
             elif envelope.epoch == target.epoch:
-                target.input("response", envelope.source, envelope.answers.message, envelope.message)
+                target.input("response", envelope.source, envelope.in_reply_to.message, envelope.message)
 
-    def ask(self, target: int, sender: int, message: raft.Request, *, sync: bool = True) -> Any:
-        """Hand over a request that nobody sent; return the reply, once it may leave, or None."""
+    def send_request(self, target: int, sender: int, message: raft.Request, *, sync: bool = True) -> Any:
+        """Deliver a request that the test has made up, and return the reply, or None if it has not been sent yet."""
         self._tokens += 1
         envelope = Envelope(sender, target, message, -1)
         self[target].waiting[self._tokens] = envelope
@@ -357,42 +357,42 @@ class CoreCluster(Checks):
         return self.reply_to(envelope)
 
     def reply_to(self, request: Envelope) -> Any:
-        """Take the reply to a request off the wire; None if it has not left."""
+        """Remove the reply to a request from the wire and return it, or return None if it has not been sent."""
         for envelope in self.wire:
-            if envelope.answers is request:
+            if envelope.in_reply_to is request:
                 self.wire.remove(envelope)
                 return envelope.message
         return None
 
     def duplicate(self, envelope: Envelope) -> None:
-        """Deliver a copy of a request; nobody waits for the reply to the copy."""
+        """Deliver a copy of a request, and discard the reply to the copy."""
         self._tokens += 1
         self[envelope.target].waiting[self._tokens] = None
         self[envelope.target].input("request", self._tokens, envelope.source, envelope.message)
 
     def drop(self, *envelopes: Envelope) -> None:
-        """Lose messages; who waits for a reply is told when the request times out."""
+        """Lose messages. Each requester is notified when its request times out."""
         for envelope in envelopes:
             self.wire.remove(envelope)
             self.lose(envelope)
 
     def lose(self, envelope: Envelope, after: float | None = None) -> None:
-        """Tell the requester of a lost message, after its timeout if not said otherwise."""
-        request = envelope.answers or envelope
+        """Notify the requester of a lost message after ``after`` seconds, or by default after its timeout."""
+        request = envelope.in_reply_to or envelope
         if after is None:
             bulk = isinstance(request.message, _BULK)
             after = self.config.bulk_timeout if bulk else self.config.control_timeout
         self._lost.append((self.now + after, request))
 
     def time_out(self, kind: type, source: int, target: int) -> None:
-        """Tell a requester now that its lost requests of a kind got no reply."""
+        """Time out a node's lost requests of a type now."""
         for item in [item for item in self._lost if isinstance(item[1].message, kind)]:
             if (item[1].source, item[1].target) == (source, target):
                 self._lost.remove(item)
                 self[source].input("send_failed", target, item[1].message)
 
     def sync(self) -> None:
-        """Make all writes of nodes whose disk is not held durable, read what is to be read, and deliver nothing."""
+        """Complete all log reads, and all writes on disks that are not held, without delivering any message."""
         for node in self.nodes.values():
             while node.up and node.log_reads:
                 node.read()
@@ -404,7 +404,7 @@ class CoreCluster(Checks):
         for _ in range(100_000):
             if not self._do_one():
                 return
-        raise AssertionError("the cluster does not come to rest")
+        raise AssertionError("the cluster never becomes idle")
 
     def _do_one(self) -> bool:
         expired = [item for item in self._lost if item[0] <= self.now]
@@ -427,7 +427,7 @@ class CoreCluster(Checks):
         return bool(expired) or any(ended)
 
     def transfer(self, transfer: Transfer) -> bool:
-        """Carry a snapshot over; return whether it ended. Until the target has it durable, it goes on."""
+        """Deliver a snapshot, and return whether the transfer has ended, which it does once it is durable."""
         source, target = self[transfer.source], self[transfer.request.peer]
         self.transfers.remove(transfer)
         if not source.up or source.epoch != transfer.epoch:
@@ -446,7 +446,7 @@ class CoreCluster(Checks):
         return True
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, with everything that falls due in it."""
+        """Advance the clock, and process everything that becomes due."""
         end = self.now + seconds
         for _ in range(100_000):
             self.settle()
@@ -464,7 +464,7 @@ class CoreCluster(Checks):
         raise AssertionError("a node wants to be woken all the time")
 
     def sleep(self, seconds: float) -> None:
-        """Let time pass without anybody being woken."""
+        """Advance the clock without firing any timer."""
         self.now += seconds
 
     def cut(self, *groups: Iterable[int]) -> None:
@@ -479,7 +479,7 @@ class CoreCluster(Checks):
         self.cut({node_id}, set(self.nodes) - {node_id})
 
     def cut_link(self, source: int, target: int, *, both: bool = True) -> None:
-        """Cut one link, in both directions if not said otherwise."""
+        """Cut one link, by default in both directions."""
         self.cut_links |= {(source, target), (target, source)} if both else {(source, target)}
 
     def heal(self) -> None:
@@ -494,9 +494,9 @@ class CoreCluster(Checks):
             node.start()
 
     def elect(self, node_id: int, *, settle: bool = True) -> Node:
-        """Let a node win an election, everybody having forgotten the last leader.
+        """Make a node win an election, after enough time for the others to forget the previous leader.
 
-        :param settle: whether anything happens after that, such as the commit of its first entry.
+        :param settle: whether to process what follows, such as the commit of its first entry.
         """
         self.sleep(self.config.election_timeout_min)
         node = self[node_id]
@@ -512,5 +512,5 @@ class CoreCluster(Checks):
     def leader(self) -> Node:
         """Return the leader of the highest term."""
         leading = [node for node in self.nodes.values() if node.up and node.role is Role.LEADER]
-        assert leading, "nobody leads"
+        assert leading, "there is no leader"
         return max(leading, key=lambda node: node.core.term)

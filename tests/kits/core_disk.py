@@ -86,7 +86,7 @@ class Image:
         return found
 
     def serve(self, request: LogRead) -> list[Entry] | None:
-        """Read for a lagging peer, within its bound of bytes; None if it was purged."""
+        """Read entries for a lagging peer up to the byte limit, or return None if they were purged."""
         if request.first <= self.purged.index:
             return None
         chosen: list[Entry] = []
@@ -99,7 +99,7 @@ class Image:
         return chosen
 
     def apply(self, write: LogWrite) -> None:
-        """Carry out a write, and see that it is one that a store accepts."""
+        """Execute a write, and check that a store would accept it."""
         if write.reset is not None:
             self.purged, self.entries = write.reset, []
         if write.truncate_after is not None:
@@ -170,7 +170,7 @@ class Disk:
         self.snapshot, self.data, self._installed = point, list(data), installed
 
     def crash(self) -> None:
-        """Forget what is not durable, and let the log yield to a snapshot that was received, as recovery does."""
+        """Lose what is not durable, and reset the log to a received snapshot as recovery does."""
         self.pending.clear()
         if self.snapshot is not None:
             last = self.snapshot.last
@@ -182,7 +182,7 @@ class Disk:
         self.written = self.durable.copy()
 
     def start(self, tail: int = 2) -> RecoveredState:
-        """Return what a node finds that starts now, with the last ``tail`` entries in memory."""
+        """Return the state that a node would recover now, with the last ``tail`` entries in memory."""
         log = self.durable
         return recovered_state(
             log.hard_state,

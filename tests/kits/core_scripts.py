@@ -1,4 +1,4 @@
-"""Beginnings that several scripts of the core share."""
+"""Setup that several tests of the core share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from tests.kits.core_cluster import CoreCluster, Node, member
 from zlayer_consensus.raft import AddLearner, ChangeVoters, LogId, VoteRequest
 
-__all__ = ["CONFIG", "add_learners", "led", "numbers", "vote", "voters", "written"]
+__all__ = ["CONFIG", "add_learners", "cluster_with_commands", "elected_cluster", "numbers", "vote", "voters"]
 
 CONFIG = LogId(0, 1)
 """Where the bootstrapped log ends."""
@@ -30,28 +30,28 @@ def vote(
     return VoteRequest(term, last, campaign, pre, transfer)
 
 
-def add_learners(c: CoreCluster, *ids: int) -> None:
+def add_learners(cluster: CoreCluster, *ids: int) -> None:
     """Start blank nodes, and add them as learners."""
     for node_id in ids:
-        if node_id not in c.nodes:
-            c.add_blank(node_id)
-        c.leader().change(f"add {node_id}", AddLearner(member(node_id)))
-        c.advance(0.5)
-        assert f"add {node_id}" in c.leader().done, c.leader().refused
+        if node_id not in cluster.nodes:
+            cluster.add_blank(node_id)
+        cluster.leader().change(f"add {node_id}", AddLearner(member(node_id)))
+        cluster.advance(0.5)
+        assert f"add {node_id}" in cluster.leader().done, cluster.leader().refused
 
 
-def led(size: int = 3, *learners: int, **settings: Any) -> tuple[CoreCluster, Node]:
-    """Return a cluster led by node 1 that has come to rest, with learners."""
-    c = CoreCluster(size, **settings)
-    leader = c.elect(1)
-    c.advance(0.5)
-    add_learners(c, *learners)
-    return c, leader
+def elected_cluster(size: int = 3, *learners: int, **settings: Any) -> tuple[CoreCluster, Node]:
+    """Return an idle cluster with these learners, and its leader, which is node 1."""
+    cluster = CoreCluster(size, **settings)
+    leader = cluster.elect(1)
+    cluster.advance(0.5)
+    add_learners(cluster, *learners)
+    return cluster, leader
 
 
-def written(size: int = 3, commands: int = 6) -> CoreCluster:
-    """Return a cluster led by node 1, with so many commands everywhere."""
-    c = CoreCluster(size, leader=1)
-    c[1].propose(*numbers(commands))
-    c.advance(0.5)
-    return c
+def cluster_with_commands(size: int = 3, commands: int = 6) -> CoreCluster:
+    """Return a cluster whose leader is node 1, with this many commands committed on every node."""
+    cluster = CoreCluster(size, leader=1)
+    cluster[1].propose(*numbers(commands))
+    cluster.advance(0.5)
+    return cluster

@@ -1,4 +1,4 @@
-"""Our file backends on a simulated disk, with files so small that much happens, and the power that fails there."""
+"""File stores with small files on a simulated disk, and simulated power failures."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ __all__ = ["HeldExecutor"]
 
 @implementer(IExecutor)
 class HeldExecutor:
-    """Holds back every call, and its result, until it is told to go on."""
+    """Holds back every call and its result until the test releases them."""
 
     def __init__(self) -> None:
         self.jobs: deque[tuple[Deferred[Any], Callable[..., Any], tuple[Any, ...]]] = deque()
@@ -44,7 +44,7 @@ class HeldExecutor:
         except Exception:
             self._done.append((done, Failure()))
 
-    def tell(self) -> None:
+    def deliver_result(self) -> None:
         """Fire the Deferred of the oldest result."""
         done, result = self._done.popleft()
         if done.called:
@@ -55,21 +55,21 @@ class HeldExecutor:
             done.callback(result)
 
     def step(self, draw: random.Random) -> None:
-        """Do one of the two, at random."""
+        """Either run a call or deliver a result, at random."""
         if self._done and (not self.jobs or draw.random() < 0.5):
-            self.tell()
+            self.deliver_result()
         elif self.jobs:
             self.work()
 
     def release(self) -> None:
         """Run the oldest call, and fire its Deferred."""
         self.work()
-        self.tell()
+        self.deliver_result()
 
     def release_all(self) -> None:
         """Run every call, including those that are made meanwhile."""
         while not self.idle:
             if self._done:
-                self.tell()
+                self.deliver_result()
             else:
                 self.work()

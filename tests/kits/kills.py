@@ -1,6 +1,6 @@
-"""Processes that write to real files and are killed, at any moment, while they do.
+"""Processes that write to real files and are killed at random moments.
 
-Nothing here may import a reactor at the top: the processes are forks of one that has none.
+This module must not import a reactor at the top level, because the processes are forks of one that has none.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ from zlayer_consensus.testing.crashes._scripts import random_script
 
 __all__ = ["NodeKiller", "StoreKiller", "chain", "make_node"]
 
-_PATIENCE = 120.0
-"""Seconds that a process may be silent for, on a machine that has other things to do."""
+_TIMEOUT = 120.0
+"""Seconds that a process may be silent, allowing for a busy machine."""
 
 
 class Victim:
-    """A forked process, and what it says before it is killed.
+    """A forked process, and its output before it is killed.
 
-    :param work: what it does; it is given a function that says a word.
+    :param work: the function that the process runs. Its argument is a function that writes output.
     """
 
     def __init__(self, work: Callable[[Callable[[bytes], None]], None]) -> None:
-        self.said = b""
+        self.output = b""
         self._reader, writer = os.pipe()
         sys.stdout.flush()
         sys.stderr.flush()
@@ -55,26 +55,26 @@ class Victim:
             _run(work, writer)
         os.close(writer)
 
-    def listen(self, wanted: Callable[[bytes], bool], seconds: float = _PATIENCE) -> bool:
-        """Take in what it says until that is enough; return whether it was, before time was up or it had ended."""
+    def read_until(self, wanted: Callable[[bytes], bool], seconds: float = _TIMEOUT) -> bool:
+        """Read output until ``wanted`` accepts it, and return false on a timeout or if the process ends first."""
         end = time.monotonic() + seconds
-        while not wanted(self.said):
+        while not wanted(self.output):
             ready, _, _ = select.select([self._reader], [], [], max(0.0, end - time.monotonic()))
             data = os.read(self._reader, 1 << 16) if ready else b""
             if not data:
                 return False
-            self.said += data
+            self.output += data
         return True
 
     def kill(self) -> int:
-        """Kill it, take in all that it had said, and return how it ended: the number of the signal, or 0."""
+        """Kill the process, read its remaining output, and return the signal that ended it, or 0."""
         os.kill(self.pid, signal.SIGKILL)
         _, status = os.waitpid(self.pid, 0)
         while data := os.read(self._reader, 1 << 16):
-            self.said += data
+            self.output += data
         os.close(self._reader)
         if os.WIFEXITED(status) and os.WEXITSTATUS(status):
-            raise CrashViolation(f"the process failed: {self.said.decode(errors='replace')}")
+            raise CrashViolation(f"the process failed: {self.output.decode(errors='replace')}")
         return os.WTERMSIG(status) if os.WIFSIGNALED(status) else 0
 
 
@@ -82,24 +82,24 @@ def _run(work: Callable[[Callable[[bytes], None]], None], writer: int) -> NoRetu
     # Whatever happens, this process must not go on as a copy of the one that made it.
     code = 1
     try:
-        work(lambda word: _say(writer, word))
+        work(lambda message: _report(writer, message))
         code = 0
     except BaseException:
-        _say(writer, traceback.format_exc().encode())
+        _report(writer, traceback.format_exc().encode())
     finally:
         os._exit(code)
 
 
-def _say(writer: int, word: bytes) -> None:
-    while word:
-        word = word[os.write(writer, word) :]
+def _report(writer: int, message: bytes) -> None:
+    while message:
+        message = message[os.write(writer, message) :]
 
 
 class StoreKiller:
-    """Kills processes that write through the stores themselves, each on a directory of its own.
+    """Kills processes that write directly to the stores, each in its own directory.
 
-    A process plays a story on real files, and says each time that the story goes on. What is found afterwards has to be
-    what the story allows at that moment. Half of the openings that follow are killed, too.
+    A process runs a story on real files, and reports each step. The recovered state must be one that the story allows
+    at that step. Half of the recoveries are killed too.
 
     :param place: an empty directory.
     """
@@ -121,13 +121,13 @@ class StoreKiller:
         steps = self._play(disk, story, self._random.randrange(len(expected) + 1))
         self.steps += steps
         self.finished += steps == len(expected)
-        # It may have gone on from the last step that it has told of.
+        # The process may have started the step after the last one that it reported.
         allowed = [each for possible in expected[max(0, steps - 1) : steps + 1] for each in possible]
         what = f"killed after step {steps} of {len(expected)}"
         if self._random.random() < 0.5:
-            self._kill(Victim(lambda say: _recover(subject, disk)), 0.0, self._random.expovariate(200))
+            self._kill(Victim(lambda report: _recover(subject, disk)), 0.0, self._random.expovariate(200))
             what += ", and again in the opening"
-        self._judge(subject, disk, allowed, what)
+        self._check(subject, disk, allowed, what)
         shutil.rmtree(place)
 
     def _choose(self) -> tuple[CrashSubject, Story]:
@@ -142,22 +142,22 @@ class StoreKiller:
         return NodeSubject(make_log, make_machine_store), node_story(make_log, make_machine_store, script)
 
     def _play(self, disk: RealDisk, story: Story, enough: int) -> int:
-        """Let a process play the story for so many steps and a little; return how many it has told of."""
+        """Run the story in a process, kill it shortly after ``enough`` steps, and return how many it reported."""
 
-        def work(say: Callable[[bytes], None]) -> None:
+        def work(report: Callable[[bytes], None]) -> None:
             for _ in story(disk):
-                say(b".")
+                report(b".")
 
         victim = Victim(work)
-        victim.listen(lambda said: len(said) >= enough)
+        victim.read_until(lambda output: len(output) >= enough)
         self._kill(victim, 0.0, self._random.choice((0.0, self._random.expovariate(1000))))
-        return len(victim.said)
+        return len(victim.output)
 
     def _kill(self, victim: Victim, least: float, more: float) -> None:
-        victim.listen(lambda said: False, least + more)
+        victim.read_until(lambda output: False, least + more)
         self.kills += victim.kill() == signal.SIGKILL
 
-    def _judge(self, subject: CrashSubject, disk: RealDisk, allowed: Sequence[Any], what: str) -> None:
+    def _check(self, subject: CrashSubject, disk: RealDisk, allowed: Sequence[Any], what: str) -> None:
         try:
             found = subject.recover(disk)
         except Exception as error:
@@ -179,7 +179,7 @@ def _recover(subject: CrashSubject, disk: RealDisk) -> None:
 
 
 def chain(state: dict[str, Any], command: Any) -> int:
-    """Append a command to a chain of hashes: whatever is lost, doubled or in another order changes the last one."""
+    """Add a command to a hash chain, so that any lost, repeated or reordered command changes the final hash."""
     count: int = state.get("count", 0) + 1
     state["count"] = count
     state["hash"] = sha256(state.get("hash", b"") + command.encode()).digest()
@@ -187,9 +187,9 @@ def chain(state: dict[str, Any], command: Any) -> int:
 
 
 def make_node(directory: str, reactor: Any, files: IFileSystem | None = None) -> ConsensusNode:
-    """Make a node that is a cluster by itself, on real files, with the chain as its application.
+    """Create a single-node cluster on real files, with the hash chain as its application.
 
-    Segments are small, and snapshots come soon, so that there is much that can be under way.
+    Segments are small and snapshots are frequent, so that a kill is likely to interrupt one of them.
     """
     files = files or RealFileSystem()
     network = MemoryNetwork(reactor, random.Random(1))
@@ -222,11 +222,11 @@ def make_node(directory: str, reactor: Any, files: IFileSystem | None = None) ->
 
 
 class NodeKiller:
-    """Kills a node, again and again, on one and the same directory: a reactor, threads, groups of writes, snapshots.
+    """Repeatedly kills a node, with its reactor, threads and snapshots, on the same directory.
 
-    Each process tells first what it has found, then of each command that was acknowledged.
+    Each process first reports the state that it has recovered, and then each acknowledged command.
 
-    :param directory: of the node; its parent exists.
+    :param directory: the node's data directory, whose parent must exist.
     """
 
     def __init__(self, directory: str, seed: object) -> None:
@@ -234,42 +234,44 @@ class NodeKiller:
         self._directory = directory
         self._random = random.Random(f"node killer {seed}")
         self._state: dict[str, Any] = {}
-        self._told = 0
+        self._last_acknowledged = 0
 
     def round(self) -> None:
         """Let one process write, and kill it.
 
-        :raises CrashViolation: if it finds less than what those before it were acknowledged, or something else.
+        :raises CrashViolation: if the recovered state is wrong or lacks an acknowledged command.
         """
-        victim = Victim(lambda say: _write_as_node(self._directory, say))
+        victim = Victim(lambda report: _write_as_node(self._directory, report))
         enough = 1 + self._random.choice((0, 1, self._random.randrange(200)))
-        if not victim.listen(lambda said: said.count(b"\n") >= enough):
+        if not victim.read_until(lambda output: output.count(b"\n") >= enough):
             victim.kill()
-            raise CrashViolation(f"{self._directory}: the node stopped: {victim.said.decode(errors='replace')}")
-        victim.listen(lambda said: False, self._random.choice((0.0, self._random.expovariate(500))))
+            raise CrashViolation(f"{self._directory}: the node stopped: {victim.output.decode(errors='replace')}")
+        victim.read_until(lambda output: False, self._random.choice((0.0, self._random.expovariate(500))))
         self.kills += victim.kill() == signal.SIGKILL
-        first, *later = victim.said.split(b"\n")[:-1]
-        self._judge(json.loads(first))
+        first, *later = victim.output.split(b"\n")[:-1]
+        self._check(json.loads(first))
         # They are acknowledged in order.
         numbers = [int(line) for line in later]
         if numbers != list(range(self._count + 1, self._count + 1 + len(numbers))):
-            raise CrashViolation(f"{self._directory}: acknowledged were {numbers} after {self._count}")
-        self._told = self._count + len(numbers)
+            raise CrashViolation(f"{self._directory}: commands {numbers} were acknowledged after {self._count}")
+        self._last_acknowledged = self._count + len(numbers)
         self.acknowledged += len(numbers)
 
     @property
     def _count(self) -> int:
         return int(self._state.get("count", 0))
 
-    def _judge(self, found: dict[str, Any]) -> None:
-        """See that what a process has found is a prefix of what was proposed, with all that was acknowledged."""
+    def _check(self, found: dict[str, Any]) -> None:
+        """Check that the recovered commands are a prefix of those proposed, and include all acknowledged ones."""
         while self._count < found["count"]:
             chain(self._state, f"command {self._count + 1}")
-        if found["count"] < self._told or found["hash"] != self._state.get("hash", b"").hex():
-            raise CrashViolation(f"{self._directory}: {self._told} commands were acknowledged, and found is {found}")
+        if found["count"] < self._last_acknowledged or found["hash"] != self._state.get("hash", b"").hex():
+            raise CrashViolation(
+                f"{self._directory}: {self._last_acknowledged} commands were acknowledged, but found {found}"
+            )
 
 
-def _write_as_node(directory: str, say: Callable[[bytes], None]) -> None:
+def _write_as_node(directory: str, report: Callable[[bytes], None]) -> None:
     from twisted.internet import reactor
 
     async def work() -> None:
@@ -278,23 +280,23 @@ def _write_as_node(directory: str, say: Callable[[bytes], None]) -> None:
         await node.bootstrap()
         state = await node.read_state(lambda state: dict(state), 60.0)
         count = state.get("count", 0)
-        say(json.dumps({"count": count, "hash": state.get("hash", b"").hex()}).encode() + b"\n")
+        report(json.dumps({"count": count, "hash": state.get("hash", b"").hex()}).encode() + b"\n")
 
         async def write(number: int) -> None:
             result = await node.propose(f"command {number}")
             if result != number:
-                raise AssertionError(f"command {number} was carried out as number {result}")
-            say(b"%d\n" % number)
+                raise AssertionError(f"command {number} was applied as number {result}")
+            report(b"%d\n" % number)
 
-        chance = random.Random(count)
+        rng = random.Random(count)
         while True:
-            group = chance.choice((1, 2, 30))
+            group = rng.choice((1, 2, 30))
             writing = [Deferred.fromCoroutine(write(count + each)) for each in range(1, group + 1)]
             await gatherResults(writing, consumeErrors=True)
             count += group
 
     def failed(failure: Any) -> None:
-        say(failure.getTraceback().encode())
+        report(failure.getTraceback().encode())
         os._exit(1)
 
     reactor.callWhenRunning(lambda: Deferred.fromCoroutine(work()).addErrback(failed))

@@ -1,4 +1,4 @@
-"""What the tests of the log stores share: stores on a simulated disk, entries, and looking at results and files."""
+"""Helpers for tests of log stores: stores on a simulated disk, entries, and access to results and files."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ def _ignore(_event: LogEvent) -> None:
 
 
 SILENT = Logger(observer=_ignore)
-"""For stores of which many refuse to open, or warn with fields that trial's own observer does not understand."""
+"""A logger for stores that often refuse to open, or log fields that trial's observer cannot format."""
 
 
 def result(deferred: Deferred[T]) -> T:
-    """Returns what a fired Deferred holds, or raises it."""
+    """Return the result of a Deferred that has fired, or raise its error."""
     found: list[Any] = []
     _ = deferred.addBoth(found.append)
     if not found:
@@ -47,7 +47,7 @@ def result(deferred: Deferred[T]) -> T:
 
 
 def store(file_system: IFileSystem, node_id: int = 1, **options: Any) -> FileLogStore:
-    """Makes a file store on a simulated disk, with small segments, whose calls complete at once."""
+    """Create a file store on a simulated disk, with small segments, whose calls complete at once."""
     options.setdefault("executor", InlineExecutor())
     options.setdefault("segment_bytes", SMALL)
     options.setdefault("random_bytes", random.Random(f"salts of {node_id}").randbytes)
@@ -55,36 +55,36 @@ def store(file_system: IFileSystem, node_id: int = 1, **options: Any) -> FileLog
 
 
 def opened(file_system: IFileSystem, **options: Any) -> tuple[FileLogStore, RecoveredState]:
-    """Makes a file store and opens it."""
+    """Create a file store and open it."""
     made = store(file_system, **options)
     return made, result(made.open())
 
 
 @contextmanager
 def log_on(file_system: IFileSystem, **options: Any) -> Iterator[tuple[FileLogStore, RecoveredState]]:
-    """Opens a file store, and closes it at the end of the block."""
+    """Open a file store, and close it at the end of the block."""
     made, start = opened(file_system, **options)
     yield made, start
     result(made.close())
 
 
 def entry(index: int, term: int = 1, payload: bytes = b"", kind: int = EntryKind.COMMAND, time_ms: int = 0) -> Entry:
-    """Makes an entry whose payload tells it from any other of its index."""
+    """Create an entry whose payload is unique to its term and index."""
     return Entry.make(index, term, kind, payload or f"{term}-{index};".encode() * 20, time_ms or 1000 + index, index)
 
 
 def entries(first: int, last: int, term: int = 1) -> tuple[Entry, ...]:
-    """Makes entries first to last."""
+    """Create the entries from ``first`` to ``last``."""
     return tuple(entry(index, term) for index in range(first, last + 1))
 
 
 def append(log: ILogStore, first: int, last: int, term: int = 1) -> None:
-    """Appends entries, durably."""
+    """Append entries durably."""
     result(log.write(LogWrite(entries=entries(first, last, term))))
 
 
 def content(log: ILogStore, start: RecoveredState) -> list[Entry]:
-    """Reads every entry that a store says it has."""
+    """Read all entries of a store."""
     first = start.purged.index + 1
     if start.last.index < first:
         return []
@@ -92,17 +92,17 @@ def content(log: ILogStore, start: RecoveredState) -> list[Entry]:
 
 
 def writes(disk: SimulatedFileSystem) -> list[tuple[str, str]]:
-    """Lists what was done to files since the list of operations was cleared, without their directories."""
+    """List the recorded file operations, with base names instead of paths."""
     return [(operation, path.rpartition("/")[2]) for operation, path in disk.operations]
 
 
 def segments(disk: SimulatedFileSystem) -> list[str]:
-    """Lists the segment files, oldest first."""
+    """List the segment files, oldest first."""
     return [f"{WAL}/{name}" for name in disk.list(WAL) if name.endswith(".seg")]
 
 
 def records_in(data: bytes) -> list[RecordHeader]:
-    """Lists the headers of a segment's records."""
+    """List the headers of a segment's records."""
     salt = decode_header(data[:SEGMENT_HEADER]).salt
     found, at = [], SEGMENT_HEADER
     while at < len(data):
@@ -118,10 +118,10 @@ def records_in(data: bytes) -> list[RecordHeader]:
 
 
 def records(disk: SimulatedFileSystem, path: str) -> list[RecordHeader]:
-    """Lists the headers of the records in a segment file."""
+    """List the headers of the records in a segment file."""
     return records_in(disk.read(path, 0, disk.size(path)))
 
 
 def copied(disk: SimulatedFileSystem) -> SimulatedFileSystem:
-    """Returns the disk after a power failure."""
+    """Return a copy of the disk as it would be after a power failure."""
     return disk.crash("none")

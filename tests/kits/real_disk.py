@@ -1,4 +1,4 @@
-"""A directory of the real file system in the place of a simulated disk, so that the same tests run on both."""
+"""A real directory with the interface of a simulated disk, so that the same tests run on both."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["OnRealFiles", "RealDisk", "mount"]
 
 
 def mount(test: SynchronousTestCase, size: int) -> str:
-    """Mount a file system in memory for a test, which is skipped without the right to; return where."""
+    """Mount a tmpfs and return its path, or skip the test if that is not permitted."""
     place = tempfile.mkdtemp()
     test.addCleanup(os.rmdir, place)
     done = subprocess.run(
@@ -34,12 +34,12 @@ def mount(test: SynchronousTestCase, size: int) -> str:
 
 @implementer(IFileSystem)
 class RealDisk(SimulatedFileSystem):
-    """Everything is done by :class:`RealFileSystem`, below a directory that is the root.
+    """Delegates to :class:`RealFileSystem`, with a directory as the root.
 
-    Operations are noted, and can be made to fail, as on a simulated disk. What a power failure would take cannot be
-    told here: a crash is the death of the process, and leaves a copy of all that is there.
+    Operations are recorded and can be made to fail, as on a simulated disk. A power failure cannot be simulated, so a
+    crash acts like the death of the process and returns a complete copy.
 
-    :param place: where the directories of this disk and its copies are; an empty one.
+    :param place: an empty directory that will contain this disk and its copies.
     """
 
     def __init__(self, place: str, numbers: itertools.count[int] | None = None) -> None:
@@ -51,14 +51,14 @@ class RealDisk(SimulatedFileSystem):
         self._held: list[Callable[[], None]] = []
 
     def die(self) -> None:
-        """Close every file, and give every lock back, as the end of a process does."""
+        """Close every file and release every lock, as the death of a process does."""
         held, self._held = self._held, []
         for close in held:
             close()
 
     @classmethod
     def make(cls, place: str) -> RealDisk:
-        """Return an empty one."""
+        """Return an empty disk."""
         disk = cls(place)
         os.mkdir(disk.root)
         return disk
@@ -160,7 +160,7 @@ class RealDisk(SimulatedFileSystem):
 
 
 class OnRealFiles(SynchronousTestCase):
-    """Mixed in before a test case that makes its disks with ``make_disk``, it runs that on the real file system."""
+    """A mixin that runs a test case on the real file system by overriding its ``make_disk``."""
 
     def make_disk(self) -> SimulatedFileSystem:
         """Return an empty disk, which is gone at the end of the test."""

@@ -1,7 +1,7 @@
-"""A log store of the simplest kind, as somebody else might write one: each write replaces a file that holds it all.
+"""A minimal log store, as a third party might write it, in which each write replaces one file.
 
-It shows that the promises about crashes can be kept in another way than ours; and, with one of its steps left out, that
-the exploration finds out.
+It shows that a different design can meet the crash contract. With one of its steps omitted, it shows that the crash
+explorer detects the omission.
 """
 
 from __future__ import annotations
@@ -61,9 +61,9 @@ class RewritingLogStore:
             self.identity = Identity(1, b"i" * 16, plain["cluster"], plain["origin"])
             self.run_id = RunId(*plain["run_id"])
             self.known_run_ids = {incarnation: RunId(*run_id) for incarnation, run_id in plain["known"].items()}
-        # In earnest, the id is random.
+        # A real store would use a random id.
         self.run_id = self.run_id.next((self.run_id.count + 1).to_bytes(8, "big"))
-        # What is there may be in the cache alone.
+        # The file may be only in the page cache.
         self._save()
         return recovered_state(self._state, list(self._entries.values()), purged=self._purged)
 
@@ -146,7 +146,7 @@ class RewritingLogStore:
     def _run(self, change: Callable[[], None]) -> Deferred[Any]:
         done = self._executor.run(change)
         if self._without == "wait":
-            # Nobody waits for the disk: the write is called durable at once.
+            # Report the write as durable without waiting for the disk.
             early: Deferred[None] = Deferred()
             early.callback(None)
             return early

@@ -1,4 +1,4 @@
-"""What the tests of snapshots in files share: a store on a simulated disk."""
+"""Helpers for tests of snapshot files on a simulated disk."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def ignore(state: Any, command: Any) -> None:
 
 
 def save(store: Any, at: SnapshotPoint, chunks: Iterable[bytes]) -> Manifest:
-    """Publishes a snapshot."""
+    """Publish a snapshot."""
     writer = store.writer(at)
     for chunk in chunks:
         result(writer.write(chunk))
@@ -44,9 +44,9 @@ def save(store: Any, at: SnapshotPoint, chunks: Iterable[bytes]) -> Manifest:
     return manifest
 
 
-class Case(SynchronousTestCase):
+class SnapshotTestCase(SynchronousTestCase):
     stride = 1
-    """Of the places that can be damaged, every so many are."""
+    """Tests that damage each byte in turn use only every nth byte."""
 
     def make_disk(self) -> SimulatedFileSystem:
         return SimulatedFileSystem()

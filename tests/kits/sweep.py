@@ -1,4 +1,4 @@
-"""Data directories in which every byte is flipped, one at a time, and what a start of the node makes of each."""
+"""Damage each byte of a data directory in turn, and check what a node does when it starts on the result."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Directory:
 
     It has seen truncations, configurations, votes and purges, and joined a cluster.
 
-    :param rounds: how long its life was.
+    :param rounds: how often the script of writes is repeated.
     """
 
     def __init__(self, rounds: int = 1, segment_bytes: int = 16 << 10) -> None:
@@ -66,14 +66,14 @@ class Directory:
         return self.subject.recover(files)
 
     def stopped(self) -> SimulatedFileSystem:
-        """Return it after a clean stop."""
+        """Return the disk after a clean stop."""
         files = SimulatedFileSystem()
         for _ in self._story()(files):
             pass
         return files.crash("all")
 
     def busy(self) -> SimulatedFileSystem:
-        """Return it after a power failure: the last write was acknowledged, and nothing came after it."""
+        """Return the disk after a power failure directly after the last write was acknowledged."""
         count = sum(1 for _ in self._story()(SimulatedFileSystem()))
         files = SimulatedFileSystem()
         for _ in islice(self._story()(files), count):
@@ -102,7 +102,7 @@ class Sweep:
         start = files.crash("all")
         names: dict[Content, str] = {}
         for path, _ in files.files():
-            if kind_of(path) != "run_ids":  # it says everything twice; test_run_ids.py damages it
+            if kind_of(path) != "run_ids":  # it has two copies, and test_run_ids.py damages it
                 names.setdefault(start._file("names", path), path)
         self._sizes = {path: files.size(path) for path in names.values()}
         self._read = {path: bytearray(size) for path, size in self._sizes.items()}
@@ -110,7 +110,7 @@ class Sweep:
 
         def noted(path: str, offset: int, size: int) -> bytes:
             found = read(path, offset, size)
-            # By whatever name: a start gives the files of a snapshot new ones.
+            # Files are matched by identity, because a start may give the files of a snapshot new names.
             name = names.get(start._file("names", path))
             if name is not None:
                 self._read[name][offset : offset + len(found)] = b"\x01" * len(found)
@@ -130,7 +130,7 @@ class Sweep:
                     self.unread += 1
 
     def damaged(self, path: str, offset: int, value: int) -> SimulatedFileSystem:
-        """Return the directory with another byte in one place."""
+        """Return a copy of the directory with one byte replaced."""
         files = self._files.crash("all")
         files.corrupt(path, offset, bytes([value]))
         return files
@@ -148,7 +148,7 @@ class Sweep:
             found = self._recover(files)
         except StorageCorrupt as error:
             named = files._file("names", error.path) is files._file("names", path)
-            if not named or not self.says_what(error, path, offset):
+            if not named or not self.locates_damage(error, path, offset):
                 raise CrashViolation(f"{what}: it does not say what is damaged: {vars(error)}") from error
             self.refused[kind] += 1
             return True
@@ -160,8 +160,8 @@ class Sweep:
         """Return what kind of file it is."""
         return kind_of(path)
 
-    def says_what(self, error: StorageCorrupt, path: str, offset: int) -> bool:
-        """Whether a refusal, which names the damaged file, says where in it, and which entries are at risk."""
+    def locates_damage(self, error: StorageCorrupt, path: str, offset: int) -> bool:
+        """Return whether an error gives an offset in the file, and the entries that are at risk."""
         return 0 <= error.offset <= self._sizes[path] and error.first_index is not None
 
 
@@ -174,13 +174,13 @@ class Verifier:
         self._out._stream = io.StringIO()
 
     def verdict(self, path: str, offset: int, value: int) -> ExitCode:
-        """Return what it ends with."""
+        """Damage one byte, and return the command's exit code."""
         files = self._files.crash("all")
         files.corrupt(path, offset, bytes([value]))
         return self.verdict_on(files)
 
     def verdict_on(self, files: SimulatedFileSystem) -> ExitCode:
-        """Return what it ends with for a directory."""
+        """Return the command's exit code for a directory."""
         return verify(_SimulatedDirectory(DIRECTORY, files=files, sleep=lambda _seconds: None), self._out)
 
     def places(self) -> Iterator[tuple[str, int, int]]:
@@ -193,7 +193,7 @@ class Verifier:
 
 class _SimulatedDirectory(DataDirectory):
     def require(self) -> None:
-        """It is there; the operating system knows nothing of it."""
+        """Skip the check, because the simulated directory does not exist in the real file system."""
 
 
 def kind_of(path: str) -> str:

@@ -23,36 +23,36 @@ def append(
     return AppendRequest(term, stream, seq, LogId(*prev), entries, commit)
 
 
-def terms(c: CoreCluster, node_id: int) -> list[int]:
-    return [entry.term for entry in c[node_id].disk.written.entries[1:]]
+def terms(cluster: CoreCluster, node_id: int) -> list[int]:
+    return [entry.term for entry in cluster[node_id].disk.written.entries[1:]]
 
 
 class MatchTests(TestCase):
     def test_follower_accepts_entries_only_after_a_matching_position(self) -> None:
         """The consistency check refuses an append if the log is too short or has another term there (§5.3)."""
-        c = CoreCluster(3, logs={1: [1, 1, 2]})
-        self.assertFalse(c.ask(1, 2, append(3, (2, 9), 3)).success)
-        self.assertFalse(c.ask(1, 2, append(3, (3, 4), 3, stream=1)).success)
-        self.assertEqual(terms(c, 1), [1, 1, 2])
-        reply = c.ask(1, 2, append(3, (2, 4), 3, 3, stream=2))
-        self.assertEqual((reply.success, reply.match, terms(c, 1)), (True, 6, [1, 1, 2, 3, 3]))
+        cluster = CoreCluster(3, logs={1: [1, 1, 2]})
+        self.assertFalse(cluster.send_request(1, 2, append(3, (2, 9), 3)).success)
+        self.assertFalse(cluster.send_request(1, 2, append(3, (3, 4), 3, stream=1)).success)
+        self.assertEqual(terms(cluster, 1), [1, 1, 2])
+        reply = cluster.send_request(1, 2, append(3, (2, 4), 3, 3, stream=2))
+        self.assertEqual((reply.success, reply.match, terms(cluster, 1)), (True, 6, [1, 1, 2, 3, 3]))
 
     def test_duplicate_or_older_append_does_not_truncate_the_log(self) -> None:
         """Only a conflict may shorten the log (H-22)."""
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         longer = append(1, (0, 1), 1, 1, 1)
-        self.assertEqual(c.ask(1, 2, longer).match, 4)
-        self.assertEqual(c.ask(1, 2, longer).match, 4)
-        self.assertEqual(c.ask(1, 2, append(1, (0, 1), 1)).match, 2)
-        self.assertEqual(c.ask(1, 2, append(1, (0, 1))).match, 1)
-        self.assertEqual(terms(c, 1), [1, 1, 1])
+        self.assertEqual(cluster.send_request(1, 2, longer).match, 4)
+        self.assertEqual(cluster.send_request(1, 2, longer).match, 4)
+        self.assertEqual(cluster.send_request(1, 2, append(1, (0, 1), 1)).match, 2)
+        self.assertEqual(cluster.send_request(1, 2, append(1, (0, 1))).match, 1)
+        self.assertEqual(terms(cluster, 1), [1, 1, 1])
 
     def test_follower_refuses_append_with_invalid_entries_or_position(self) -> None:
         """An append is refused whole if it has a gap, a repeated index, or a term that decreases or is too high.
 
         So is one with an entry after a configuration, because a configuration always ends its message (H-27).
         """
-        c = CoreCluster(3, logs={1: [1]})
+        cluster = CoreCluster(3, logs={1: [1]})
         for entries in (
             (entry(1, 4),),
             (entry(1, 3), entry(1, 5)),
@@ -61,96 +61,98 @@ class MatchTests(TestCase):
             (entry(0, 3),),
             (entry(4, 3),),
             (Entry.make(3, 2, EntryKind.CONFIG, b"nonsense"),),
-            (Entry.make(3, 2, EntryKind.CONFIG, c.membership.encode()), entry(2, 4)),
+            (Entry.make(3, 2, EntryKind.CONFIG, cluster.membership.encode()), entry(2, 4)),
         ):
             with self.assertRaises(InvalidMessage):
-                c[1].core.request("token", 2, AppendRequest(3, 0, 0, LogId(1, 2), entries, 0), c.now)
+                cluster[1].core.request("token", 2, AppendRequest(3, 0, 0, LogId(1, 2), entries, 0), cluster.now)
         for prev in (LogId(0, -1), LogId(-1, 1), LogId(4, 2)):
             with self.assertRaises(InvalidMessage):
-                c[1].core.request("token", 2, AppendRequest(3, 0, 0, prev, (), 0), c.now)
-        self.assertEqual((terms(c, 1), c[1].core.term, c[1].core.leader_id), ([1], 1, None))
+                cluster[1].core.request("token", 2, AppendRequest(3, 0, 0, prev, (), 0), cluster.now)
+        self.assertEqual((terms(cluster, 1), cluster[1].core.term, cluster[1].core.leader_id), ([1], 1, None))
 
     def test_follower_commits_only_entries_verified_by_an_append(self) -> None:
         """Later entries may come from a deposed leader, so neither an append nor a heartbeat commits them (H-24)."""
-        c = CoreCluster(3, logs={1: [1, 1, 1, 1]})
-        c.ask(1, 2, HeartbeatRequest(2, 5, 1))
-        self.assertEqual(c[1].core.commit_index, 0)
-        c.ask(1, 2, append(2, (1, 2), 1, commit=5))
-        self.assertEqual(c[1].core.commit_index, 3)
-        c.ask(1, 2, HeartbeatRequest(2, 5, 2))
-        self.assertEqual(c[1].core.commit_index, 3)
-        c.ask(1, 2, append(2, (1, 3), 1, seq=1))
-        c.ask(1, 2, HeartbeatRequest(2, 5, 3))
-        self.assertEqual(c[1].core.commit_index, 4)
+        cluster = CoreCluster(3, logs={1: [1, 1, 1, 1]})
+        cluster.send_request(1, 2, HeartbeatRequest(2, 5, 1))
+        self.assertEqual(cluster[1].core.commit_index, 0)
+        cluster.send_request(1, 2, append(2, (1, 2), 1, commit=5))
+        self.assertEqual(cluster[1].core.commit_index, 3)
+        cluster.send_request(1, 2, HeartbeatRequest(2, 5, 2))
+        self.assertEqual(cluster[1].core.commit_index, 3)
+        cluster.send_request(1, 2, append(2, (1, 3), 1, seq=1))
+        cluster.send_request(1, 2, HeartbeatRequest(2, 5, 3))
+        self.assertEqual(cluster[1].core.commit_index, 4)
 
     def test_new_leader_cannot_commit_entries_verified_by_the_previous_leader(self) -> None:
         """The new leader's log may differ from them (H-24)."""
-        c = CoreCluster(3)
-        c.ask(1, 2, append(1, (0, 1), 1, 1))
-        c.ask(1, 3, HeartbeatRequest(2, 3, 1))
-        self.assertEqual(c[1].core.commit_index, 0)
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, append(1, (0, 1), 1, 1))
+        cluster.send_request(1, 3, HeartbeatRequest(2, 3, 1))
+        self.assertEqual(cluster[1].core.commit_index, 0)
 
     def test_append_that_contradicts_a_committed_entry_stops_the_node(self) -> None:
         """The node raises an error and leaves its log unchanged (H-25, J-29)."""
         for request in (append(3, (1, 2), 3), append(3, (0, 1), 3), append(3, (3, 3))):
-            c = CoreCluster(3, logs={1: [1, 1, 1]})
-            c.ask(1, 2, append(2, (1, 4), commit=3))
-            self.assertEqual(c[1].core.commit_index, 3)
+            cluster = CoreCluster(3, logs={1: [1, 1, 1]})
+            cluster.send_request(1, 2, append(2, (1, 4), commit=3))
+            self.assertEqual(cluster[1].core.commit_index, 3)
             with self.assertRaisesRegex(InvariantBroken, "committed"):
-                c.ask(1, 3, request)
-            self.assertEqual(terms(c, 1), [1, 1, 1])
+                cluster.send_request(1, 3, request)
+            self.assertEqual(terms(cluster, 1), [1, 1, 1])
 
     def test_append_after_a_purged_position_is_accepted(self) -> None:
         """Purged entries are committed, so they match the leader's log although they cannot be compared (J-28)."""
-        c = CoreCluster(3, logs={1: [1, 1, 1, 1]}, max_in_snapshot_log_to_keep=0)
-        c.ask(1, 2, append(2, (1, 5), commit=5))
-        c[1].snapshot(4)
-        self.assertEqual(c[1].core.purged, LogId(1, 4))
+        cluster = CoreCluster(3, logs={1: [1, 1, 1, 1]}, max_in_snapshot_log_to_keep=0)
+        cluster.send_request(1, 2, append(2, (1, 5), commit=5))
+        cluster[1].snapshot(4)
+        self.assertEqual(cluster[1].core.purged, LogId(1, 4))
         for prev in ((0, 0), (0, 1), (1, 2), (1, 3), (1, 4)):
             sent = [0, 1, 1, 1, 1, 2][prev[1] :]
             if prev == (0, 0):
-                head = (c.nodes[2].disk.durable.entries[0],)
+                head = (cluster.nodes[2].disk.durable.entries[0],)
                 request = AppendRequest(2, 1, 0, LogId(0, 0), head, 5)
-                self.assertEqual(c.ask(1, 2, request).match, 1)
+                self.assertEqual(cluster.send_request(1, 2, request).match, 1)
                 continue
-            reply = c.ask(1, 2, append(2, prev, *sent, stream=2 + prev[1]))
+            reply = cluster.send_request(1, 2, append(2, prev, *sent, stream=2 + prev[1]))
             self.assertEqual((reply.success, reply.match), (True, 6), prev)
-        self.assertEqual((c[1].core.purged, c[1].core.last, c[1].core.commit_index), (LogId(1, 4), LogId(2, 6), 5))
+        self.assertEqual(
+            (cluster[1].core.purged, cluster[1].core.last, cluster[1].core.commit_index), (LogId(1, 4), LogId(2, 6), 5)
+        )
 
     def test_conflict_hint_skips_whole_terms(self) -> None:
         """The hint is a position in the follower's log at which the two logs may agree (§5.3)."""
-        c = CoreCluster(3, logs={1: [1, 1, 3, 3, 3]})
-        self.assertEqual(c.ask(1, 2, append(5, (4, 20))).conflict, LogId(3, 6))
-        self.assertEqual(c.ask(1, 2, append(5, (4, 5), stream=1)).conflict, LogId(3, 5))
-        self.assertEqual(c.ask(1, 2, append(5, (2, 5), stream=2)).conflict, LogId(1, 3))
+        cluster = CoreCluster(3, logs={1: [1, 1, 3, 3, 3]})
+        self.assertEqual(cluster.send_request(1, 2, append(5, (4, 20))).conflict, LogId(3, 6))
+        self.assertEqual(cluster.send_request(1, 2, append(5, (4, 5), stream=1)).conflict, LogId(3, 5))
+        self.assertEqual(cluster.send_request(1, 2, append(5, (2, 5), stream=2)).conflict, LogId(1, 3))
 
     def test_a_conflict_hint_is_never_before_the_commit_index(self) -> None:
-        c = CoreCluster(3, logs={1: [2, 2, 2, 2]})
-        c.ask(1, 2, append(4, (2, 4), commit=4))
-        self.assertEqual(c.ask(1, 2, append(4, (1, 5), stream=1)).conflict, LogId(2, 4))
+        cluster = CoreCluster(3, logs={1: [2, 2, 2, 2]})
+        cluster.send_request(1, 2, append(4, (2, 4), commit=4))
+        self.assertEqual(cluster.send_request(1, 2, append(4, (1, 5), stream=1)).conflict, LogId(2, 4))
 
 
 class OrderTests(TestCase):
     """A follower reorders appends that arrive out of order within the window."""
 
     def deliver(self, order: tuple[int, ...]) -> None:
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         replies: dict[int, AppendReply] = {}
         envelopes = {}
         for seq in order:
             request = append(1, (1 if seq else 0, 1 + 2 * seq), 1, 1, seq=seq, commit=1 + 2 * seq)
-            reply = c.ask(1, 2, request)
+            reply = cluster.send_request(1, 2, request)
             if reply is None:
-                envelopes[seq] = next(e for e in c[1].waiting.values() if e is not None and e.message is request)
+                envelopes[seq] = next(e for e in cluster[1].waiting.values() if e is not None and e.message is request)
             else:
                 replies[seq] = reply
-        replies.update({seq: c.reply_to(envelope) for seq, envelope in envelopes.items()})
+        replies.update({seq: cluster.reply_to(envelope) for seq, envelope in envelopes.items()})
         for seq in order:
             self.assertTrue(replies[seq].success, order)
             self.assertEqual((replies[seq].match, replies[seq].seq), (3 + 2 * seq, seq))
-        self.assertEqual(c[1].waiting, {})
-        self.assertEqual(terms(c, 1), [1] * 2 * len(order))
-        self.assertEqual(c[1].core.commit_index, 1 + 2 * max(order))
+        self.assertEqual(cluster[1].waiting, {})
+        self.assertEqual(terms(cluster, 1), [1] * 2 * len(order))
+        self.assertEqual(cluster[1].core.commit_index, 1 + 2 * max(order))
 
     def test_appends_in_any_order_succeed_and_give_the_same_log(self) -> None:
         """This tries every order of five appends, and a full window in reverse."""
@@ -159,81 +161,81 @@ class OrderTests(TestCase):
 
     def test_appends_after_a_missing_one_are_refused_after_a_heartbeat_interval(self) -> None:
         """If an append is lost, the later ones must not wait for it forever."""
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         for seq in (0, 2, 3):
-            c.ask(1, 2, append(1, (1 if seq else 0, 1 + seq), 1, seq=seq))
-        self.assertEqual(len(c[1].waiting), 2)
-        wake = c[1].core.next_wake
+            cluster.send_request(1, 2, append(1, (1 if seq else 0, 1 + seq), 1, seq=seq))
+        self.assertEqual(len(cluster[1].waiting), 2)
+        wake = cluster[1].core.next_wake
         assert wake is not None
-        self.assertAlmostEqual(wake, c.now + c.config.heartbeat_interval)
-        c.sleep(0.2)
-        c[1].input("tick")
-        self.assertEqual(c[1].waiting, {})
-        replies = [envelope.message for envelope in c.sent(AppendReply)]
+        self.assertAlmostEqual(wake, cluster.now + cluster.config.heartbeat_interval)
+        cluster.sleep(0.2)
+        cluster[1].input("tick")
+        self.assertEqual(cluster[1].waiting, {})
+        replies = [envelope.message for envelope in cluster.sent(AppendReply)]
         self.assertEqual([(reply.seq, reply.success) for reply in replies], [(2, False), (3, False)])
-        self.assertEqual(c.ask(1, 2, append(1, (1, 2), 1, 1, 1, stream=1)).match, 5)
+        self.assertEqual(cluster.send_request(1, 2, append(1, (1, 2), 1, 1, 1, stream=1)).match, 5)
 
     def test_new_stream_releases_appends_held_for_the_old_stream(self) -> None:
         """When the leader starts a new stream, the held appends get their replies at once."""
-        c = CoreCluster(3)
-        c.ask(1, 2, append(1, (1, 2), 1, seq=3))
-        self.assertEqual(len(c[1].waiting), 1)
-        self.assertTrue(c.ask(1, 2, append(1, (0, 1), 1, stream=1)).success)
-        self.assertEqual(c[1].waiting, {})
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, append(1, (1, 2), 1, seq=3))
+        self.assertEqual(len(cluster[1].waiting), 1)
+        self.assertTrue(cluster.send_request(1, 2, append(1, (0, 1), 1, stream=1)).success)
+        self.assertEqual(cluster[1].waiting, {})
 
     def test_late_append_of_an_old_stream_gets_a_reply(self) -> None:
         """It is not held, and it does not disturb the order of the new stream."""
-        c = CoreCluster(3)
-        c.ask(1, 2, append(1, (0, 1), 1, 1, stream=4))
-        self.assertEqual(c.ask(1, 2, append(1, (0, 1), 1, stream=3, seq=7)).match, 2)
-        self.assertEqual(c.ask(1, 2, append(1, (1, 3), 1, stream=4, seq=1)).match, 4)
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, append(1, (0, 1), 1, 1, stream=4))
+        self.assertEqual(cluster.send_request(1, 2, append(1, (0, 1), 1, stream=3, seq=7)).match, 2)
+        self.assertEqual(cluster.send_request(1, 2, append(1, (1, 3), 1, stream=4, seq=1)).match, 4)
 
     def test_newer_term_refuses_held_appends(self) -> None:
         """The appends of a deposed leader get a reply, but are not executed."""
-        c = CoreCluster(3)
-        c.ask(1, 2, append(1, (0, 1), 1, seq=0))
-        c.ask(1, 2, append(1, (1, 3), 1, seq=2))
-        c.ask(1, 3, HeartbeatRequest(2, 0, 1))
-        self.assertEqual(c[1].waiting, {})
-        reply = c.sent(AppendReply, target=2)[0].message
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, append(1, (0, 1), 1, seq=0))
+        cluster.send_request(1, 2, append(1, (1, 3), 1, seq=2))
+        cluster.send_request(1, 3, HeartbeatRequest(2, 0, 1))
+        self.assertEqual(cluster[1].waiting, {})
+        reply = cluster.sent(AppendReply, target=2)[0].message
         self.assertEqual((reply.success, reply.term, reply.seq), (False, 2, 2))
 
     def test_campaign_discards_held_appends(self) -> None:
         """Otherwise the node could append the old leader's entries after it has become the leader itself."""
-        c = CoreCluster(3, enable_prevote=False)
-        c.ask(1, 2, append(1, (0, 1), 1, seq=1))
-        c[1].input("campaign")
-        c[1].sync()
-        self.assertEqual(c[1].waiting, {})
-        c.advance(1.0)
-        self.assertEqual(c[1].log, [])
+        cluster = CoreCluster(3, enable_prevote=False)
+        cluster.send_request(1, 2, append(1, (0, 1), 1, seq=1))
+        cluster[1].input("campaign")
+        cluster[1].sync()
+        self.assertEqual(cluster[1].waiting, {})
+        cluster.advance(1.0)
+        self.assertEqual(cluster[1].log, [])
 
     def test_held_appends_are_bounded(self) -> None:
         """A sender that never sends the first append must not fill the follower's memory."""
-        c = CoreCluster(3, _max_inflight_appends=4)
+        cluster = CoreCluster(3, _max_inflight_appends=4)
         for seq in range(1, 40):
-            c.ask(1, 2, append(1, (1, 1 + seq), 1, seq=seq))
-        self.assertLessEqual(len(c[1].waiting), 8)
+            cluster.send_request(1, 2, append(1, (1, 1 + seq), 1, seq=seq))
+        self.assertLessEqual(len(cluster[1].waiting), 8)
 
     def test_duplicate_of_a_held_append_gets_its_own_reply(self) -> None:
         """Neither copy is left waiting for a reply (H-22)."""
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         second = append(1, (1, 2), 1, seq=1)
-        c.ask(1, 2, second)
-        c.ask(1, 2, second)
-        self.assertTrue(c.ask(1, 2, append(1, (0, 1), 1, seq=0)).success)
-        c.sleep(1.0)
-        c[1].input("tick")
-        c[1].sync()
-        self.assertEqual((c[1].waiting, terms(c, 1)[:1]), ({}, [1]))
+        cluster.send_request(1, 2, second)
+        cluster.send_request(1, 2, second)
+        self.assertTrue(cluster.send_request(1, 2, append(1, (0, 1), 1, seq=0)).success)
+        cluster.sleep(1.0)
+        cluster[1].input("tick")
+        cluster[1].sync()
+        self.assertEqual((cluster[1].waiting, terms(cluster, 1)[:1]), ({}, [1]))
 
     def test_reply_repeats_stream_and_sequence_number_of_its_request(self) -> None:
         """This holds on success, on failure, and for a request from an older term (J-30, J-25)."""
-        c = CoreCluster(3)
-        self.assertEqual(c.ask(1, 2, append(3, (0, 1), 3, stream=7, seq=0)).stream, 7)
-        late = c.ask(1, 2, append(3, (3, 9), 3, stream=8, seq=0))
+        cluster = CoreCluster(3)
+        self.assertEqual(cluster.send_request(1, 2, append(3, (0, 1), 3, stream=7, seq=0)).stream, 7)
+        late = cluster.send_request(1, 2, append(3, (3, 9), 3, stream=8, seq=0))
         self.assertEqual((late.stream, late.seq, late.success), (8, 0, False))
-        old = c.ask(1, 2, append(2, (0, 1), stream=9, seq=5))
+        old = cluster.send_request(1, 2, append(2, (0, 1), stream=9, seq=5))
         self.assertEqual((old.stream, old.seq, old.success, old.term), (9, 5, False, 3))
 
 
@@ -242,100 +244,100 @@ class CompletionTests(TestCase):
 
     def test_append_is_not_acknowledged_before_it_is_durable(self) -> None:
         """A crash before the write completes leaves no entry, so there must have been no reply (H-01, H-35)."""
-        c = CoreCluster(3)
-        c[1].hold_disk = True
-        self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
-        c[1].restart()
-        self.assertEqual(c[1].core.last, CONFIG)
+        cluster = CoreCluster(3)
+        cluster[1].hold_disk = True
+        self.assertIsNone(cluster.send_request(1, 2, append(1, (0, 1), 1), sync=False))
+        cluster[1].restart()
+        self.assertEqual(cluster[1].core.last, CONFIG)
 
     def test_heartbeat_reply_waits_for_a_term_write_but_not_for_entry_writes(self) -> None:
-        """A slow disk must not delay heartbeats, but a new term has to be durable before the reply (S-21, J-34, H-01)."""
-        c = CoreCluster(3)
-        c.ask(1, 2, HeartbeatRequest(1, 0, 1))
-        c.ask(1, 2, append(1, (0, 1), 1), sync=False)
-        reply = c.ask(1, 2, HeartbeatRequest(1, 0, 2), sync=False)
+        """A slow disk must not delay heartbeats, but a new term must be durable first (S-21, J-34, H-01)."""
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, HeartbeatRequest(1, 0, 1))
+        cluster.send_request(1, 2, append(1, (0, 1), 1), sync=False)
+        reply = cluster.send_request(1, 2, HeartbeatRequest(1, 0, 2), sync=False)
         self.assertEqual((reply.round, reply.last_index), (2, 1))
-        self.assertIsNone(c.ask(1, 3, HeartbeatRequest(2, 0, 1), sync=False))
+        self.assertIsNone(cluster.send_request(1, 3, HeartbeatRequest(2, 0, 1), sync=False))
 
     def test_duplicate_append_is_acknowledged_when_the_original_is_durable(self) -> None:
         """An append that adds nothing still waits for the write that it relies on (H-01)."""
-        c = CoreCluster(3)
-        self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
-        self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
-        c[1].sync()
-        self.assertEqual([e.message.match for e in c.sent(AppendReply)], [2, 2])
+        cluster = CoreCluster(3)
+        self.assertIsNone(cluster.send_request(1, 2, append(1, (0, 1), 1), sync=False))
+        self.assertIsNone(cluster.send_request(1, 2, append(1, (0, 1), 1), sync=False))
+        cluster[1].sync()
+        self.assertEqual([e.message.match for e in cluster.sent(AppendReply)], [2, 2])
 
     def test_completed_write_of_an_overwritten_entry_does_not_count_as_durable(self) -> None:
         """An older entry at the same index on disk does not make the new entry durable (J-24)."""
-        c = CoreCluster(3, logs={1: [1]})
-        c.ask(1, 2, append(2, (1, 2), 2, 2), sync=False)
-        c.ask(1, 3, append(3, (1, 2), 3, 3), sync=False)
-        c[1].sync(1)
-        self.assertEqual(c[1].core.durable, 2)
-        self.assertEqual(c.sent(AppendReply, target=3), [])
-        c[1].sync(1)
-        self.assertEqual((c[1].core.durable, len(c.sent(AppendReply, target=3))), (4, 1))
+        cluster = CoreCluster(3, logs={1: [1]})
+        cluster.send_request(1, 2, append(2, (1, 2), 2, 2), sync=False)
+        cluster.send_request(1, 3, append(3, (1, 2), 3, 3), sync=False)
+        cluster[1].sync(1)
+        self.assertEqual(cluster[1].core.durable, 2)
+        self.assertEqual(cluster.sent(AppendReply, target=3), [])
+        cluster[1].sync(1)
+        self.assertEqual((cluster[1].core.durable, len(cluster.sent(AppendReply, target=3))), (4, 1))
 
     def test_rewritten_entry_is_durable_only_after_its_last_write(self) -> None:
         """The entry is written, overwritten and written again (J-24)."""
-        c = CoreCluster(3, logs={1: [1]})
-        c.ask(1, 2, append(2, (1, 2), 2, 2), sync=False)
-        c.ask(1, 3, append(3, (1, 2), 3, 3), sync=False)
-        c.ask(1, 2, append(4, (1, 2), 2, 2, 4), sync=False)
+        cluster = CoreCluster(3, logs={1: [1]})
+        cluster.send_request(1, 2, append(2, (1, 2), 2, 2), sync=False)
+        cluster.send_request(1, 3, append(3, (1, 2), 3, 3), sync=False)
+        cluster.send_request(1, 2, append(4, (1, 2), 2, 2, 4), sync=False)
         for durable in (2, 2, 5):
-            c[1].sync(1)
-            self.assertEqual(c[1].core.durable, durable)
+            cluster[1].sync(1)
+            self.assertEqual(cluster[1].core.durable, durable)
 
     def test_write_from_before_a_snapshot_install_does_not_count_as_durable(self) -> None:
         """The snapshot replaces the log, so earlier writes say nothing about the new log (J-24)."""
-        c = CoreCluster(2, max_in_snapshot_log_to_keep=0)
-        c.elect(1).write(*(b"%d" % n for n in range(10)), seconds=0.5)
-        c.add_blank(3)
-        c.ask(3, 1, append(1, (0, 0), 0, 0, 0), sync=False)
-        point = c[1].snapshot()
-        verdict, _ = c[3].core.snapshot_offered(1, 1, point.last, c.now)
+        cluster = CoreCluster(2, max_in_snapshot_log_to_keep=0)
+        cluster.elect(1).write(*(b"%d" % n for n in range(10)), seconds=0.5)
+        cluster.add_blank(3)
+        cluster.send_request(3, 1, append(1, (0, 0), 0, 0, 0), sync=False)
+        point = cluster[1].snapshot()
+        verdict, _ = cluster[3].core.snapshot_offered(1, 1, point.last, cluster.now)
         self.assertEqual(verdict, "accept")
-        c[3].disk.publish(point, c[1].machine, installed=True)
-        c[3].input("install", point)
-        c[3].sync(1)
-        self.assertLess(c[3].core.durable, point.last.index)
-        c[3].sync(1)
-        self.assertEqual(c[3].core.durable, point.last.index)
+        cluster[3].disk.publish(point, cluster[1].machine, installed=True)
+        cluster[3].input("install", point)
+        cluster[3].sync(1)
+        self.assertLess(cluster[3].core.durable, point.last.index)
+        cluster[3].sync(1)
+        self.assertEqual(cluster[3].core.durable, point.last.index)
 
     def test_completed_write_implies_all_earlier_writes(self) -> None:
         """Late completions of earlier writes change nothing. The completion of an unissued write is an error (J-23)."""
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         for index in range(1, 5):
-            c.ask(1, 2, append(1, (1 if index > 1 else 0, index), 1, seq=index - 1), sync=False)
-        writes = list(c[1].disk.pending)
-        c[1].sync(3)
-        self.assertEqual((c[1].core.durable, len(c.sent(AppendReply))), (4, 3))
+            cluster.send_request(1, 2, append(1, (1 if index > 1 else 0, index), 1, seq=index - 1), sync=False)
+        writes = list(cluster[1].disk.pending)
+        cluster[1].sync(3)
+        self.assertEqual((cluster[1].core.durable, len(cluster.sent(AppendReply))), (4, 3))
         for write in writes[:3]:
-            c[1].input("persisted", write.seq, write.last)
-        self.assertEqual(c[1].core.durable, 4)
+            cluster[1].input("persisted", write.seq, write.last)
+        self.assertEqual(cluster[1].core.durable, 4)
         with self.assertRaisesRegex(InvariantBroken, "before it was issued"):
-            c[1].input("persisted", writes[-1].seq + 1, writes[-1].last)
+            cluster[1].input("persisted", writes[-1].seq + 1, writes[-1].last)
 
     def test_write_that_completes_after_the_leader_is_deposed_commits_nothing(self) -> None:
         """The entry of that write has been overwritten by the new leader (J-13)."""
-        c = CoreCluster(3, leader=1)
-        c[1].hold_disk = True
-        c[1].propose(b"lost")
-        c.wire.clear()
-        c.ask(1, 2, append(2, (1, 2), 2), sync=False)
-        self.assertEqual(terms(c, 1), [1, 2])
-        c[1].sync()
-        self.assertEqual((c[1].core.commit_index, c[1].core.durable), (2, 3))
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].hold_disk = True
+        cluster[1].propose(b"lost")
+        cluster.wire.clear()
+        cluster.send_request(1, 2, append(2, (1, 2), 2), sync=False)
+        self.assertEqual(terms(cluster, 1), [1, 2])
+        cluster[1].sync()
+        self.assertEqual((cluster[1].core.commit_index, cluster[1].core.durable), (2, 3))
 
     def test_follower_catches_up_after_a_crash_in_the_middle_of_a_batch(self) -> None:
         """A prefix of the batch survives the crash, and the leader sends the rest (H-35)."""
-        c = CoreCluster(3, leader=1)
-        c[3].hold_disk = True
-        c[1].write(b"a", b"b", b"c")
-        write = c[3].disk.pending[0]
-        c[3].disk.durable.entries += write.write.entries[:1]
-        c[3].crash()
-        c[3].hold_disk = False
-        c[3].start()
-        c.advance(1.0)
-        self.assertEqual(c[3].commands, [b"a", b"b", b"c"])
+        cluster = CoreCluster(3, leader=1)
+        cluster[3].hold_disk = True
+        cluster[1].write(b"a", b"b", b"c")
+        write = cluster[3].disk.pending[0]
+        cluster[3].disk.durable.entries += write.write.entries[:1]
+        cluster[3].crash()
+        cluster[3].hold_disk = False
+        cluster[3].start()
+        cluster.advance(1.0)
+        self.assertEqual(cluster[3].commands, [b"a", b"b", b"c"])

@@ -48,75 +48,75 @@ class CrashingCluster(CoreCluster):
         return any(node.role is Role.LEADER for node in self.nodes.values())
 
 
-def short_script(c: CrashingCluster) -> None:
+def short_script(cluster: CrashingCluster) -> None:
     """Elect a leader, propose commands, and elect another leader."""
-    c.advance(2.5)
+    cluster.advance(2.5)
     for number in numbers(3):
-        if c.has_leader():
-            c.leader().propose(number)
-        c.advance(0.05)
-    c.isolate(1)
-    c.advance(4.0)
-    if c.has_leader():
-        c.leader().propose(b"x")
-    c.settle()
-    c.heal()
+        if cluster.has_leader():
+            cluster.leader().propose(number)
+        cluster.advance(0.05)
+    cluster.isolate(1)
+    cluster.advance(4.0)
+    if cluster.has_leader():
+        cluster.leader().propose(b"x")
+    cluster.settle()
+    cluster.heal()
 
 
-def long_script(c: CrashingCluster) -> None:
+def long_script(cluster: CrashingCluster) -> None:
     """Take snapshots, let a follower lag, add a voter, remove a voter, and transfer leadership."""
-    c.advance(2.5)
-    c.isolate(3)
+    cluster.advance(2.5)
+    cluster.isolate(3)
     for number in numbers(12):
-        if c.has_leader():
-            c.leader().propose(number)
-        c.advance(0.05)
-    for node in c.nodes.values():
+        if cluster.has_leader():
+            cluster.leader().propose(number)
+        cluster.advance(0.05)
+    for node in cluster.nodes.values():
         have = node.core.snapshot.last.index if node.core.snapshot else 0
         if have < len(node.machine) <= node.core.durable:
             node.snapshot()
-    c.heal()
-    c.advance(2.0)
+    cluster.heal()
+    cluster.advance(2.0)
     for change in (AddLearner(member(4)), voters(1, 2, 3, 4), voters(2, 3, 4)):
-        if c.has_leader():
-            c.leader().change("change", change)
-        c.advance(1.0)
-    if c.has_leader():
-        c.leader().input("transfer", "t", None)
-    c.advance(1.0)
+        if cluster.has_leader():
+            cluster.leader().change("change", change)
+        cluster.advance(1.0)
+    if cluster.has_leader():
+        cluster.leader().input("transfer", "t", None)
+    cluster.advance(1.0)
 
 
 class CrashTests(TestCase):
     def play(self, script: Callable[[CrashingCluster], None], at: int, victim: int, kept: int) -> int:
         # Heartbeats are rare, because a crash between two of them shows nothing new.
-        c = CrashingCluster(3, at, victim, kept, max_in_snapshot_log_to_keep=1, heartbeat_interval_ms=500)
+        cluster = CrashingCluster(3, at, victim, kept, max_in_snapshot_log_to_keep=1, heartbeat_interval_ms=500)
         if script is long_script:
-            c.add_blank(4)
-        script(c)
-        events = c.events
-        self.wait_for_leader(c)
+            cluster.add_blank(4)
+        script(cluster)
+        events = cluster.events
+        self.wait_for_leader(cluster)
         where = (script.__name__, at, victim, kept)
-        leader = c.leader()
+        leader = cluster.leader()
         self.assertTrue(leader.core.leads, where)
         self.assertFalse(leader.core.membership.joint, where)
         leader.propose(b"end")
-        c.advance(1.0)
+        cluster.advance(1.0)
         for node_id in leader.core.membership.members:
-            self.assertEqual(c[node_id].commands, leader.commands, where)
+            self.assertEqual(cluster[node_id].commands, leader.commands, where)
         self.assertEqual(leader.commands[-1], b"end", where)
         return events
 
-    def wait_for_leader(self, c: CrashingCluster) -> None:
+    def wait_for_leader(self, cluster: CrashingCluster) -> None:
         """Advance the clock until all members follow one leader, for at most 12 seconds."""
         for _ in range(6):
-            c.advance(2.0)
-            leaders = [node for node in c.nodes.values() if node.role is Role.LEADER]
-            members = [c[node_id] for leader in leaders for node_id in leader.core.membership.members]
+            cluster.advance(2.0)
+            leaders = [node for node in cluster.nodes.values() if node.role is Role.LEADER]
+            members = [cluster[node_id] for leader in leaders for node_id in leader.core.membership.members]
             if leaders and len({(node.core.term, node.core.commit_index) for node in members}) == 1:
                 return
 
     def test_cluster_recovers_from_a_crash_at_any_point_of_an_election_or_write(self) -> None:
-        """Each of the three nodes crashes in turn, with none, one or all of its unfinished writes on disk (H-01, J-01)."""
+        """Each node crashes in turn, with none, one or all of its pending writes on disk (H-01, J-01)."""
         events = self.play(short_script, 0, 1, 0)
         self.assertGreater(events, 60)
         for at in range(1, events + 1):
@@ -135,34 +135,34 @@ class InvariantCheckTests(TestCase):
     """The checks of ``CoreCluster`` detect the violations that they are meant to detect."""
 
     def test_check_detects_a_vote_sent_before_it_is_durable(self) -> None:
-        c = CoreCluster(3)
-        c[1].hold_disk = True
-        c[1].waiting[1] = None
-        c._tokens = 1
-        c[1].input("request", 1, 2, VoteRequest(1, LogId(0, 1), 1))
-        write = c[1].disk.pending.pop()
+        cluster = CoreCluster(3)
+        cluster[1].hold_disk = True
+        cluster[1].waiting[1] = None
+        cluster._tokens = 1
+        cluster[1].input("request", 1, 2, VoteRequest(1, LogId(0, 1), 1))
+        write = cluster[1].disk.pending.pop()
         with self.assertRaisesRegex(AssertionError, "may forget"):
-            c[1].input("persisted", write.seq, write.last)
+            cluster[1].input("persisted", write.seq, write.last)
 
     def test_check_detects_a_second_vote_on_disk(self) -> None:
-        c = CoreCluster(3)
-        c.ask(1, 2, VoteRequest(1, LogId(0, 1), 1))
-        image = c[1].disk.durable
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, VoteRequest(1, LogId(0, 1), 1))
+        image = cluster[1].disk.durable
         with self.assertRaisesRegex(AssertionError, "second vote"):
             image.apply(LogWrite(hard_state=HardState(1, 3)))
 
     def test_check_detects_two_leaders_in_one_term(self) -> None:
         """Every test of the core runs this check after each step (J-05)."""
-        c = CoreCluster(3, leader=1)
-        c.leaders[1] = 2
+        cluster = CoreCluster(3, leader=1)
+        cluster.leaders[1] = 2
         with self.assertRaisesRegex(AssertionError, "both led in term 1"):
-            c[1].input("heartbeat")
+            cluster[1].input("heartbeat")
 
     def test_check_detects_a_commit_without_a_quorum(self) -> None:
-        c = CoreCluster(3, leader=1)
+        cluster = CoreCluster(3, leader=1)
         for node_id in (2, 3):
-            c[node_id].disk.durable.entries.clear()
-        c[1].hold_apply = True
-        c[1].commit += 1
+            cluster[node_id].disk.durable.entries.clear()
+        cluster[1].hold_apply = True
+        cluster[1].commit += 1
         with self.assertRaises(AssertionError):
-            c.check(c[1])
+            cluster.check(cluster[1])

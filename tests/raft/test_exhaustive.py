@@ -123,9 +123,7 @@ class MutantTests(unittest.TestCase):
         self.assertEqual(set(MUTANTS), {*_FOUND_BY, *_FOUND_DIRECTLY, _SINGLE, _UNSAFE})
 
     def test_exploration_finds_a_violation_for_each_broken_rule(self) -> None:
-        """Each mutant leads to a lost entry, a second vote or a second leader (H-01, H-02, H-20, H-41, J-60, J-64,
-        J-67, J-70).
-        """
+        """Each mutant breaks a safety invariant (H-01, H-02, H-20, H-41, J-60, J-64, J-67, J-70)."""
         for mutant, (scenario, what) in _FOUND_BY.items():
             with self.subTest(mutant):
                 self.find(mutant, scenario, what)

@@ -6,23 +6,23 @@ from itertools import permutations
 from unittest import TestCase
 
 from tests.kits.core_cluster import CoreCluster
-from tests.kits.core_scripts import led
+from tests.kits.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest, Role, VoteReply, VoteRequest
 
 SOON = 0.5
 """Seconds; the shortest election timeout is three times as long."""
 
 
-def report_leader_down(c: CoreCluster, *node_ids: int) -> None:
+def report_leader_down(cluster: CoreCluster, *node_ids: int) -> None:
     for node_id in node_ids:
-        c[node_id].input("leader_down", c[node_id].core.leader_contact)
+        cluster[node_id].input("leader_down", cluster[node_id].core.leader_contact)
 
 
 class FailoverTests(TestCase):
-    def assert_elected(self, c: CoreCluster, term: int) -> None:
-        c.advance(SOON)
-        self.assertNotEqual(c.leader().id, 1)
-        self.assertEqual(c.leader().core.term, term + 1)
+    def assert_elected(self, cluster: CoreCluster, term: int) -> None:
+        cluster.advance(SOON)
+        self.assertNotEqual(cluster.leader().id, 1)
+        self.assertEqual(cluster.leader().core.term, term + 1)
 
     def test_one_election_suffices_whichever_followers_notice_first_or_lag(self) -> None:
         for size in (3, 5):
@@ -33,96 +33,98 @@ class FailoverTests(TestCase):
                             self.fail_over(order, gap, lagging)
 
     def fail_over(self, order: tuple[int, ...], gap: float, lagging: tuple[int, ...]) -> None:
-        c, lead = led(len(order) + 1)
-        c.loses = lambda each: each.source == 1 and each.target in lagging and isinstance(each.message, AppendRequest)
-        lead.write(b"committed")
-        term = lead.core.term
-        lead.crash()
+        cluster, leader = elected_cluster(len(order) + 1)
+        cluster.loses = lambda each: (
+            each.source == 1 and each.target in lagging and isinstance(each.message, AppendRequest)
+        )
+        leader.write(b"committed")
+        term = leader.core.term
+        leader.crash()
         for node_id in order:
-            if c[node_id].core.term == term:
-                report_leader_down(c, node_id)
-            c.advance(gap)
-        self.assert_elected(c, term)
-        self.assertEqual(c.leader().commands, [b"committed"])
+            if cluster[node_id].core.term == term:
+                report_leader_down(cluster, node_id)
+            cluster.advance(gap)
+        self.assert_elected(cluster, term)
+        self.assertEqual(cluster.leader().commands, [b"committed"])
 
     def test_simultaneous_pre_votes_do_not_split_the_vote(self) -> None:
-        c, lead = led()
-        term = lead.core.term
-        lead.crash()
-        report_leader_down(c, 2, 3)
-        c.sleep(0.1)
-        c[2].input("tick")
-        c[3].input("tick")
-        c.deliver(*c.sent(VoteRequest, 2, 3), *c.sent(VoteRequest, 3, 2))
-        self.assert_elected(c, term)
+        cluster, leader = elected_cluster()
+        term = leader.core.term
+        leader.crash()
+        report_leader_down(cluster, 2, 3)
+        cluster.sleep(0.1)
+        cluster[2].input("tick")
+        cluster[3].input("tick")
+        cluster.deliver(*cluster.sent(VoteRequest, 2, 3), *cluster.sent(VoteRequest, 3, 2))
+        self.assert_elected(cluster, term)
 
     def test_a_refused_pre_vote_is_repeated(self) -> None:
         """The requests of node 3 are lost, so only a repetition by node 2 elects a leader."""
-        c, lead = led()
-        term = lead.core.term
-        lead.crash()
-        c.loses = lambda each: each.source == 3 and isinstance(each.message, VoteRequest)
-        report_leader_down(c, 2)
-        c.advance(0.1)
-        report_leader_down(c, 3)
-        self.assert_elected(c, term)
+        cluster, leader = elected_cluster()
+        term = leader.core.term
+        leader.crash()
+        cluster.loses = lambda each: each.source == 3 and isinstance(each.message, VoteRequest)
+        report_leader_down(cluster, 2)
+        cluster.advance(0.1)
+        report_leader_down(cluster, 3)
+        self.assert_elected(cluster, term)
 
     def test_leader_is_elected_soon_when_the_last_voter_notices_late(self) -> None:
         for size in (3, 4):
             for lags in (False, True):
                 with self.subTest(size=size, lags=lags):
-                    c, lead = led(size)
+                    cluster, leader = elected_cluster(size)
                     if lags:
-                        c.cut_link(1, size)
-                    lead.write(b"committed")
-                    term = lead.core.term
-                    lead.crash()
-                    report_leader_down(c, *range(2, size))
-                    c.advance(0.6)
-                    report_leader_down(c, size)
-                    c.advance(0.1)
-                    self.assertEqual(c.leader().core.term, term + 1)
+                        cluster.cut_link(1, size)
+                    leader.write(b"committed")
+                    term = leader.core.term
+                    leader.crash()
+                    report_leader_down(cluster, *range(2, size))
+                    cluster.advance(0.6)
+                    report_leader_down(cluster, size)
+                    cluster.advance(0.1)
+                    self.assertEqual(cluster.leader().core.term, term + 1)
 
     def test_a_split_vote_is_repeated_soon(self) -> None:
         """Nodes 4 and 5 grant both pre-votes before the two candidates hear of each other."""
-        c, lead = led(5)
-        term = lead.core.term
-        lead.crash()
-        report_leader_down(c, 2, 3, 4, 5)
-        c.sleep(0.05)
+        cluster, leader = elected_cluster(5)
+        term = leader.core.term
+        leader.crash()
+        report_leader_down(cluster, 2, 3, 4, 5)
+        cluster.sleep(0.05)
         for candidate in (2, 3):
-            c[candidate].input("tick")
+            cluster[candidate].input("tick")
             for voter in (4, 5):
-                c.deliver(*c.sent(VoteRequest, candidate, voter))
-                c.deliver(*c.sent(VoteReply, voter, candidate))
-        c.sync()
-        c.deliver(*c.sent(VoteRequest, 2, 4), *c.sent(VoteRequest, 3, 5))
-        c.settle()
-        self.assertEqual([c[each].core.voted_for for each in (2, 3, 4, 5)], [2, 3, 2, 3])
-        self.assert_elected(c, term + 1)
+                cluster.deliver(*cluster.sent(VoteRequest, candidate, voter))
+                cluster.deliver(*cluster.sent(VoteReply, voter, candidate))
+        cluster.sync()
+        cluster.deliver(*cluster.sent(VoteRequest, 2, 4), *cluster.sent(VoteRequest, 3, 5))
+        cluster.settle()
+        self.assertEqual([cluster[each].core.voted_for for each in (2, 3, 4, 5)], [2, 3, 2, 3])
+        self.assert_elected(cluster, term + 1)
 
     def test_a_minority_cannot_depose_a_leader_that_the_others_hear(self) -> None:
-        c, lead = led(5)
-        c.cut_link(1, 2)
-        c.cut_link(1, 3)
-        report_leader_down(c, 2, 3)
-        c.advance(20.0)
-        self.assertEqual((lead.role, lead.stepped_down), (Role.LEADER, []))
+        cluster, leader = elected_cluster(5)
+        cluster.cut_link(1, 2)
+        cluster.cut_link(1, 3)
+        report_leader_down(cluster, 2, 3)
+        cluster.advance(20.0)
+        self.assertEqual((leader.role, leader.stepped_down), (Role.LEADER, []))
 
     def test_evidence_older_than_the_last_message_of_the_leader_is_ignored(self) -> None:
-        c, _ = led()
-        contact = c[2].core.leader_contact
-        c.advance(0.3)
-        c[2].input("leader_down", contact)
-        self.assertEqual(c[2].core.leader_id, 1)
+        cluster, _ = elected_cluster()
+        contact = cluster[2].core.leader_contact
+        cluster.advance(0.3)
+        cluster[2].input("leader_down", contact)
+        self.assertEqual(cluster[2].core.leader_id, 1)
 
     def test_follower_refuses_pre_votes_again_after_the_next_leader_message(self) -> None:
-        c, lead = led()
-        report_leader_down(c, 2)
-        c.advance(0.3)
-        reply = c.ask(2, 3, VoteRequest(lead.core.term + 1, lead.core.last, 1, pre_vote=True))
-        self.assertEqual((c[2].core.leader_id, reply.granted), (1, False))
+        cluster, leader = elected_cluster()
+        report_leader_down(cluster, 2)
+        cluster.advance(0.3)
+        reply = cluster.send_request(2, 3, VoteRequest(leader.core.term + 1, leader.core.last, 1, pre_vote=True))
+        self.assertEqual((cluster[2].core.leader_id, reply.granted), (1, False))
 
     def test_fast_failover_is_disabled_without_pre_vote(self) -> None:
-        c, _ = led(enable_prevote=False)
-        self.assertIsNone(c[2].core.leader_contact)
+        cluster, _ = elected_cluster(enable_prevote=False)
+        self.assertIsNone(cluster[2].core.leader_contact)

@@ -6,7 +6,7 @@ from itertools import combinations
 from unittest import TestCase
 
 from tests.kits.core_cluster import CoreCluster, member
-from tests.kits.core_scripts import led, voters
+from tests.kits.core_scripts import elected_cluster, voters
 from zlayer_consensus.raft import (
     AddLearner,
     AppendRequest,
@@ -28,52 +28,52 @@ class RollbackTests(TestCase):
 
     def test_truncation_restores_the_previous_configuration(self) -> None:
         """An isolated leader's change is overwritten by the next leader (H-41)."""
-        c, leader = led(3, 4)
+        cluster, leader = elected_cluster(3, 4)
         before = leader.core.membership
-        c.isolate(1)
+        cluster.isolate(1)
         leader.change("lost", voters(1, 2))
         self.assertEqual(leader.core.membership.outgoing, {1, 2, 3})
-        c.elect(2)
-        c.heal()
-        c.advance(6.0)
+        cluster.elect(2)
+        cluster.heal()
+        cluster.advance(6.0)
         self.assertEqual(leader.core.membership, before)
-        self.assertTrue(all(node.core.membership == before for node in c.nodes.values()))
+        self.assertTrue(all(node.core.membership == before for node in cluster.nodes.values()))
 
     def test_truncation_rolls_back_each_truncated_configuration(self) -> None:
         """The node goes back to the last configuration that is still in its log (J-63)."""
-        c = CoreCluster(3, logs={1: [1]})
-        base = c.membership
+        cluster = CoreCluster(3, logs={1: [1]})
+        base = cluster.membership
         one = base.after(AddLearner(member(4)))
         two = one.after(AddLearner(member(5)))
         entries = (self.config(2, 3, one), Entry.make(4, 2, EntryKind.NOOP), self.config(2, 5, two))
-        c.ask(1, 2, AppendRequest(2, 0, 0, LogId(1, 2), entries[:1], 0))
-        c.ask(1, 2, AppendRequest(2, 0, 1, LogId(2, 3), entries[1:], 0))
-        self.assertEqual(c[1].core.membership, two)
-        c.ask(1, 3, AppendRequest(3, 0, 0, LogId(2, 3), (Entry.make(4, 3, EntryKind.NOOP),), 0))
-        self.assertEqual(c[1].core.membership, one)
-        c.ask(1, 3, AppendRequest(3, 1, 0, LogId(1, 2), (Entry.make(3, 3, EntryKind.NOOP),), 0))
-        self.assertEqual(c[1].core.membership, base)
-        c[1].restart()
-        self.assertEqual(c[1].core.membership, base)
+        cluster.send_request(1, 2, AppendRequest(2, 0, 0, LogId(1, 2), entries[:1], 0))
+        cluster.send_request(1, 2, AppendRequest(2, 0, 1, LogId(2, 3), entries[1:], 0))
+        self.assertEqual(cluster[1].core.membership, two)
+        cluster.send_request(1, 3, AppendRequest(3, 0, 0, LogId(2, 3), (Entry.make(4, 3, EntryKind.NOOP),), 0))
+        self.assertEqual(cluster[1].core.membership, one)
+        cluster.send_request(1, 3, AppendRequest(3, 1, 0, LogId(1, 2), (Entry.make(3, 3, EntryKind.NOOP),), 0))
+        self.assertEqual(cluster[1].core.membership, base)
+        cluster[1].restart()
+        self.assertEqual(cluster[1].core.membership, base)
 
     def test_truncation_restores_the_configuration_from_the_snapshot(self) -> None:
         """The entry of the last committed configuration has been purged, so only the snapshot has it (J-62)."""
-        c, leader = led(3, 4, max_in_snapshot_log_to_keep=0)
+        cluster, leader = elected_cluster(3, 4, max_in_snapshot_log_to_keep=0)
         before = leader.core.membership
         leader.write(b"a", seconds=0.5)
-        for node in c.nodes.values():
+        for node in cluster.nodes.values():
             node.snapshot()
         self.assertGreater(leader.core.purged.index, 3)
-        c.isolate(1)
+        cluster.isolate(1)
         leader.change("lost", voters(1, 2))
         leader.sync()
         for restart in (False, True):
             if restart:
                 leader.restart()
             self.assertEqual(leader.core.membership.outgoing, {1, 2, 3})
-        c.elect(2)
-        c.heal()
-        c.advance(6.0)
+        cluster.elect(2)
+        cluster.heal()
+        cluster.advance(6.0)
         self.assertEqual(leader.core.membership, before)
 
 
@@ -82,57 +82,57 @@ class JointTests(TestCase):
 
     def test_election_in_a_joint_configuration_needs_both_majorities(self) -> None:
         """Neither the old voters nor the new ones can elect a leader alone (H-43)."""
-        c, leader = led(3, 4, 5)
+        cluster, leader = elected_cluster(3, 4, 5)
         leader.change("change", voters(1, 4, 5))
-        c.deliver(*c.sent(AppendRequest))
+        cluster.deliver(*cluster.sent(AppendRequest))
         for node_id in (2, 3, 4, 5):
-            c[node_id].sync()
+            cluster[node_id].sync()
         leader.crash()
-        c.wire.clear()
+        cluster.wire.clear()
         for group in ((2, 3), (4, 5), (2, 3, 4), (3, 4, 5)):
-            c.cut(group)
-            c.advance(10.0)
-            led_by = {node.id for node in c.nodes.values() if node.up and node.role is Role.LEADER}
+            cluster.cut(group)
+            cluster.advance(10.0)
+            led_by = {node.id for node in cluster.nodes.values() if node.up and node.role is Role.LEADER}
             joint = len({2, 3} & set(group)) == 2 and len({4, 5} & set(group)) == 2
             self.assertEqual(bool(led_by), joint, group)
-        c.heal()
-        c.advance(10.0)
-        self.assertEqual(c.leader().core.committed_membership.voters, {1, 4, 5})
+        cluster.heal()
+        cluster.advance(10.0)
+        self.assertEqual(cluster.leader().core.committed_membership.voters, {1, 4, 5})
 
     def test_joint_configuration_is_left_only_after_it_is_committed(self) -> None:
         """A leader that starts with an uncommitted joint configuration commits it before it leaves it (J-67)."""
-        c, leader = led(3, 4)
-        c.cut({1, 2}, {3}, {4})
+        cluster, leader = elected_cluster(3, 4)
+        cluster.cut({1, 2}, {3}, {4})
         leader.change("change", voters(1, 2, 4))
         joint = leader.core.last.index
-        c.settle()
+        cluster.settle()
         self.assertEqual(leader.core.last.index, joint + 1, "one of the new voters is enough with the leader")
-        c, leader = led(3, 4, 5)
-        c.cut({1, 2}, {3}, {4}, {5})
+        cluster, leader = elected_cluster(3, 4, 5)
+        cluster.cut({1, 2}, {3}, {4}, {5})
         leader.change("change", voters(1, 4, 5))
         joint = leader.core.last.index
-        c.settle()
+        cluster.settle()
         leader.restart()
-        c.cut({1, 2, 3}, {4}, {5})
-        c.advance(15.0)
-        self.assertTrue(all(node.core.membership.joint for node in (leader, c[2])))
+        cluster.cut({1, 2, 3}, {4}, {5})
+        cluster.advance(15.0)
+        self.assertTrue(all(node.core.membership.joint for node in (leader, cluster[2])))
         self.assertLess(leader.core.commit_index, joint)
-        c.heal()
-        c.advance(10.0)
-        self.assertEqual(c.leader().core.committed_membership.voters, {1, 4, 5})
+        cluster.heal()
+        cluster.advance(10.0)
+        self.assertEqual(cluster.leader().core.committed_membership.voters, {1, 4, 5})
 
     def test_leaving_voter_campaigns_until_its_removal_is_committed(self) -> None:
         """Node 2 needs the vote of node 1, whose log is longer, so only node 1 can be elected (dissertation §4.2.2)."""
-        c, leader = led(2)
+        cluster, leader = elected_cluster(2)
         leader.change("change", voters(2))
         final = leader.core.last.index + 1
-        c.loses = lambda e: isinstance(e.message, AppendRequest) and e.message.prev.index + 1 >= final
-        c.settle()
-        self.assertEqual((leader.core.membership.all_voters, c[2].core.membership.all_voters), ({2}, {1, 2}))
+        cluster.loses = lambda e: isinstance(e.message, AppendRequest) and e.message.prev.index + 1 >= final
+        cluster.settle()
+        self.assertEqual((leader.core.membership.all_voters, cluster[2].core.membership.all_voters), ({2}, {1, 2}))
         leader.restart()
-        c.loses = lambda _: False
-        c.advance(15.0)
-        self.assertEqual((c.leader().id, c[2].core.committed_membership.all_voters), (2, {2}))
+        cluster.loses = lambda _: False
+        cluster.advance(15.0)
+        self.assertEqual((cluster.leader().id, cluster[2].core.committed_membership.all_voters), (2, {2}))
 
 
 class CampaignWithOldConfigurationTests(TestCase):
@@ -148,36 +148,36 @@ class CampaignWithOldConfigurationTests(TestCase):
         )
         for size in range(1, 5):
             for side in combinations((1, 2, 3, 4, 5), size):
-                c, leader = led(3)
-                c.add_blank(4)
-                c.add_blank(5)
-                c.isolate(3)
+                cluster, leader = elected_cluster(3)
+                cluster.add_blank(4)
+                cluster.add_blank(5)
+                cluster.isolate(3)
                 for step, change in enumerate(steps):
                     leader.change(step, change)
-                    c.advance(0.5)
+                    cluster.advance(0.5)
                 self.assertIn(2, leader.done)
-                self.assertEqual(c[3].core.membership.voters, {1, 2, 3})
-                self.assertNotIn(4, c[3].core.membership.members)
-                c.cut(side, {1, 2, 3, 4, 5} - set(side))
-                c.advance(3.3)
-                c[3].input("campaign")
-                c.advance(12.0)
-                leading = [node for node in c.nodes.values() if node.role is Role.LEADER]
+                self.assertEqual(cluster[3].core.membership.voters, {1, 2, 3})
+                self.assertNotIn(4, cluster[3].core.membership.members)
+                cluster.cut(side, {1, 2, 3, 4, 5} - set(side))
+                cluster.advance(3.3)
+                cluster[3].input("campaign")
+                cluster.advance(12.0)
+                leading = [node for node in cluster.nodes.values() if node.role is Role.LEADER]
                 self.assertEqual(len(leading), 1, side)
                 majority = set(side) if len(side) > 2 else {1, 2, 3, 4, 5} - set(side)
                 self.assertIn(leading[0].id, majority)
-                c.heal()
-                c.advance(8.0)
-                self.assertEqual(c[3].core.committed_membership.voters, {1, 2, 3, 4, 5})
+                cluster.heal()
+                cluster.advance(8.0)
+                self.assertEqual(cluster[3].core.committed_membership.voters, {1, 2, 3, 4, 5})
 
     def test_learner_votes_before_it_learns_of_its_promotion(self) -> None:
         """Its vote may be needed although its own log does not make it a voter yet (H-13)."""
-        c, leader = led(1, 2, 3)
+        cluster, leader = elected_cluster(1, 2, 3)
         leader.change("change", voters(1, 2, 3))
-        c.deliver(*c.sent(AppendRequest, target=2))
-        c.sync()
+        cluster.deliver(*cluster.sent(AppendRequest, target=2))
+        cluster.sync()
         leader.crash()
-        c.wire.clear()
-        self.assertEqual((c[2].role, c[3].role), (Role.FOLLOWER, Role.LEARNER))
-        reply = c.ask(3, 2, VoteRequest(9, LogId(9, 99), 1, transfer=True))
+        cluster.wire.clear()
+        self.assertEqual((cluster[2].role, cluster[3].role), (Role.FOLLOWER, Role.LEARNER))
+        reply = cluster.send_request(3, 2, VoteRequest(9, LogId(9, 99), 1, transfer=True))
         self.assertTrue(reply.granted)

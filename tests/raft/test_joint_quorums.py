@@ -10,7 +10,7 @@ from itertools import combinations
 from unittest import TestCase
 
 from tests.kits.core_cluster import CoreCluster, Envelope
-from tests.kits.core_scripts import led, voters
+from tests.kits.core_scripts import elected_cluster, voters
 from zlayer_consensus.raft import AppendReply, Role
 
 OLD, NEW = frozenset({2, 3}), frozenset({4, 5})
@@ -34,12 +34,12 @@ def is_append_reply(envelope: Envelope) -> bool:
 
 def joint(*, enable_prevote: bool = True) -> CoreCluster:
     """Return a cluster in which every log has the joint configuration. Node 1 leads, and gets no acknowledgements."""
-    c, leader = led(3, 4, 5, enable_prevote=enable_prevote)
-    c.loses = is_append_reply
+    cluster, leader = elected_cluster(3, 4, 5, enable_prevote=enable_prevote)
+    cluster.loses = is_append_reply
     leader.change("change", voters(1, 4, 5))
-    c.settle()
-    assert all(node.core.membership.joint for node in c.nodes.values())
-    return c
+    cluster.settle()
+    assert all(node.core.membership.joint for node in cluster.nodes.values())
+    return cluster
 
 
 class JointQuorumTests(TestCase):
@@ -50,56 +50,56 @@ class JointQuorumTests(TestCase):
 
     def test_commit_needs_both_majorities(self) -> None:
         def commits(group: frozenset[int]) -> bool:
-            c, leader = led(3, 4, 5)
+            cluster, leader = elected_cluster(3, 4, 5)
             before = leader.core.commit_index
-            c.cut({1, *group})
+            cluster.cut({1, *group})
             leader.change("change", voters(1, 4, 5))
-            c.settle()
+            cluster.settle()
             return leader.core.commit_index > before
 
         self.check(commits)
 
     def test_pre_vote_needs_both_majorities(self) -> None:
         def raises_its_term(group: frozenset[int]) -> bool:
-            c = joint()
-            c.restart()
-            c.cut({1, *group})
-            term = c[1].core.term
-            c[1].input("campaign")
-            c.settle()
-            return c[1].core.term > term
+            cluster = joint()
+            cluster.restart()
+            cluster.cut({1, *group})
+            term = cluster[1].core.term
+            cluster[1].input("campaign")
+            cluster.settle()
+            return cluster[1].core.term > term
 
         self.check(raises_its_term)
 
     def test_election_needs_both_majorities(self) -> None:
         def is_elected(group: frozenset[int]) -> bool:
-            c = joint(enable_prevote=False)
-            c.restart()
-            c.cut({1, *group})
-            c[1].input("campaign")
-            c.settle()
-            return c[1].role is Role.LEADER
+            cluster = joint(enable_prevote=False)
+            cluster.restart()
+            cluster.cut({1, *group})
+            cluster[1].input("campaign")
+            cluster.settle()
+            return cluster[1].role is Role.LEADER
 
         self.check(is_elected)
 
     def test_refusals_from_either_half_end_a_campaign(self) -> None:
         def gives_up(group: frozenset[int]) -> bool:
-            c = joint()
-            c[1].restart()  # the others have just heard from a leader, so they refuse
-            c.cut({1, *group})
-            c[1].input("campaign")
-            c.settle()
-            return c[1].role is Role.FOLLOWER
+            cluster = joint()
+            cluster[1].restart()  # the others have just heard from a leader, so they refuse
+            cluster.cut({1, *group})
+            cluster[1].input("campaign")
+            cluster.settle()
+            return cluster[1].role is Role.FOLLOWER
 
         self.check(gives_up, lambda group: not with_node_1(OTHERS - group))
 
     def test_read_at_the_leader_needs_both_majorities(self) -> None:
         def reads(group: frozenset[int]) -> bool:
-            c = joint()
-            c.cut({1, *group})
-            c[1].input("read", "r")
-            c.settle()
-            return "r" in c[1].reads
+            cluster = joint()
+            cluster.cut({1, *group})
+            cluster[1].input("read", "r")
+            cluster.settle()
+            return "r" in cluster[1].reads
 
         self.check(reads)
 
@@ -107,21 +107,21 @@ class JointQuorumTests(TestCase):
         """The request counts as an acknowledgement, but leader and follower are a majority of only one half."""
 
         def reads(group: frozenset[int]) -> bool:
-            c = joint()
-            c.cut({1, *group})
+            cluster = joint()
+            cluster.cut({1, *group})
             for node_id in group:
-                c[node_id].input("read", "r")
-            c.settle()
-            return any("r" in c[node_id].reads for node_id in group)
+                cluster[node_id].input("read", "r")
+            cluster.settle()
+            return any("r" in cluster[node_id].reads for node_id in group)
 
         self.check(reads)
 
     def test_leader_stays_only_with_both_majorities(self) -> None:
         def keeps_leading(group: frozenset[int]) -> bool:
-            c = joint()
-            c.cut({1, *group})
-            c.advance(1.5 * c.config.election_timeout_max)
-            return not c[1].stepped_down
+            cluster = joint()
+            cluster.cut({1, *group})
+            cluster.advance(1.5 * cluster.config.election_timeout_max)
+            return not cluster[1].stepped_down
 
         self.check(keeps_leading)
 
@@ -129,26 +129,26 @@ class JointQuorumTests(TestCase):
         """The leader gets no tick here, so it is not the quorum check that stops the time."""
 
         def advances(group: frozenset[int]) -> bool:
-            c, leader = led(3, 4, 5)
-            c.cut({1, *group})
+            cluster, leader = elected_cluster(3, 4, 5)
+            cluster.cut({1, *group})
             leader.change("change", voters(1, 4, 5))
-            before, timeout = leader.core.advance_time(c.now), c.config.election_timeout_max
+            before, timeout = leader.core.advance_time(cluster.now), cluster.config.election_timeout_max
             for _ in range(6):
                 leader.input("heartbeat")
-                c.settle()
-                c.sleep(timeout / 2)
-                leader.core.advance_time(c.now)
-            return leader.core.advance_time(c.now) - before > 1500 * timeout
+                cluster.settle()
+                cluster.sleep(timeout / 2)
+                leader.core.advance_time(cluster.now)
+            return leader.core.advance_time(cluster.now) - before > 1500 * timeout
 
         self.check(advances)
 
     def test_proposals_need_disk_space_on_both_majorities(self) -> None:
         def accepts_proposals(group: frozenset[int]) -> bool:
-            c = joint()
+            cluster = joint()
             for node_id in OTHERS - group:
-                c[node_id].input("space", True)
-            c.advance(2 * c.config.heartbeat_interval)
-            return c[1].propose(b"x") is not None
+                cluster[node_id].input("space", True)
+            cluster.advance(2 * cluster.config.heartbeat_interval)
+            return cluster[1].propose(b"x") is not None
 
         self.check(accepts_proposals)
 
@@ -156,22 +156,22 @@ class JointQuorumTests(TestCase):
         """Otherwise the others could not elect a successor."""
 
         def steps_down(group: frozenset[int]) -> bool:
-            c = joint()
-            c.cut({1, *group})
-            c.advance(3.3 * c.config.election_timeout_max)
-            return "no_progress" in [each.reason for each in c[1].stepped_down]
+            cluster = joint()
+            cluster.cut({1, *group})
+            cluster.advance(3.3 * cluster.config.election_timeout_max)
+            return "no_progress" in [each.reason for each in cluster[1].stepped_down]
 
         self.check(steps_down, without_node_1)
 
     def test_leader_with_stalled_disk_steps_down_only_if_others_have_both_majorities(self) -> None:
         def steps_down(group: frozenset[int]) -> bool:
-            c, leader = led(3, 4, 5)
+            cluster, leader = elected_cluster(3, 4, 5)
             leader.hold_disk = True
             # All of them get the entry, but only the group has it on disk when the leader decides.
             for node_id in OTHERS - group:
-                c[node_id].hold_disk = True
+                cluster[node_id].hold_disk = True
             leader.change("change", voters(1, 4, 5))
-            c.advance(1.5 * c.config.election_timeout_max)
+            cluster.advance(1.5 * cluster.config.election_timeout_max)
             return "disk_stalled" in [each.reason for each in leader.stepped_down]
 
         self.check(steps_down, without_node_1)

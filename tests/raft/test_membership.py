@@ -6,7 +6,7 @@ from random import Random
 from unittest import TestCase
 
 from tests.kits.core_cluster import CoreCluster, Node, member
-from tests.kits.core_scripts import add_learners, led, voters
+from tests.kits.core_scripts import add_learners, elected_cluster, voters
 from zlayer_consensus.errors import MembershipRefused, NotLeader, OutcomeUnknown, TransferInProgress
 from zlayer_consensus.raft import (
     AddLearner,
@@ -33,29 +33,29 @@ class RefusalTests(TestCase):
 
     def test_change_is_refused_until_the_leader_has_committed_in_its_term(self) -> None:
         """This rule, which fixes the single-server bug, applies to every kind of change (H-40, J-60)."""
-        c = CoreCluster(3)
-        c.advance(1.6)
-        c.elect(1)
-        c.advance(0.5)
-        c.elect(2, settle=False)
+        cluster = CoreCluster(3)
+        cluster.advance(1.6)
+        cluster.elect(1)
+        cluster.advance(0.5)
+        cluster.elect(2, settle=False)
         for change in (voters(1, 2), AddLearner(member(4)), ChangeAddress(1, "new:1", "")):
-            self.assertEqual(self.refused(c[2], change), "not_ready")
-        c.settle()
-        c[2].change("now", AddLearner(member(4)))
-        c.settle()
-        self.assertIn("now", c[2].done)
+            self.assertEqual(self.refused(cluster[2], change), "not_ready")
+        cluster.settle()
+        cluster[2].change("now", AddLearner(member(4)))
+        cluster.settle()
+        self.assertIn("now", cluster[2].done)
 
     def test_second_change_is_refused_until_the_first_is_committed(self) -> None:
         """The leader is isolated, so its first change stays uncommitted (J-60, H-51)."""
-        c, leader = led(3, 4)
-        c.isolate(1)
+        cluster, leader = elected_cluster(3, 4)
+        cluster.isolate(1)
         leader.change("first", AddLearner(member(5)))
         for change in (AddLearner(member(6)), voters(1, 2), RemoveLearner(4), ChangeAddress(1, "new:1", "")):
             self.assertEqual(self.refused(leader, change), "in_progress")
 
     def test_change_is_refused_in_a_joint_configuration(self) -> None:
         """It does not matter whether the joint configuration is committed (H-51)."""
-        _, leader = led(3, 4)
+        _, leader = elected_cluster(3, 4)
         leader.change("first", voters(1, 2, 4))
         self.assertTrue(leader.core.membership.joint)
         self.assertEqual(self.refused(leader, voters(1, 2, 3)), "in_progress")
@@ -64,24 +64,22 @@ class RefusalTests(TestCase):
 
     def test_id_of_a_removed_member_is_never_reused(self) -> None:
         """This holds for learners and voters, and also under later leaders (H-49, J-11, J-68)."""
-        c, leader = led(4, 5)
+        cluster, leader = elected_cluster(4, 5)
         leader.change("learner", RemoveLearner(5))
-        c.advance(0.5)
+        cluster.advance(0.5)
         leader.change("voter", voters(1, 2, 3))
-        c.advance(0.5)
+        cluster.advance(0.5)
         self.assertEqual(leader.core.membership.tombstones, {4, 5})
-        c.elect(2)
-        c.advance(0.5)
+        cluster.elect(2)
+        cluster.advance(0.5)
         for gone in (4, 5):
             again = Member(gone, bytes(16), "elsewhere:1")
-            self.assertEqual(self.refused(c[2], AddLearner(again)), "tombstoned")
-            self.assertEqual(self.refused(c[2], voters(1, 2, 3, gone)), "unknown_member")
+            self.assertEqual(self.refused(cluster[2], AddLearner(again)), "tombstoned")
+            self.assertEqual(self.refused(cluster[2], voters(1, 2, 3, gone)), "unknown_member")
 
     def test_invalid_changes_are_refused_with_a_reason(self) -> None:
-        """The cases are no voters, the same voters, unknown members, a duplicate id or address, and invalid fields
-        (H-50).
-        """
-        _, leader = led(3, 4)
+        """The cases include no voters, unknown members, and a duplicate id or address (H-50)."""
+        _, leader = elected_cluster(3, 4)
         for change, reason in (
             (voters(), "empty"),
             (voters(1, 2, 3), "invalid"),
@@ -109,55 +107,55 @@ class RefusalTests(TestCase):
 
     def test_lagging_learner_is_not_promoted(self) -> None:
         """This covers a learner that never replied, and one that lags by more than the threshold (H-44)."""
-        c, leader = led(3, _replication_lag_threshold=10)
+        cluster, leader = elected_cluster(3, _replication_lag_threshold=10)
         leader.change("dead", AddLearner(member(4)))
-        c.advance(0.5)
+        cluster.advance(0.5)
         self.assertEqual(self.refused(leader, voters(1, 2, 3, 4)), "not_caught_up")
-        add_learners(c, 5)
-        c.cut({1, 2, 3})
+        add_learners(cluster, 5)
+        cluster.cut({1, 2, 3})
         leader.write(*(b"%d" % n for n in range(11)))
         self.assertEqual(self.refused(leader, voters(1, 2, 3, 5)), "not_caught_up")
-        c.heal()
-        c.advance(6.0)
+        cluster.heal()
+        cluster.advance(6.0)
         leader.change("promote", voters(1, 2, 3, 5))
-        c.settle()
+        cluster.settle()
         self.assertIn("promote", leader.done)
 
     def test_absent_learner_does_not_block_a_single_voter(self) -> None:
         """Its promotion is refused, so the cluster stays writable (H-44)."""
-        c, leader = led(1)
+        cluster, leader = elected_cluster(1)
         leader.change("add", AddLearner(member(2)))
-        c.advance(0.5)
+        cluster.advance(0.5)
         self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
         leader.write(b"a")
         self.assertEqual(leader.commands, [b"a"])
 
     def test_change_that_would_lose_the_quorum_is_refused_unless_forced(self) -> None:
         """With one of three voters down, that voter may be removed, but a live one only with ``force`` (H-45)."""
-        c, leader = led(3)
-        c[3].crash()
-        c.advance(3.5)
+        cluster, leader = elected_cluster(3)
+        cluster[3].crash()
+        cluster.advance(3.5)
         self.assertEqual(self.refused(leader, voters(1, 3)), "quorum_at_risk")
         leader.change("right", voters(1, 2))
-        c.advance(0.5)
+        cluster.advance(0.5)
         self.assertIn("right", leader.done)
-        c, leader = led(3)
-        c[3].crash()
-        c.advance(3.5)
+        cluster, leader = elected_cluster(3)
+        cluster[3].crash()
+        cluster.advance(3.5)
         leader.change("forced", voters(1, 3, force=True))
         self.assertTrue(leader.core.membership.joint)
 
     def test_follower_refuses_a_change_and_names_the_leader(self) -> None:
-        c, _ = led(3)
-        c[2].change("there", AddLearner(member(4)))
-        error = c[2].refused["there"]
+        cluster, _ = elected_cluster(3)
+        cluster[2].change("there", AddLearner(member(4)))
+        error = cluster[2].refused["there"]
         assert isinstance(error, NotLeader)
         self.assertEqual(error.leader_id, 1)
 
     def test_change_is_refused_during_a_leadership_transfer(self) -> None:
         """A change would add an entry that the transfer target lacks (H-95)."""
-        c, leader = led(3)
-        c.isolate(1)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
         leader.input("transfer", "t", 2)
         leader.change("change", AddLearner(member(4)))
         self.assertIsInstance(leader.refused["change"], TransferInProgress)
@@ -167,60 +165,60 @@ class ChangeTests(TestCase):
     """Changes go through a joint configuration, which the leader leaves by itself (§6)."""
 
     def test_voter_is_added_through_a_joint_configuration(self) -> None:
-        c, leader = led(3, 4)
+        cluster, leader = elected_cluster(3, 4)
         leader.change("vote", voters(1, 2, 3, 4))
         self.assertEqual((leader.core.membership.voters, leader.core.membership.outgoing), ({1, 2, 3, 4}, {1, 2, 3}))
-        c.advance(0.5)
+        cluster.advance(0.5)
         final = leader.done["vote"]
         self.assertEqual(final, LogId(1, leader.core.last.index))
-        for node in c.nodes.values():
+        for node in cluster.nodes.values():
             self.assertEqual(node.core.committed_membership.voters, {1, 2, 3, 4})
             self.assertFalse(node.core.membership.joint)
-        self.assertEqual(c[4].role, Role.FOLLOWER)
+        self.assertEqual(cluster[4].role, Role.FOLLOWER)
 
     def test_all_voters_can_be_replaced_in_one_change(self) -> None:
         """The old voters learn of their removal, and the new ones elect a leader at once (§6)."""
-        c, leader = led(3, 4, 5, 6)
+        cluster, leader = elected_cluster(3, 4, 5, 6)
         leader.propose(b"before")
         leader.change("swap", voters(4, 5, 6))
-        c.advance(0.5)
+        cluster.advance(0.5)
         self.assertIn("swap", leader.done)
-        self.assertIn(c.leader().id, (4, 5, 6))
-        self.assertEqual([c[n].removed for n in (1, 2, 3)], [True] * 3)
-        c.leader().write(b"after", seconds=0.5)
-        self.assertEqual(c.leader().commands, [b"before", b"after"])
-        self.assertEqual([c[n].core.next_wake for n in (1, 2, 3)], [None] * 3)
+        self.assertIn(cluster.leader().id, (4, 5, 6))
+        self.assertEqual([cluster[n].removed for n in (1, 2, 3)], [True] * 3)
+        cluster.leader().write(b"after", seconds=0.5)
+        self.assertEqual(cluster.leader().commands, [b"before", b"after"])
+        self.assertEqual([cluster[n].core.next_wake for n in (1, 2, 3)], [None] * 3)
 
     def test_retained_voters_become_learners(self) -> None:
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.change("demote", voters(1, 2, retain=True))
-        c.advance(0.5)
+        cluster.advance(0.5)
         self.assertEqual((leader.core.membership.learners, leader.core.membership.tombstones), ({3}, frozenset()))
-        self.assertEqual((c[3].role, c[3].removed), (Role.LEARNER, False))
+        self.assertEqual((cluster[3].role, cluster[3].removed), (Role.LEARNER, False))
         leader.write(b"a", seconds=0.5)
-        self.assertEqual(c[3].commands, [b"a"])
+        self.assertEqual(cluster[3].commands, [b"a"])
 
     def test_learner_with_auto_promote_becomes_a_voter_when_caught_up(self) -> None:
         """It is promoted without a further request, and only once."""
-        c, leader = led(3, _replication_lag_threshold=0)
+        cluster, leader = elected_cluster(3, _replication_lag_threshold=0)
         leader.propose(*(b"%d" % n for n in range(20)))
         leader.change("add", AddLearner(member(4), auto_promote=True))
-        c.advance(1.0)
+        cluster.advance(1.0)
         self.assertEqual(leader.core.membership.voters, {1, 2, 3})
-        c.add_blank(4)
-        c.advance(1.0)
+        cluster.add_blank(4)
+        cluster.advance(1.0)
         self.assertEqual(leader.core.committed_membership.voters, {1, 2, 3, 4})
         self.assertEqual(leader.core.membership.auto_promote, frozenset())
         last = leader.core.last
-        c.advance(5.0)
+        cluster.advance(5.0)
         self.assertEqual(leader.core.last, last)
 
     def test_changed_address_reaches_all_nodes(self) -> None:
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         old = leader.core.membership.members[2].peer_address
         leader.change("move", ChangeAddress(2, "new:1", "new:2"))
-        c.advance(0.5)
-        for node in c.nodes.values():
+        cluster.advance(0.5)
+        for node in cluster.nodes.values():
             self.assertEqual(
                 node.core.membership.members[2], Member(2, b"\x02" * 16, "new:1", "new:2", former_address=old)
             )
@@ -238,152 +236,150 @@ class ChangeTests(TestCase):
         self.assertRaises(ValueError, Membership.decode, twins.encode())
 
     def test_learners_do_not_count_towards_a_quorum(self) -> None:
-        """With five learners but no other voter, the leader can neither commit, serve a read, nor stay leader (J-66)."""
-        c, leader = led(3, 4, 5, 6, 7, 8)
-        c.cut({1, 4, 5, 6, 7, 8}, {2}, {3})
+        """A leader that reaches only learners cannot commit, serve a read, or stay leader (J-66)."""
+        cluster, leader = elected_cluster(3, 4, 5, 6, 7, 8)
+        cluster.cut({1, 4, 5, 6, 7, 8}, {2}, {3})
         commit = leader.core.commit_index
         leader.propose(b"a")
         leader.input("read", "r")
-        c.advance(2.0)
+        cluster.advance(2.0)
         self.assertEqual((leader.core.commit_index, leader.reads), (commit, {}))
-        c.advance(3.0)
+        cluster.advance(3.0)
         self.assertNotEqual(leader.role, Role.LEADER)
 
     def test_removing_one_of_two_voters_needs_both(self) -> None:
         """The removed voter has to acknowledge the change. If it is down, the other cannot continue alone (H-46)."""
-        c, leader = led(2)
+        cluster, leader = elected_cluster(2)
         leader.change("alone", voters(1))
-        c.advance(0.5)
+        cluster.advance(0.5)
         self.assertIn("alone", leader.done)
         leader.write(b"a")
         self.assertEqual(leader.commands, [b"a"])
-        c, leader = led(2)
-        c[2].crash()
+        cluster, leader = elected_cluster(2)
+        cluster[2].crash()
         leader.change("alone", voters(1))
-        c.advance(10.0)
+        cluster.advance(10.0)
         self.assertIsInstance(leader.refused["alone"], OutcomeUnknown)
         self.assertNotEqual(leader.role, Role.LEADER)
 
     def test_change_of_a_deposed_leader_has_an_unknown_outcome(self) -> None:
         """The change was appended, so the next leader may still commit it (J-44, J-45)."""
-        c, leader = led(3)
-        c.isolate(1)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
         leader.change("change", AddLearner(member(4)))
-        c.advance(5.0)
+        cluster.advance(5.0)
         self.assertIsInstance(leader.refused["change"], OutcomeUnknown)
         self.assertNotIn("change", leader.done)
 
     def test_configuration_takes_effect_when_it_is_appended(self) -> None:
         """Both the leader and a follower use it before it is committed (H-53)."""
-        c, leader = led(3, 4)
-        c.hold_transfers = True
+        cluster, leader = elected_cluster(3, 4)
+        cluster.hold_transfers = True
         leader.change("vote", voters(1, 2, 3, 4))
-        c.deliver(*c.sent(AppendRequest, target=2))
-        for node in (leader, c[2]):
+        cluster.deliver(*cluster.sent(AppendRequest, target=2))
+        for node in (leader, cluster[2]):
             self.assertEqual(node.core.membership.outgoing, {1, 2, 3})
             self.assertEqual(node.core.committed_membership.voters, {1, 2, 3})
-        self.assertEqual(c[3].core.membership.voters, {1, 2, 3})
+        self.assertEqual(cluster[3].core.membership.voters, {1, 2, 3})
 
 
 class RemovalTests(TestCase):
     def test_leader_can_remove_itself(self) -> None:
         """It leads until the new configuration is committed, notifies the others, and steps down (H-42)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.change("go", voters(2, 3))
         leader.write(b"meanwhile")
         self.assertIn("go", leader.done)
         self.assertTrue(leader.removed)
         self.assertNotEqual(leader.role, Role.LEADER)
-        self.assertIn(c.leader().id, (2, 3), "one of the others takes over at once")
+        self.assertIn(cluster.leader().id, (2, 3), "one of the others takes over at once")
         for node_id in (2, 3):
-            self.assertEqual(c[node_id].core.committed_membership.voters, {2, 3})
+            self.assertEqual(cluster[node_id].core.committed_membership.voters, {2, 3})
         self.assertIsNone(leader.core.next_wake)
-        c.leader().write(b"after", seconds=0.5)
-        self.assertEqual(c.leader().commands, [b"meanwhile", b"after"])
+        cluster.leader().write(b"after", seconds=0.5)
+        self.assertEqual(cluster.leader().commands, [b"meanwhile", b"after"])
 
     def test_leader_that_removes_itself_under_load_has_a_successor_at_once(self) -> None:
         """Entries after the new configuration could give another voter a longer log than the transfer target (H-42)."""
         for seed in range(20):
-            c, leader = led(3)
+            cluster, leader = elected_cluster(3)
             random = Random(seed)
             leader.change("go", voters(2, 3))
             accepted = 0
-            while c.wire:
+            while cluster.wire:
                 accepted += leader.propose(b"meanwhile") is not None
-                c.deliver(random.choice(c.wire))
-                c.sync()
-            self.assertEqual(len(c.leader().commands), accepted)
+                cluster.deliver(random.choice(cluster.wire))
+                cluster.sync()
+            self.assertEqual(len(cluster.leader().commands), accepted)
             self.assertEqual(len(leader.commands), accepted, "no outcome is unknown")
 
     def test_removed_leader_does_not_count_itself_in_the_new_configuration(self) -> None:
         """Both new voters must have the entry. The leader and one of them are not a majority (H-42)."""
-        c, leader = led(3)
-        c.cut({1, 2}, {3})
+        cluster, leader = elected_cluster(3)
+        cluster.cut({1, 2}, {3})
         leader.change("go", voters(2, 3))
-        c.settle()
+        cluster.settle()
         self.assertTrue(leader.core.membership.joint, "the joint configuration needs both of the new voters")
         self.assertNotIn("go", leader.done)
-        c.heal()
-        c.advance(6.0)
+        cluster.heal()
+        cluster.advance(6.0)
         self.assertIn("go", leader.done)
 
     def test_leader_can_demote_itself_to_a_learner(self) -> None:
         """With ``retain`` it remains a member and keeps receiving entries (H-42)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.change("demote", voters(2, 3, retain=True))
-        c.advance(1.0)
+        cluster.advance(1.0)
         self.assertEqual((leader.role, leader.removed), (Role.LEARNER, False))
-        c.leader().write(b"a", seconds=0.5)
+        cluster.leader().write(b"a", seconds=0.5)
         self.assertEqual(leader.commands, [b"a"])
 
     def test_removed_node_learns_of_its_removal(self) -> None:
         """The leader sends it the commit of its removal, and then stops sending to it (H-47)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.change("remove", voters(1, 2))
-        c.advance(1.0)
-        self.assertTrue(c[3].removed)
+        cluster.advance(1.0)
+        self.assertTrue(cluster[3].removed)
         self.assertEqual(set(leader.core.progress()), {2})
-        c.advance(10.0)
+        cluster.advance(10.0)
         self.assertEqual((leader.role, leader.core.term), (Role.LEADER, 1))
 
     def test_removed_node_that_missed_its_removal_does_not_disrupt_the_cluster(self) -> None:
-        """It was removed during a partition and asks for votes afterwards, but the term stays the same (H-47, H-10,
-        J-65).
-        """
+        """It asks for votes when its partition heals, but the term stays the same (H-47, H-10, J-65)."""
         for prevote in (True, False):
-            c, leader = led(3, enable_prevote=prevote)
-            c.isolate(3)
+            cluster, leader = elected_cluster(3, enable_prevote=prevote)
+            cluster.isolate(3)
             leader.change("remove", voters(1, 2))
-            c.advance(5.0)
+            cluster.advance(5.0)
             self.assertIn("remove", leader.done)
-            c.heal()
-            c.advance(30.0)
-            self.assertEqual((leader.role, leader.core.term, c[2].core.term), (Role.LEADER, 1, 1), prevote)
+            cluster.heal()
+            cluster.advance(30.0)
+            self.assertEqual((leader.role, leader.core.term, cluster[2].core.term), (Role.LEADER, 1, 1), prevote)
             self.assertEqual(set(leader.core.progress()), {2})
 
     def test_restarted_removed_node_does_not_disrupt_the_cluster(self) -> None:
         """Its log records its removal, so it takes no part in elections (J-65)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.change("remove", voters(1, 2))
-        c.advance(1.0)
-        c[3].restart()
-        c.advance(30.0)
-        self.assertIn(3, c[3].core.membership.tombstones)
-        self.assertEqual((leader.role, leader.core.term, c[2].core.term), (Role.LEADER, 1, 1))
+        cluster.advance(1.0)
+        cluster[3].restart()
+        cluster.advance(30.0)
+        self.assertIn(3, cluster[3].core.membership.tombstones)
+        self.assertEqual((leader.role, leader.core.term, cluster[2].core.term), (Role.LEADER, 1, 1))
 
     def test_isolated_leader_that_was_removed_steps_down_and_fails_reads(self) -> None:
         """It steps down because it has no quorum (H-48)."""
-        c, leader = led(3)
-        c.isolate(1)
-        c.elect(2)
-        c[2].change("remove", voters(2, 3))
-        c.settle()
-        self.assertIn("remove", c[2].done)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
+        cluster.elect(2)
+        cluster[2].change("remove", voters(2, 3))
+        cluster.settle()
+        self.assertIn("remove", cluster[2].done)
         leader.input("read", "r")
         leader.propose(b"lost")
-        c.advance(4.0)
+        cluster.advance(4.0)
         self.assertNotEqual(leader.role, Role.LEADER)
         self.assertIsInstance(leader.refused["r"], NotLeader)
-        c.heal()
-        c.advance(20.0)
-        self.assertEqual((c[2].role, c[2].core.term), (Role.LEADER, 2))
+        cluster.heal()
+        cluster.advance(20.0)
+        self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.LEADER, 2))

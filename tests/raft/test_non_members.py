@@ -43,19 +43,19 @@ def state(node: Node) -> object:
 
 
 class TermTests(TestCase):
-    def refused(self, c: CoreCluster, target: int, message: object) -> None:
-        before = state(c[target])
+    def refused(self, cluster: CoreCluster, target: int, message: object) -> None:
+        before = state(cluster[target])
         with self.assertRaises(InvalidMessage):
-            c[target].core.request("token", NON_MEMBER, message, c.now)  # type: ignore[arg-type]
-        self.assertEqual(before, state(c[target]))
+            cluster[target].core.request("token", NON_MEMBER, message, cluster.now)  # type: ignore[arg-type]
+        self.assertEqual(before, state(cluster[target]))
 
     def test_non_member_cannot_exhaust_the_terms(self) -> None:
         """One message with the maximum term would prevent elections forever, even after a restart."""
-        c = CoreCluster(3)
-        leader = c.elect(1)
+        cluster = CoreCluster(3)
+        leader = cluster.elect(1)
         last = leader.core.last
         for term in (leader.core.term + MAX_TERM_JUMP + 1, MAX_TERM):
-            for target in c.nodes:
+            for target in cluster.nodes:
                 for message in (
                     VoteRequest(term, LogId(term, 99), 1),
                     VoteRequest(term, LogId(term, 99), 1, transfer=True),
@@ -65,159 +65,161 @@ class TermTests(TestCase):
                     TimeoutNowRequest(term),
                     ReadIndexRequest(term, 1),
                 ):
-                    self.refused(c, target, message)
+                    self.refused(cluster, target, message)
                 with self.assertRaises(InvalidMessage):
-                    c[target].core.snapshot_offered(NON_MEMBER, term, LogId(term, 99), c.now)
-        c.advance(5)
+                    cluster[target].core.snapshot_offered(NON_MEMBER, term, LogId(term, 99), cluster.now)
+        cluster.advance(5)
         self.assertEqual((leader.role, leader.core.term), (Role.LEADER, 1))
         leader.propose(b"x")
-        c.advance(1)
-        self.assertEqual([node.commands for node in c.nodes.values()], [[b"x"]] * 3)
+        cluster.advance(1)
+        self.assertEqual([node.commands for node in cluster.nodes.values()], [[b"x"]] * 3)
 
     def test_non_member_with_a_plausible_term_gets_votes_and_can_lead(self) -> None:
         """A voter that lags behind may not know its new leader yet."""
-        c = CoreCluster(3)
-        self.assertTrue(c.ask(1, NON_MEMBER, VoteRequest(MAX_TERM_JUMP, CONFIG, 1)).granted)
-        self.assertEqual(c.ask(1, NON_MEMBER, HeartbeatRequest(MAX_TERM_JUMP, 0, 1)).term, MAX_TERM_JUMP)
+        cluster = CoreCluster(3)
+        self.assertTrue(cluster.send_request(1, NON_MEMBER, VoteRequest(MAX_TERM_JUMP, CONFIG, 1)).granted)
+        self.assertEqual(cluster.send_request(1, NON_MEMBER, HeartbeatRequest(MAX_TERM_JUMP, 0, 1)).term, MAX_TERM_JUMP)
         entry = Entry.make(2, MAX_TERM_JUMP, EntryKind.COMMAND, b"x")
-        self.assertTrue(c.ask(1, NON_MEMBER, AppendRequest(MAX_TERM_JUMP, 1, 0, CONFIG, (entry,), 2)).success)
-        self.assertEqual((c[1].core.leader_id, c[1].commands), (NON_MEMBER, [b"x"]))
+        self.assertTrue(
+            cluster.send_request(1, NON_MEMBER, AppendRequest(MAX_TERM_JUMP, 1, 0, CONFIG, (entry,), 2)).success
+        )
+        self.assertEqual((cluster[1].core.leader_id, cluster[1].commands), (NON_MEMBER, [b"x"]))
 
     def test_any_term_is_accepted_from_a_member(self) -> None:
-        c = CoreCluster(3)
-        self.assertTrue(c.ask(1, 2, VoteRequest(MAX_TERM - 1, CONFIG, 1)).granted)
-        self.assertEqual(c.ask(1, 3, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
-        c = CoreCluster(3)
-        c.elect(2).input("heartbeat")
-        request = c.sent(HeartbeatRequest, target=1)[0].message
-        c[2].input("response", 1, request, HeartbeatReply(MAX_TERM, request.round, 0, 0))
-        self.assertEqual((c[2].role, c[2].core.term), (Role.FOLLOWER, MAX_TERM))
+        cluster = CoreCluster(3)
+        self.assertTrue(cluster.send_request(1, 2, VoteRequest(MAX_TERM - 1, CONFIG, 1)).granted)
+        self.assertEqual(cluster.send_request(1, 3, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
+        cluster = CoreCluster(3)
+        cluster.elect(2).input("heartbeat")
+        request = cluster.sent(HeartbeatRequest, target=1)[0].message
+        cluster[2].input("response", 1, request, HeartbeatReply(MAX_TERM, request.round, 0, 0))
+        self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.FOLLOWER, MAX_TERM))
 
     def test_newly_added_node_follows_its_leader_at_any_term(self) -> None:
         """The node has no configuration yet, so it knows no members. It still refuses to vote in a far higher term."""
-        c = CoreCluster(3, terms={1: MAX_TERM - 9, 2: MAX_TERM - 9, 3: MAX_TERM - 9}, logs={})
-        leader = c.elect(1)
-        c.settle()
-        c.add_blank(4)
-        self.refused(c, 4, VoteRequest(MAX_TERM - 8, LogId(1, 9), 1))
+        cluster = CoreCluster(3, terms={1: MAX_TERM - 9, 2: MAX_TERM - 9, 3: MAX_TERM - 9}, logs={})
+        leader = cluster.elect(1)
+        cluster.settle()
+        cluster.add_blank(4)
+        self.refused(cluster, 4, VoteRequest(MAX_TERM - 8, LogId(1, 9), 1))
         leader.change("add", AddLearner(member(4)))
-        c.advance(1)
-        self.assertEqual(c[4].core.term, leader.core.term)
-        self.assertEqual(c[4].core.last, leader.core.last)
+        cluster.advance(1)
+        self.assertEqual(cluster[4].core.term, leader.core.term)
+        self.assertEqual(cluster[4].core.last, leader.core.last)
 
     def test_learner_with_a_term_from_a_non_member_does_not_depose_the_leader(self) -> None:
         """Otherwise anyone who reaches a blank node before its leader does could use it to disable the cluster."""
-        c = CoreCluster(3)
-        leader = c.elect(1)
-        c.add_blank(4)
-        c.ask(4, NON_MEMBER, HeartbeatRequest(MAX_TERM, 0, 1))
-        self.assertEqual(c[4].core.term, MAX_TERM)
+        cluster = CoreCluster(3)
+        leader = cluster.elect(1)
+        cluster.add_blank(4)
+        cluster.send_request(4, NON_MEMBER, HeartbeatRequest(MAX_TERM, 0, 1))
+        self.assertEqual(cluster[4].core.term, MAX_TERM)
         leader.change("add", AddLearner(member(4)))
-        c.advance(5)
-        self.assertEqual({node.core.term for node in c.nodes.values() if node.id < 4}, {1})
+        cluster.advance(5)
+        self.assertEqual({node.core.term for node in cluster.nodes.values() if node.id < 4}, {1})
         self.assertEqual((leader.role, leader.done["add"]), (Role.LEADER, LogId(1, 3)))
 
 
 class TransferTests(TestCase):
     def test_transfer_vote_from_a_non_member_is_refused(self) -> None:
         """A transfer vote bypasses leader stickiness, so only members may ask for one (H-09)."""
-        c = CoreCluster(3)
-        leader = c.elect(1)
-        c.settle()
+        cluster = CoreCluster(3)
+        leader = cluster.elect(1)
+        cluster.settle()
         request = VoteRequest(2, LogId(5, 99), 1, transfer=True)
         for target in (1, 2):
-            before = state(c[target])
-            reply = c.ask(target, NON_MEMBER, request)
+            before = state(cluster[target])
+            reply = cluster.send_request(target, NON_MEMBER, request)
             self.assertEqual(reply, VoteReply(1, 1, False, False))
-            self.assertEqual(before, state(c[target]))
-        self.assertTrue(c.ask(2, 3, request).granted)
+            self.assertEqual(before, state(cluster[target]))
+        self.assertTrue(cluster.send_request(2, 3, request).granted)
         self.assertEqual(leader.role, Role.LEADER)
 
 
 class ClaimTests(TestCase):
-    """A message that violates an invariant stops the node if a member sent it, and is refused otherwise (H-05, J-28,
-    H-25).
-    """
+    """A non-member that violates an invariant is refused, and does not stop the node (H-05, J-28, H-25)."""
 
     def setUp(self) -> None:
-        self.c = CoreCluster(3)
-        self.leader = self.c.elect(1)
+        self.cluster = CoreCluster(3)
+        self.leader = self.cluster.elect(1)
         self.leader.propose(b"x")
-        self.c.advance(1)
+        self.cluster.advance(1)
 
     def test_non_member_claiming_to_be_a_second_leader_is_refused(self) -> None:
-        c, last = self.c, self.leader.core.last
+        cluster, last = self.cluster, self.leader.core.last
         for target in (1, 2):
-            before = state(c[target])
+            before = state(cluster[target])
             for message in (HeartbeatRequest(1, 0, 1), AppendRequest(1, 1, 0, last, (), 0)):
                 with self.assertRaises(InvalidMessage):
-                    c[target].core.request("token", NON_MEMBER, message, c.now)
+                    cluster[target].core.request("token", NON_MEMBER, message, cluster.now)
             with self.assertRaises(InvalidMessage):
-                c[target].core.snapshot_offered(NON_MEMBER, 1, LogId(1, 99), c.now)
-            self.assertEqual(before, state(c[target]))
+                cluster[target].core.snapshot_offered(NON_MEMBER, 1, LogId(1, 99), cluster.now)
+            self.assertEqual(before, state(cluster[target]))
         with self.assertRaises(InvariantBroken):
-            c.ask(2, 3, HeartbeatRequest(1, 0, 1))
+            cluster.send_request(2, 3, HeartbeatRequest(1, 0, 1))
 
     def test_non_member_contradicting_a_committed_entry_is_refused(self) -> None:
-        c, last = self.c, self.leader.core.last
+        cluster, last = self.cluster, self.leader.core.last
         forged = Entry.make(last.index, 2, EntryKind.COMMAND, b"forged")
         for target in (1, 2):
-            before = state(c[target])
+            before = state(cluster[target])
             for message in (
                 AppendRequest(2, 1, 0, LogId(2, last.index), (), 0),
                 AppendRequest(2, 1, 0, LogId(1, last.index - 1), (forged,), 0),
             ):
                 with self.assertRaises(InvalidMessage):
-                    c[target].core.request("token", NON_MEMBER, message, c.now)
+                    cluster[target].core.request("token", NON_MEMBER, message, cluster.now)
             with self.assertRaises(InvalidMessage):
-                c[target].core.snapshot_offered(NON_MEMBER, 2, LogId(2, last.index), c.now)
-            self.assertEqual(before, state(c[target]))
+                cluster[target].core.snapshot_offered(NON_MEMBER, 2, LogId(2, last.index), cluster.now)
+            self.assertEqual(before, state(cluster[target]))
 
     def test_real_leader_replaces_a_non_member_that_claimed_its_term(self) -> None:
         """The follower drops the non-member's entries, because they have the same positions as the real ones."""
-        c, last = self.c, self.leader.core.last
+        cluster, last = self.cluster, self.leader.core.last
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, b"forged")
-        self.assertTrue(c.ask(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0)).success)
-        self.assertEqual((c[3].core.leader_id, c[3].core.last), (NON_MEMBER, LogId(2, last.index + 1)))
+        self.assertTrue(cluster.send_request(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0)).success)
+        self.assertEqual((cluster[3].core.leader_id, cluster[3].core.last), (NON_MEMBER, LogId(2, last.index + 1)))
         self.leader.crash()
         self.leader.start()
-        c.elect(2)
-        self.assertEqual((c[3].core.leader_id, c[3].core.term), (2, 2))
-        c[2].propose(b"y")
-        c.advance(1)
-        self.assertEqual([node.commands for node in c.nodes.values()], [[b"x", b"y"]] * 3)
+        cluster.elect(2)
+        self.assertEqual((cluster[3].core.leader_id, cluster[3].core.term), (2, 2))
+        cluster[2].propose(b"y")
+        cluster.advance(1)
+        self.assertEqual([node.commands for node in cluster.nodes.values()], [[b"x", b"y"]] * 3)
 
     def test_entries_of_the_real_leader_survive_an_append_from_a_non_member(self) -> None:
         """After a restart, a member does not know the leader of its term, and may not know the commit index."""
         for knows_commit, forges in product((False, True), repeat=2):
             with self.subTest(knows_commit=knows_commit, forges=forges):
-                c = CoreCluster(3)
-                leader = c.elect(1, settle=knows_commit)
+                cluster = CoreCluster(3)
+                leader = cluster.elect(1, settle=knows_commit)
                 leader.write(*[b"x"] * knows_commit)
-                c[3].restart()
-                last = c[3].core.last
-                self.assertEqual((leader.core.commit_index, c[3].core.commit_index > 1), (last.index, knows_commit))
+                cluster[3].restart()
+                last = cluster[3].core.last
+                self.assertEqual(
+                    (leader.core.commit_index, cluster[3].core.commit_index > 1), (last.index, knows_commit)
+                )
                 forged = (Entry.make(last.index + 1, 1, EntryKind.COMMAND, b"forged"),) if forges else ()
-                self.assertTrue(c.ask(3, NON_MEMBER, AppendRequest(1, 1, 0, last, forged, 0)).success)
-                c.ask(3, 1, HeartbeatRequest(1, 0, 9))
-                self.assertEqual((c[3].core.leader_id, c[3].core.last), (1, last))
+                self.assertTrue(cluster.send_request(3, NON_MEMBER, AppendRequest(1, 1, 0, last, forged, 0)).success)
+                cluster.send_request(3, 1, HeartbeatRequest(1, 0, 9))
+                self.assertEqual((cluster[3].core.leader_id, cluster[3].core.last), (1, last))
 
     def test_entries_of_a_non_member_are_dropped_even_after_it_goes_silent(self) -> None:
-        c, last = self.c, self.leader.core.last
+        cluster, last = self.cluster, self.leader.core.last
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, b"forged")
-        c.isolate(3)
+        cluster.isolate(3)
         for _ in range(2):
-            c.ask(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0))
-            c.advance(c.config.election_timeout_max)
-        self.assertIsNone(c[3].core.leader_id)
-        c.ask(3, 2, HeartbeatRequest(2, 0, 1))
-        self.assertEqual(c[3].core.last, last)
+            cluster.send_request(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0))
+            cluster.advance(cluster.config.election_timeout_max)
+        self.assertIsNone(cluster[3].core.leader_id)
+        cluster.send_request(3, 2, HeartbeatRequest(2, 0, 1))
+        self.assertEqual(cluster[3].core.last, last)
 
     def test_cluster_time_from_a_non_member_is_dropped_with_its_entries(self) -> None:
         """The entries are truncated when a member turns out to lead the term."""
-        c = self.c
-        last, before = c[3].core.last, c[3].core.elapsed_ms
+        cluster = self.cluster
+        last, before = cluster[3].core.last, cluster[3].core.elapsed_ms
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, elapsed_ms=1 << 50)
-        c.ask(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0))
-        c.ask(3, 2, HeartbeatRequest(2, 0, 1))
-        self.assertEqual((c[3].core.last, c[3].core.elapsed_ms), (last, before))
+        cluster.send_request(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0))
+        cluster.send_request(3, 2, HeartbeatRequest(2, 0, 1))
+        self.assertEqual((cluster[3].core.last, cluster[3].core.elapsed_ms), (last, before))

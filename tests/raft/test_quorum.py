@@ -40,13 +40,15 @@ class QuorumTests(TestCase):
 
     def test_agreed_index_is_the_highest_index_reached_by_a_quorum(self) -> None:
         """This is checked for every configuration and many combinations of match indexes (J-64)."""
-        reached = {(), *permutations((1, 2, 3, 4, 5)), *product((0, 3, 9), repeat=5)} - {()}
+        cases = []
+        for indexes in (*permutations((1, 2, 3, 4, 5)), *product((0, 3, 9), repeat=5)):
+            match = dict(zip(IDS, indexes, strict=True))
+            cases.append((match, {ids: min(match[node_id] for node_id in ids) for ids in SETS if ids}))
         for membership in CONFIGURATIONS:
             quorums = [ids for ids in SETS if is_quorum(membership, ids)]
             minimal = [ids for ids in quorums if not any(other < ids for other in quorums)]
-            for indexes in reached:
-                expected = max(min(indexes[node_id - 1] for node_id in ids) for ids in minimal)
-                match = dict(zip(IDS, indexes, strict=True))
+            for match, reached_by in cases:
+                expected = max(reached_by[ids] for ids in minimal)
                 if agreed_index(membership, match) != expected:
                     self.fail(f"{membership}: {match}")
 

@@ -16,174 +16,174 @@ from zlayer_consensus.raft import (
 class QuorumCheckTests(TestCase):
     def test_leader_without_a_majority_steps_down(self) -> None:
         """It does so after an election timeout and at most one heartbeat interval, and not before (H-08)."""
-        c = CoreCluster(5, leader=1)
-        c.cut({1, 2}, {3, 4, 5})
-        c.advance(2.5)
-        self.assertEqual(c[1].role, Role.LEADER)
-        c.advance(1.0)
-        self.assertNotEqual(c[1].role, Role.LEADER)
-        c.advance(3.0)
-        self.assertIn(c.leader().id, (3, 4, 5))
+        cluster = CoreCluster(5, leader=1)
+        cluster.cut({1, 2}, {3, 4, 5})
+        cluster.advance(2.5)
+        self.assertEqual(cluster[1].role, Role.LEADER)
+        cluster.advance(1.0)
+        self.assertNotEqual(cluster[1].role, Role.LEADER)
+        cluster.advance(3.0)
+        self.assertIn(cluster.leader().id, (3, 4, 5))
 
     def test_leader_with_a_majority_stays(self) -> None:
         """Losing two of five voters is no reason to step down (H-08)."""
-        c = CoreCluster(5, leader=1)
-        c.cut({1, 2, 3}, {4}, {5})
-        c.advance(60.0)
-        self.assertEqual((c[1].role, c[1].core.term), (Role.LEADER, 1))
+        cluster = CoreCluster(5, leader=1)
+        cluster.cut({1, 2, 3}, {4}, {5})
+        cluster.advance(60.0)
+        self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
 
     def test_five_nodes_connected_in_a_line_elect_a_stable_leader(self) -> None:
         """Each node reaches only its neighbors. The first leader is at one end, so it has no majority (H-08)."""
-        c = CoreCluster(5)
-        c.elect(1).write(b"a")
-        c.cut()
+        cluster = CoreCluster(5)
+        cluster.elect(1).write(b"a")
+        cluster.cut()
         for a, b in ((1, 2), (2, 3), (3, 4), (4, 5)):
-            c.cut_links -= {(a, b), (b, a)}
-        c.advance(60.0)
-        self.assertIn(c.leader().id, (2, 3, 4))
-        self.assertTrue(c.leader().core.leads)
-        term = c.leader().core.term
-        c.advance(60.0)
-        self.assertEqual(c.leader().core.term, term, "the elections do not end")
+            cluster.cut_links -= {(a, b), (b, a)}
+        cluster.advance(60.0)
+        self.assertIn(cluster.leader().id, (2, 3, 4))
+        self.assertTrue(cluster.leader().core.leads)
+        term = cluster.leader().core.term
+        cluster.advance(60.0)
+        self.assertEqual(cluster.leader().core.term, term, "the elections do not end")
         self.assertLess(term, 12)
 
     def test_leader_stays_when_it_reaches_only_one_of_two_followers(self) -> None:
         """Node 2 still hears from the leader, so node 3 cannot win an election (H-08)."""
-        c = CoreCluster(3, leader=1)
-        c.cut_link(1, 3)
-        c.advance(60.0)
-        self.assertEqual((c[1].role, c[1].core.term, c[2].core.leader_id), (Role.LEADER, 1, 1))
-        c[1].propose(b"a")
-        c.advance(0.1)
-        self.assertEqual(c[2].commands, [b"a"])
+        cluster = CoreCluster(3, leader=1)
+        cluster.cut_link(1, 3)
+        cluster.advance(60.0)
+        self.assertEqual((cluster[1].role, cluster[1].core.term, cluster[2].core.leader_id), (Role.LEADER, 1, 1))
+        cluster[1].propose(b"a")
+        cluster.advance(0.1)
+        self.assertEqual(cluster[2].commands, [b"a"])
 
     def test_leader_that_cannot_receive_is_replaced(self) -> None:
         """Its heartbeats keep the others from campaigning, so it has to step down when it gets no replies (H-12)."""
-        c = CoreCluster(3, leader=1)
-        c.cut_link(2, 1, both=False)
-        c.cut_link(3, 1, both=False)
-        c.advance(15.0)
-        self.assertIn(c.leader().id, (2, 3))
-        term = c.leader().core.term
-        c.advance(60.0)
-        self.assertEqual(c.leader().core.term, term)
+        cluster = CoreCluster(3, leader=1)
+        cluster.cut_link(2, 1, both=False)
+        cluster.cut_link(3, 1, both=False)
+        cluster.advance(15.0)
+        self.assertIn(cluster.leader().id, (2, 3))
+        term = cluster.leader().core.term
+        cluster.advance(60.0)
+        self.assertEqual(cluster.leader().core.term, term)
 
     def test_leader_that_cannot_send_is_replaced(self) -> None:
         """The others elect a new leader, which then stays (H-12)."""
-        c = CoreCluster(3, leader=1)
-        c.cut_link(1, 2, both=False)
-        c.cut_link(1, 3, both=False)
-        c.advance(15.0)
-        self.assertIn(c.leader().id, (2, 3))
-        term = c.leader().core.term
-        c.advance(60.0)
-        self.assertEqual((c.leader().core.term, c[1].role is Role.LEADER), (term, False))
+        cluster = CoreCluster(3, leader=1)
+        cluster.cut_link(1, 2, both=False)
+        cluster.cut_link(1, 3, both=False)
+        cluster.advance(15.0)
+        self.assertIn(cluster.leader().id, (2, 3))
+        term = cluster.leader().core.term
+        cluster.advance(60.0)
+        self.assertEqual((cluster.leader().core.term, cluster[1].role is Role.LEADER), (term, False))
 
     def test_follower_that_cannot_receive_does_not_disrupt_the_cluster(self) -> None:
         """Its repeated pre-votes are refused, so no term changes (H-12)."""
-        c = CoreCluster(3, leader=1)
-        c.cut_link(1, 3, both=False)
-        c.cut_link(2, 3, both=False)
-        c.advance(60.0)
-        self.assertEqual((c[1].role, c[1].core.term, c[3].core.term), (Role.LEADER, 1, 1))
+        cluster = CoreCluster(3, leader=1)
+        cluster.cut_link(1, 3, both=False)
+        cluster.cut_link(2, 3, both=False)
+        cluster.advance(60.0)
+        self.assertEqual((cluster[1].role, cluster[1].core.term, cluster[3].core.term), (Role.LEADER, 1, 1))
 
     def test_quorum_check_timer_starts_when_the_leader_is_elected(self) -> None:
         """A leader that is elected after a long silence must not be deposed at once by its own check (J-14)."""
-        c = CoreCluster(3, leader=1)
-        c.sleep(100.0)
-        c[2].input("campaign")
-        c.settle()
-        self.assertEqual(c[2].role, Role.LEADER)
-        c.isolate(2)
-        c.advance(1.0)
-        self.assertEqual(c[2].role, Role.LEADER)
+        cluster = CoreCluster(3, leader=1)
+        cluster.sleep(100.0)
+        cluster[2].input("campaign")
+        cluster.settle()
+        self.assertEqual(cluster[2].role, Role.LEADER)
+        cluster.isolate(2)
+        cluster.advance(1.0)
+        self.assertEqual(cluster[2].role, Role.LEADER)
 
     def test_healthy_cluster_keeps_its_leader(self) -> None:
         """No role, term or leader changes in two minutes (J-15)."""
-        c = CoreCluster(5, leader=1)
-        c.advance(1.0)
-        for node in c.nodes.values():
+        cluster = CoreCluster(5, leader=1)
+        cluster.advance(1.0)
+        for node in cluster.nodes.values():
             node.changes.clear()
-        c.advance(120.0)
-        self.assertEqual([node.changes for node in c.nodes.values()], [[]] * 5)
+        cluster.advance(120.0)
+        self.assertEqual([node.changes for node in cluster.nodes.values()], [[]] * 5)
 
     def test_leader_reports_why_it_stepped_down(self) -> None:
-        c = CoreCluster(3, leader=1)
-        c.isolate(1)
-        c.advance(4.0)
-        self.assertEqual(c[1].stepped_down, [SteppedDown("no_quorum")])
+        cluster = CoreCluster(3, leader=1)
+        cluster.isolate(1)
+        cluster.advance(4.0)
+        self.assertEqual(cluster[1].stepped_down, [SteppedDown("no_quorum")])
 
-        c = CoreCluster(3, leader=1)
-        c[1].hold_disk = True
-        c[1].propose(b"a")
-        c.advance(4.0)
-        self.assertEqual(c[1].stepped_down, [SteppedDown("disk_stalled")])
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].hold_disk = True
+        cluster[1].propose(b"a")
+        cluster.advance(4.0)
+        self.assertEqual(cluster[1].stepped_down, [SteppedDown("disk_stalled")])
 
-        c = CoreCluster(3, leader=1)
-        c[1].input("transfer", "t", 2)
-        c.settle()
-        self.assertEqual(c[1].stepped_down, [SteppedDown("transferred", 2)])
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].input("transfer", "t", 2)
+        cluster.settle()
+        self.assertEqual(cluster[1].stepped_down, [SteppedDown("transferred", 2)])
 
-        c = CoreCluster(3, leader=1)
-        c[1].change("c", ChangeVoters(frozenset({2, 3})))
-        c.settle()
-        self.assertEqual(c[1].stepped_down, [SteppedDown("no_voter")])
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].change("c", ChangeVoters(frozenset({2, 3})))
+        cluster.settle()
+        self.assertEqual(cluster[1].stepped_down, [SteppedDown("no_voter")])
 
-        c = CoreCluster(3, leader=1)
-        c[1].input("request", 99, 3, HeartbeatRequest(7, 0, 1))
-        self.assertEqual(c[1].stepped_down, [SteppedDown("newer_term", 3)])
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].input("request", 99, 3, HeartbeatRequest(7, 0, 1))
+        self.assertEqual(cluster[1].stepped_down, [SteppedDown("newer_term", 3)])
 
     def test_leader_with_stalled_disk_stays_if_the_others_are_not_a_majority(self) -> None:
         """The leader is the only voter, or one of two, so no other node could take over."""
         for size in (1, 2):
-            c = CoreCluster(size, leader=1)
-            c.advance(1.0)
-            c[1].hold_disk = True
-            c[1].propose(b"a")
-            c.advance(60.0)
-            self.assertEqual((c[1].role, c[1].core.term), (Role.LEADER, 1))
-            c[1].hold_disk = False
-            c.settle()
-            self.assertEqual(c[1].commands, [b"a"])
+            cluster = CoreCluster(size, leader=1)
+            cluster.advance(1.0)
+            cluster[1].hold_disk = True
+            cluster[1].propose(b"a")
+            cluster.advance(60.0)
+            self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
+            cluster[1].hold_disk = False
+            cluster.settle()
+            self.assertEqual(cluster[1].commands, [b"a"])
 
 
 class PauseTests(TestCase):
     def test_paused_follower_does_not_campaign_at_once(self) -> None:
         """After a pause, it first gives waiting messages time to arrive (H-14)."""
-        c = CoreCluster(3, leader=1)
-        c.sleep(10.0)
-        c[2].input("tick")
-        self.assertEqual(c[2].role, Role.FOLLOWER)
-        c.advance(0.0)
-        self.assertEqual(c[2].core.term, 1)
+        cluster = CoreCluster(3, leader=1)
+        cluster.sleep(10.0)
+        cluster[2].input("tick")
+        self.assertEqual(cluster[2].role, Role.FOLLOWER)
+        cluster.advance(0.0)
+        self.assertEqual(cluster[2].core.term, 1)
 
     def test_paused_leader_steps_down_before_sending_heartbeats(self) -> None:
         """After a pause longer than an election timeout, it cannot assume that it has a quorum (H-14)."""
-        c = CoreCluster(3, leader=1)
-        c.advance(0.1)
-        c.isolate(1)
-        c.sleep(10.0)
-        c[1].input("tick")
-        self.assertEqual(c[1].role, Role.FOLLOWER)
-        self.assertEqual(c.sent(HeartbeatRequest, source=1), [])
+        cluster = CoreCluster(3, leader=1)
+        cluster.advance(0.1)
+        cluster.isolate(1)
+        cluster.sleep(10.0)
+        cluster[1].input("tick")
+        self.assertEqual(cluster[1].role, Role.FOLLOWER)
+        self.assertEqual(cluster.sent(HeartbeatRequest, source=1), [])
 
     def test_late_tick_sends_only_one_round_of_heartbeats(self) -> None:
         """The heartbeats that were missed during the pause are not made up for (H-14)."""
-        c = CoreCluster(3, leader=1)
-        c.advance(0.1)
-        c.sleep(2.8)
-        c[1].input("tick")
-        self.assertEqual(len(c.sent(HeartbeatRequest, source=1)), 2)
-        wake = c[1].core.next_wake
+        cluster = CoreCluster(3, leader=1)
+        cluster.advance(0.1)
+        cluster.sleep(2.8)
+        cluster[1].input("tick")
+        self.assertEqual(len(cluster.sent(HeartbeatRequest, source=1)), 2)
+        wake = cluster[1].core.next_wake
         assert wake is not None
-        self.assertAlmostEqual(wake, c.now + 0.2)
+        self.assertAlmostEqual(wake, cluster.now + 0.2)
 
     def test_clock_that_goes_backwards_is_ignored(self) -> None:
         """A ``now`` that is earlier than the previous one is treated as the previous one (H-14)."""
-        c = CoreCluster(3, leader=1)
-        wake = c[1].core.next_wake
-        c[1].core.tick(c.now - 1000.0)
-        self.assertEqual((c[1].core.next_wake, c[1].role), (wake, Role.LEADER))
+        cluster = CoreCluster(3, leader=1)
+        wake = cluster[1].core.next_wake
+        cluster[1].core.tick(cluster.now - 1000.0)
+        self.assertEqual((cluster[1].core.next_wake, cluster[1].role), (wake, Role.LEADER))
 
 
 class StalledDiskTests(TestCase):
@@ -191,58 +191,60 @@ class StalledDiskTests(TestCase):
 
     def test_leader_with_stalled_disk_steps_down_if_the_others_make_progress(self) -> None:
         """It does so after an election timeout, and not before (S-21)."""
-        c = CoreCluster(3, leader=1)
-        c[1].hold_disk = True
-        c[1].propose(b"a")
-        c.advance(2.5)
-        self.assertEqual((c[1].role, c[2].commands), (Role.LEADER, [b"a"]), "the others commit without its disk")
-        c.advance(1.0)
-        self.assertNotEqual(c[1].role, Role.LEADER)
-        c.advance(5.0)
-        self.assertIn(c.leader().id, (2, 3))
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].hold_disk = True
+        cluster[1].propose(b"a")
+        cluster.advance(2.5)
+        self.assertEqual(
+            (cluster[1].role, cluster[2].commands), (Role.LEADER, [b"a"]), "the others commit without its disk"
+        )
+        cluster.advance(1.0)
+        self.assertNotEqual(cluster[1].role, Role.LEADER)
+        cluster.advance(5.0)
+        self.assertIn(cluster.leader().id, (2, 3))
 
     def test_former_leader_does_not_campaign_until_a_write_completes(self) -> None:
-        c = CoreCluster(3, leader=1)
-        c[1].hold_disk = True
-        c[1].propose(b"a")
-        c.advance(3.5)
-        c[1].input("campaign")
-        self.assertEqual(c[1].role, Role.FOLLOWER)
-        c.isolate(1)
-        c.advance(20.0)
-        self.assertEqual(c[1].role, Role.FOLLOWER)
-        c[1].hold_disk = False
-        c.advance(5.0)
-        self.assertEqual(c[1].role, Role.PRE_CANDIDATE)
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].hold_disk = True
+        cluster[1].propose(b"a")
+        cluster.advance(3.5)
+        cluster[1].input("campaign")
+        self.assertEqual(cluster[1].role, Role.FOLLOWER)
+        cluster.isolate(1)
+        cluster.advance(20.0)
+        self.assertEqual(cluster[1].role, Role.FOLLOWER)
+        cluster[1].hold_disk = False
+        cluster.advance(5.0)
+        self.assertEqual(cluster[1].role, Role.PRE_CANDIDATE)
 
     def test_leader_with_stalled_disk_stays_if_the_others_lack_the_entries_too(self) -> None:
         """The disk of a follower stalls as well, so no other leader could commit either."""
-        c = CoreCluster(3, leader=1)
-        c[1].hold_disk = c[2].hold_disk = True
-        c[1].propose(b"a")
-        c.advance(20.0)
-        self.assertEqual((c[1].role, c[3].commands), (Role.LEADER, []))
-        c[1].hold_disk = False
-        c.advance(1.0)
-        self.assertEqual(c[3].commands, [b"a"])
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].hold_disk = cluster[2].hold_disk = True
+        cluster[1].propose(b"a")
+        cluster.advance(20.0)
+        self.assertEqual((cluster[1].role, cluster[3].commands), (Role.LEADER, []))
+        cluster[1].hold_disk = False
+        cluster.advance(1.0)
+        self.assertEqual(cluster[3].commands, [b"a"])
 
     def test_leader_with_a_slow_disk_stays(self) -> None:
         """Writes that take less than an election timeout change nothing, however many there are."""
-        c = CoreCluster(3, leader=1)
-        c[1].hold_disk = True
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].hold_disk = True
         for number in range(20):
-            c[1].propose(b"%d" % number)
-            c.advance(1.0)
-            c[1].sync(1 if number % 2 else None)
-        c.advance(0.0)
-        self.assertEqual((c[1].role, c[1].core.term), (Role.LEADER, 1))
+            cluster[1].propose(b"%d" % number)
+            cluster.advance(1.0)
+            cluster[1].sync(1 if number % 2 else None)
+        cluster.advance(0.0)
+        self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
 
     def test_a_follower_with_a_stalled_disk_does_not_campaign(self) -> None:
         """It could not make its own vote durable."""
-        c = CoreCluster(3, leader=1)
-        c[2].hold_disk = True
-        c[1].propose(b"a")
-        c.advance(3.1)
-        c.isolate(2)
-        c.advance(30.0)
-        self.assertEqual((c[2].role, c[2].core.term), (Role.FOLLOWER, 1))
+        cluster = CoreCluster(3, leader=1)
+        cluster[2].hold_disk = True
+        cluster[1].propose(b"a")
+        cluster.advance(3.1)
+        cluster.isolate(2)
+        cluster.advance(30.0)
+        self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.FOLLOWER, 1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.core_cluster import CoreCluster
-from tests.kits.core_scripts import led, voters
+from tests.kits.core_scripts import elected_cluster, voters
 from zlayer_consensus.errors import NodeStopped, NotLeader
 from zlayer_consensus.raft import (
     HeartbeatReply,
@@ -19,176 +19,174 @@ from zlayer_consensus.raft import (
 class LeaderReadTests(TestCase):
     def test_new_leader_delays_reads_until_it_commits_in_its_term(self) -> None:
         """Until then, it does not know which entries are committed (H-70, J-50, J-52)."""
-        c = CoreCluster(3)
-        c.elect(1).write(b"a")
-        c.elect(2, settle=False)
-        self.assertLess(c[2].core.commit_index, c[1].core.commit_index)
-        c[2].input("read", "r")
+        cluster = CoreCluster(3)
+        cluster.elect(1).write(b"a")
+        cluster.elect(2, settle=False)
+        self.assertLess(cluster[2].core.commit_index, cluster[1].core.commit_index)
+        cluster[2].input("read", "r")
         for _ in range(3):
-            c[2].input("heartbeat")
-            for envelope in [e for e in c.wire if isinstance(e.message, HeartbeatRequest | HeartbeatReply)]:
-                c.deliver(envelope)
-            c.sync()
-        self.assertFalse(c[2].core.leads)
-        self.assertEqual(c[2].reads, {})
-        c.settle()
-        self.assertEqual(c[2].reads, {"r": c[2].core.commit_index})
-        self.assertGreater(c[2].core.commit_index, c[1].core.term_at(1) or 0)
-        self.assertIn(b"a", c[2].commands)
+            cluster[2].input("heartbeat")
+            for envelope in [e for e in cluster.wire if isinstance(e.message, HeartbeatRequest | HeartbeatReply)]:
+                cluster.deliver(envelope)
+            cluster.sync()
+        self.assertFalse(cluster[2].core.leads)
+        self.assertEqual(cluster[2].reads, {})
+        cluster.settle()
+        self.assertEqual(cluster[2].reads, {"r": cluster[2].core.commit_index})
+        self.assertGreater(cluster[2].core.commit_index, cluster[1].core.term_at(1) or 0)
+        self.assertIn(b"a", cluster[2].commands)
 
     def test_isolated_leader_never_serves_a_read(self) -> None:
         """A newer leader accepts writes meanwhile. The reads fail when the old leader steps down (H-71)."""
-        c, leader = led(3)
-        c.isolate(1)
-        c.elect(2)
-        c[2].write(b"new")
-        self.assertEqual((leader.role, c[2].commands), (Role.LEADER, [b"new"]))
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
+        cluster.elect(2)
+        cluster[2].write(b"new")
+        self.assertEqual((leader.role, cluster[2].commands), (Role.LEADER, [b"new"]))
         for token in range(5):
             leader.input("read", token)
-            c.advance(0.3)
+            cluster.advance(0.3)
         self.assertEqual(leader.reads, {})
-        c.advance(5.0)
+        cluster.advance(5.0)
         self.assertEqual(leader.reads, {})
         self.assertTrue(all(isinstance(leader.refused[token], NotLeader) for token in range(5)))
 
     def test_deposed_leader_does_not_serve_a_read_after_reconnecting(self) -> None:
         """The replies of nodes that follow a newer leader depose it instead of confirming it (H-71)."""
-        c, leader = led(3)
-        c.isolate(1)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
         leader.input("read", "r")
-        c.elect(2)
-        c.heal()
-        c.advance(6.0)
+        cluster.elect(2)
+        cluster.heal()
+        cluster.advance(6.0)
         self.assertEqual(leader.reads, {})
         self.assertIn("r", leader.refused)
 
     def test_only_heartbeats_sent_after_a_read_confirm_it(self) -> None:
         """The reply to an earlier heartbeat does not count, however late it arrives (H-72, J-51)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.input("heartbeat")
-        old = c.sent(HeartbeatRequest)
-        c.deliver(*old)
-        early = c.sent(HeartbeatReply)
+        old = cluster.sent(HeartbeatRequest)
+        cluster.deliver(*old)
+        early = cluster.sent(HeartbeatReply)
         leader.input("read", "r")
         for reply in early:
-            c.deliver(reply)
+            cluster.deliver(reply)
         self.assertEqual(leader.reads, {})
-        c.settle()
+        cluster.settle()
         self.assertIn("r", leader.reads)
 
     def test_paused_leader_confirms_its_quorum_again_before_a_read(self) -> None:
-        """Replies that were queued while the process was stopped do not confirm a read that started later (H-72, H-14,
-        J-51).
-        """
-        c, leader = led(3)
+        """Replies that were queued during the pause do not confirm a later read (H-72, H-14, J-51)."""
+        cluster, leader = elected_cluster(3)
         leader.input("heartbeat")
-        c.deliver(*c.sent(HeartbeatRequest))
-        waiting = c.sent(HeartbeatReply, target=1)
+        cluster.deliver(*cluster.sent(HeartbeatRequest))
+        waiting = cluster.sent(HeartbeatReply, target=1)
         for reply in waiting:
-            c.wire.remove(reply)
-        c.cut({2, 3}, {1})
-        c.sleep(2.5)
-        c[2].input("campaign")
-        c.settle()
-        c[2].write(b"new")
-        c.cut_links = {(1, 2), (1, 3)}
+            cluster.wire.remove(reply)
+        cluster.cut({2, 3}, {1})
+        cluster.sleep(2.5)
+        cluster[2].input("campaign")
+        cluster.settle()
+        cluster[2].write(b"new")
+        cluster.cut_links = {(1, 2), (1, 3)}
         leader.input("read", "r")
         for reply in waiting:
-            c.wire.insert(0, reply)
-        c.settle()
+            cluster.wire.insert(0, reply)
+        cluster.settle()
         self.assertEqual(leader.reads, {})
-        c.advance(5.0)
+        cluster.advance(5.0)
         self.assertIn("r", leader.refused)
 
     def test_each_read_waits_for_its_own_heartbeat_round(self) -> None:
         """The confirmation of an earlier read does not release a later one (H-72)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.input("read", "first")
-        first = c.sent(HeartbeatRequest, target=2)
+        first = cluster.sent(HeartbeatRequest, target=2)
         leader.input("read", "second")
-        c.deliver(*first)
-        c.deliver(*c.sent(HeartbeatReply))
+        cluster.deliver(*first)
+        cluster.deliver(*cluster.sent(HeartbeatReply))
         self.assertEqual(list(leader.reads), ["first"])
-        c.settle()
+        cluster.settle()
         self.assertEqual(list(leader.reads), ["first", "second"])
 
     def test_concurrent_reads_share_heartbeats(self) -> None:
         """A thousand concurrent reads need fewer than ten heartbeats."""
-        c, leader = led(3)
-        before = c.delivered[HeartbeatRequest]
+        cluster, leader = elected_cluster(3)
+        before = cluster.delivered[HeartbeatRequest]
         for token in range(1000):
             leader.input("read", token)
-        c.settle()
+        cluster.settle()
         self.assertEqual(len(leader.reads), 1000)
-        self.assertLess(c.delivered[HeartbeatRequest] - before, 10)
+        self.assertLess(cluster.delivered[HeartbeatRequest] - before, 10)
 
     def test_read_does_not_wait_for_the_slowest_follower(self) -> None:
         """One of the three nodes hangs, with both of its heartbeat slots in use."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         for token in range(5):
             leader.input("read", token)
-            c.deliver(*c.sent(HeartbeatRequest, target=2))
-            c.deliver(*c.sent(HeartbeatReply))
+            cluster.deliver(*cluster.sent(HeartbeatRequest, target=2))
+            cluster.deliver(*cluster.sent(HeartbeatReply))
         self.assertEqual(len(leader.reads), 5)
-        self.assertLessEqual(len(c.sent(HeartbeatRequest, target=3)), 2)
+        self.assertLessEqual(len(cluster.sent(HeartbeatRequest, target=3)), 2)
 
     def test_read_index_may_be_ahead_of_the_last_applied_entry(self) -> None:
         """The read index is the commit index, however far the state machine has got (H-73)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.hold_apply = True
         leader.write(b"a")
         leader.input("read", "r")
-        c.settle()
+        cluster.settle()
         self.assertGreater(leader.reads["r"], len(leader.machine))
 
     def test_single_node_serves_reads_once_its_no_op_is_committed(self) -> None:
         """Earlier reads wait for the commit, and later ones are served at once (H-76)."""
-        c = CoreCluster(1)
-        c[1].hold_disk = True
-        c[1].input("tick")
-        c[1].sync()
-        c[1].input("read", "early")
-        self.assertEqual(c[1].reads, {})
-        c[1].sync()
-        self.assertEqual(c[1].reads, {"early": 2})
-        c[1].input("read", "late")
-        self.assertEqual(c[1].reads["late"], 2)
+        cluster = CoreCluster(1)
+        cluster[1].hold_disk = True
+        cluster[1].input("tick")
+        cluster[1].sync()
+        cluster[1].input("read", "early")
+        self.assertEqual(cluster[1].reads, {})
+        cluster[1].sync()
+        self.assertEqual(cluster[1].reads, {"early": 2})
+        cluster[1].input("read", "late")
+        self.assertEqual(cluster[1].reads["late"], 2)
 
     def test_unconfirmed_reads_fail_when_leadership_is_transferred(self) -> None:
         """A former leader must not serve a read that it had not confirmed before it stepped down (J-53, J-54)."""
-        c, leader = led(3)
-        c.cut_link(1, 3)
+        cluster, leader = elected_cluster(3)
+        cluster.cut_link(1, 3)
         leader.input("read", "before")
-        for beat in c.sent(HeartbeatRequest):
-            c.drop(beat)
+        for beat in cluster.sent(HeartbeatRequest):
+            cluster.drop(beat)
         leader.input("transfer", "t", 2)
         leader.input("read", "during")
-        for beat in c.sent(HeartbeatRequest):
-            c.drop(beat)
-        c.settle()
-        self.assertEqual(c[2].role, Role.LEADER)
+        for beat in cluster.sent(HeartbeatRequest):
+            cluster.drop(beat)
+        cluster.settle()
+        self.assertEqual(cluster[2].role, Role.LEADER)
         self.assertEqual(leader.reads, {})
         self.assertEqual(set(leader.refused), {"before", "during"})
 
     def test_read_during_a_transfer_is_confirmed_by_a_quorum(self) -> None:
         """Reads do not rely on a leader lease, so they remain safe during a transfer (J-54)."""
-        c, leader = led(3)
-        c.cut_link(1, 3)
+        cluster, leader = elected_cluster(3)
+        cluster.cut_link(1, 3)
         leader.write(b"a")
         leader.input("transfer", "t", 3)
         leader.input("read", "r")
-        c.settle()
+        cluster.settle()
         self.assertEqual(leader.reads, {"r": leader.core.commit_index})
 
     def test_pending_reads_and_transfers_fail_when_the_node_stops(self) -> None:
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.input("read", "r")
-        c[2].input("read", "there")
+        cluster[2].input("read", "there")
         leader.input("transfer", "t", 2)
         leader.input("stop")
-        c[2].input("stop")
+        cluster[2].input("stop")
         self.assertIn("r", leader.refused)
-        self.assertIn("there", c[2].refused)
+        self.assertIn("there", cluster[2].refused)
         self.assertIsInstance(leader.refused["t"], NodeStopped)
         self.assertIsNone(leader.core.next_wake)
 
@@ -198,171 +196,173 @@ class FollowerReadTests(TestCase):
 
     def test_follower_read_gets_the_commit_index_of_the_leader(self) -> None:
         """This holds even if the follower lacks the latest entry (H-75)."""
-        c, leader = led(3)
-        c.cut_link(1, 2)
+        cluster, leader = elected_cluster(3)
+        cluster.cut_link(1, 2)
         leader.write(b"a")
-        c.heal()
-        c[2].input("read", "r")
-        c.settle()
-        self.assertEqual(c[2].reads, {"r": leader.core.commit_index})
+        cluster.heal()
+        cluster[2].input("read", "r")
+        cluster.settle()
+        self.assertEqual(cluster[2].reads, {"r": leader.core.commit_index})
 
     def test_follower_read_needs_no_heartbeat_with_three_voters(self) -> None:
         """The request itself shows that the follower had not voted for a later leader when the read started (H-75)."""
-        c, leader = led(3)
-        c.cut_link(1, 3)
+        cluster, leader = elected_cluster(3)
+        cluster.cut_link(1, 3)
         leader.write(b"a")
-        before = c.delivered[HeartbeatRequest]
+        before = cluster.delivered[HeartbeatRequest]
         for lazy in (False, True):
-            c[2].input("read", lazy, lazy=lazy)
-            c.deliver(*c.sent(ReadIndexRequest))
-            c.deliver(*c.sent(ReadIndexReply))
-        self.assertEqual(c[2].reads, dict.fromkeys((False, True), leader.core.commit_index))
-        self.assertEqual((c.delivered[HeartbeatRequest], c.sent(HeartbeatRequest, target=2)), (before, []))
+            cluster[2].input("read", lazy, lazy=lazy)
+            cluster.deliver(*cluster.sent(ReadIndexRequest))
+            cluster.deliver(*cluster.sent(ReadIndexReply))
+        self.assertEqual(cluster[2].reads, dict.fromkeys((False, True), leader.core.commit_index))
+        self.assertEqual((cluster.delivered[HeartbeatRequest], cluster.sent(HeartbeatRequest, target=2)), (before, []))
 
     def test_follower_read_needs_heartbeats_if_the_request_proves_no_quorum(self) -> None:
-        """The sender is not a voter, may have forgotten a vote, or is not a majority together with the leader (H-72)."""
+        """The sender is not a voter, may have lost its vote, or is no majority with the leader (H-72)."""
         for what, nodes, missing, sender in (
             ("five voters", 5, 0, 2),
             ("a log that lacks what was acknowledged", 3, 1, 2),
             ("a non-member", 3, 0, 77),
         ):
             with self.subTest(what):
-                c, leader = led(nodes)
+                cluster, leader = elected_cluster(nodes)
                 term, last = leader.core.term, leader.core.last.index
                 request = ReadIndexRequest(term, 77, last - missing)
-                self.assertIsNone(c.ask(1, sender, request))
-                self.assertEqual(len(c.sent(HeartbeatRequest)), nodes - 1)
+                self.assertIsNone(cluster.send_request(1, sender, request))
+                self.assertEqual(len(cluster.sent(HeartbeatRequest)), nodes - 1)
 
     def test_follower_read_is_not_confirmed_by_half_of_a_joint_configuration(self) -> None:
         """Leader and follower are a majority of the old or of the new voters, but not of both (H-72)."""
-        c, leader = led(3, 4, 5)
+        cluster, leader = elected_cluster(3, 4, 5)
         for learner in (4, 5):
-            c.cut_link(1, learner)
+            cluster.cut_link(1, learner)
         leader.change("swap", voters(1, 4, 5))
-        c.settle()
+        cluster.settle()
         self.assertEqual(leader.core.membership.outgoing, {1, 2, 3})
-        c.isolate(1)
+        cluster.isolate(1)
         for reader in (2, 4):
             request = ReadIndexRequest(leader.core.term, 77, leader.core.last.index)
-            self.assertIsNone(c.ask(1, reader, request), reader)
+            self.assertIsNone(cluster.send_request(1, reader, request), reader)
 
     def test_new_leader_delays_a_follower_read_until_it_commits_in_its_term(self) -> None:
         """The request confirms the leader, but the leader does not yet know which entries are committed (H-70)."""
-        c = CoreCluster(3)
-        c.elect(1).write(b"a")
-        leader = c.elect(2, settle=False)
+        cluster = CoreCluster(3)
+        cluster.elect(1).write(b"a")
+        leader = cluster.elect(2, settle=False)
         self.assertFalse(leader.core.leads)
         last = leader.core.last.index
-        self.assertIsNone(c.ask(2, 3, ReadIndexRequest(leader.core.term, 77, last)))
-        c.settle()
-        self.assertEqual(c.ask(2, 3, ReadIndexRequest(leader.core.term, 78, last)).index, last)
+        self.assertIsNone(cluster.send_request(2, 3, ReadIndexRequest(leader.core.term, 77, last)))
+        cluster.settle()
+        self.assertEqual(cluster.send_request(2, 3, ReadIndexRequest(leader.core.term, 78, last)).index, last)
 
     def test_late_duplicated_read_index_request_is_harmless(self) -> None:
         """It arrives in a later term of the same leader.
 
         The sender has failed its reads, and ignores the reply (H-75).
         """
-        c, leader = led(3)
-        c[2].input("read", "r")
-        [late] = c.sent(ReadIndexRequest)
-        c.wire.remove(late)
-        c.elect(3)
-        c[3].write(b"new")
-        c.elect(1)
-        c.wire.append(late)
-        c.duplicate(late)
-        c.settle()
-        self.assertEqual((c[2].reads, set(c[2].refused)), ({}, {"r"}))
-        c[2].input("read", "next")
-        c.settle()
-        self.assertEqual(c[2].reads, {"next": leader.core.commit_index})
+        cluster, leader = elected_cluster(3)
+        cluster[2].input("read", "r")
+        [late] = cluster.sent(ReadIndexRequest)
+        cluster.wire.remove(late)
+        cluster.elect(3)
+        cluster[3].write(b"new")
+        cluster.elect(1)
+        cluster.wire.append(late)
+        cluster.duplicate(late)
+        cluster.settle()
+        self.assertEqual((cluster[2].reads, set(cluster[2].refused)), ({}, {"r"}))
+        cluster[2].input("read", "next")
+        cluster.settle()
+        self.assertEqual(cluster[2].reads, {"next": leader.core.commit_index})
 
     def test_read_index_advances_the_commit_index_of_the_follower(self) -> None:
         """A follower that has the entry applies it at once, without waiting for the next heartbeat (H-75)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.write(b"a")
-        self.assertEqual(c[2].commands, [])
-        c[2].input("read", "r")
-        c.settle()
-        self.assertEqual(c[2].commands, [b"a"])
+        self.assertEqual(cluster[2].commands, [])
+        cluster[2].input("read", "r")
+        cluster.settle()
+        self.assertEqual(cluster[2].commands, [b"a"])
 
     def test_follower_batches_reads_into_one_request_at_a_time(self) -> None:
         """Reads that arrive while a request is in flight share the next request (H-75)."""
-        c, _ = led(3)
+        cluster, _ = elected_cluster(3)
         for token in range(100):
-            c[2].input("read", token)
-        self.assertEqual(len(c.sent(ReadIndexRequest)), 1)
-        c.settle()
-        self.assertEqual(len(c[2].reads), 100)
-        self.assertEqual(c.delivered[ReadIndexRequest], 2)
+            cluster[2].input("read", token)
+        self.assertEqual(len(cluster.sent(ReadIndexRequest)), 1)
+        cluster.settle()
+        self.assertEqual(len(cluster[2].reads), 100)
+        self.assertEqual(cluster.delivered[ReadIndexRequest], 2)
 
     def test_follower_without_a_leader_refuses_a_read_at_once(self) -> None:
         """There is no node that it could ask for the read index (H-75)."""
-        c = CoreCluster(3)
-        c[2].input("read", "r")
-        self.assertIsInstance(c[2].refused["r"], NotLeader)
+        cluster = CoreCluster(3)
+        cluster[2].input("read", "r")
+        self.assertIsInstance(cluster[2].refused["r"], NotLeader)
 
     def test_lost_request_fails_only_the_reads_that_it_carried(self) -> None:
         """Reads that arrived later are sent with the next request (H-75)."""
-        c, _ = led(3)
-        c[2].input("read", "lost")
-        c[2].input("read", "next")
-        c.drop(*c.sent(ReadIndexRequest))
-        c.time_out(ReadIndexRequest, 2, 1)
-        self.assertEqual(set(c[2].refused), {"lost"})
-        c.settle()
-        self.assertEqual(set(c[2].reads), {"next"})
+        cluster, _ = elected_cluster(3)
+        cluster[2].input("read", "lost")
+        cluster[2].input("read", "next")
+        cluster.drop(*cluster.sent(ReadIndexRequest))
+        cluster.time_out(ReadIndexRequest, 2, 1)
+        self.assertEqual(set(cluster[2].refused), {"lost"})
+        cluster.settle()
+        self.assertEqual(set(cluster[2].reads), {"next"})
 
     def test_leader_change_fails_pending_follower_reads(self) -> None:
         """A read index from the former leader is not used (H-75, J-53)."""
-        c, leader = led(3)
-        c[3].input("read", "r")
-        request = c.sent(ReadIndexRequest)[0]
-        c.wire.remove(request)
-        c.cut_link(1, 2)
-        c.cut_link(1, 3)
-        c.elect(2)
-        self.assertIn("r", c[3].refused)
-        c[3].input("response", 1, request.message, ReadIndexReply(1, request.message.context, leader.core.commit_index))
-        self.assertEqual(c[3].reads, {})
+        cluster, leader = elected_cluster(3)
+        cluster[3].input("read", "r")
+        request = cluster.sent(ReadIndexRequest)[0]
+        cluster.wire.remove(request)
+        cluster.cut_link(1, 2)
+        cluster.cut_link(1, 3)
+        cluster.elect(2)
+        self.assertIn("r", cluster[3].refused)
+        cluster[3].input(
+            "response", 1, request.message, ReadIndexReply(1, request.message.context, leader.core.commit_index)
+        )
+        self.assertEqual(cluster[3].reads, {})
 
     def test_follower_refuses_a_read_index_request(self) -> None:
         """An index of 0 in the reply is a refusal (H-75)."""
-        c, _ = led(3)
-        self.assertEqual(c.ask(3, 2, ReadIndexRequest(1, 77)), ReadIndexReply(1, 77, 0))
+        cluster, _ = elected_cluster(3)
+        self.assertEqual(cluster.send_request(3, 2, ReadIndexRequest(1, 77)), ReadIndexReply(1, 77, 0))
 
     def test_leader_that_steps_down_refuses_pending_read_index_requests(self) -> None:
         """Every request gets a reply, whatever happens to the leader (J-53, H-75)."""
-        c, leader = led(5)
-        c[2].input("read", "r")
-        c.deliver(*c.sent(ReadIndexRequest))
-        c.wire.clear()
-        c.ask(1, 3, HeartbeatRequest(9, 0, 1))
-        reply = c.sent(ReadIndexReply)[0].message
+        cluster, leader = elected_cluster(5)
+        cluster[2].input("read", "r")
+        cluster.deliver(*cluster.sent(ReadIndexRequest))
+        cluster.wire.clear()
+        cluster.send_request(1, 3, HeartbeatRequest(9, 0, 1))
+        reply = cluster.sent(ReadIndexReply)[0].message
         self.assertEqual((reply.index, leader.role), (0, Role.FOLLOWER))
-        c.settle()
-        self.assertIn("r", c[2].refused)
+        cluster.settle()
+        self.assertIn("r", cluster[2].refused)
 
     def test_reply_to_an_earlier_request_does_not_release_a_later_read(self) -> None:
         """Each request has a new context, which the reply has to repeat (H-72, J-51, H-75)."""
-        c, _ = led(3)
-        c[2].input("read", "a")
-        old = c.sent(ReadIndexRequest)[0]
-        c.settle()
-        c[2].input("read", "b")
-        new = c.sent(ReadIndexRequest)[0]
+        cluster, _ = elected_cluster(3)
+        cluster[2].input("read", "a")
+        old = cluster.sent(ReadIndexRequest)[0]
+        cluster.settle()
+        cluster[2].input("read", "b")
+        new = cluster.sent(ReadIndexRequest)[0]
         self.assertNotEqual(old.message.context, new.message.context)
-        c[2].input("response", 1, old.message, ReadIndexReply(1, old.message.context, 1))
-        c[2].input("response", 1, new.message, ReadIndexReply(1, old.message.context, 1))
-        self.assertEqual(set(c[2].reads), {"a"})
+        cluster[2].input("response", 1, old.message, ReadIndexReply(1, old.message.context, 1))
+        cluster[2].input("response", 1, new.message, ReadIndexReply(1, old.message.context, 1))
+        self.assertEqual(set(cluster[2].reads), {"a"})
 
     def test_read_index_reply_from_another_term_fails_the_read(self) -> None:
         """The term of the reply has to be the follower's term (H-75)."""
-        c, _ = led(3)
-        c[2].input("read", "a")
-        request = c.sent(ReadIndexRequest)[0].message
-        c[2].input("response", 1, request, ReadIndexReply(0, request.context, 1))
-        self.assertEqual((set(c[2].refused), c[2].reads), ({"a"}, {}))
+        cluster, _ = elected_cluster(3)
+        cluster[2].input("read", "a")
+        request = cluster.sent(ReadIndexRequest)[0].message
+        cluster[2].input("response", 1, request, ReadIndexReply(0, request.context, 1))
+        self.assertEqual((set(cluster[2].refused), cluster[2].reads), ({"a"}, {}))
 
 
 class LazyReadTests(TestCase):
@@ -371,38 +371,38 @@ class LazyReadTests(TestCase):
     def test_lazy_read_waits_for_the_regular_heartbeats(self) -> None:
         for reader in (1, 2):
             with self.subTest(reader=reader):
-                c, leader = led(5)
+                cluster, leader = elected_cluster(5)
                 leader.write(b"a")
-                before = c.delivered[HeartbeatRequest]
-                c[reader].input("read", "r", lazy=True)
-                c.settle()
-                self.assertEqual((c[reader].reads, c.delivered[HeartbeatRequest]), ({}, before))
+                before = cluster.delivered[HeartbeatRequest]
+                cluster[reader].input("read", "r", lazy=True)
+                cluster.settle()
+                self.assertEqual((cluster[reader].reads, cluster.delivered[HeartbeatRequest]), ({}, before))
                 leader.input("heartbeat")
-                c.settle()
-                self.assertEqual(c[reader].reads, {"r": leader.core.commit_index})
-                self.assertEqual(c.delivered[HeartbeatRequest], before + 4)
+                cluster.settle()
+                self.assertEqual(cluster[reader].reads, {"r": leader.core.commit_index})
+                self.assertEqual(cluster.delivered[HeartbeatRequest], before + 4)
 
     def test_lazy_read_does_not_delay_an_ordinary_read(self) -> None:
         """A follower has one ordinary request in flight at a time, and a lazy request does not count as one."""
-        c, _ = led(3)
-        c[2].input("read", "lazy", lazy=True)
-        c[2].input("read", "urgent")
-        self.assertEqual([each.message.lazy for each in c.sent(ReadIndexRequest)], [True, False])
-        c.settle()
-        self.assertIn("urgent", c[2].reads)
+        cluster, _ = elected_cluster(3)
+        cluster[2].input("read", "lazy", lazy=True)
+        cluster[2].input("read", "urgent")
+        self.assertEqual([each.message.lazy for each in cluster.sent(ReadIndexRequest)], [True, False])
+        cluster.settle()
+        self.assertIn("urgent", cluster[2].reads)
 
     def test_lost_lazy_request_fails_only_the_lazy_read(self) -> None:
-        c, _ = led(3)
-        c[2].input("read", "lazy", lazy=True)
-        c.drop(*c.sent(ReadIndexRequest))
-        c[2].input("read", "urgent")
-        c.time_out(ReadIndexRequest, 2, 1)
-        c.settle()
-        self.assertEqual((set(c[2].refused), set(c[2].reads)), ({"lazy"}, {"urgent"}))
+        cluster, _ = elected_cluster(3)
+        cluster[2].input("read", "lazy", lazy=True)
+        cluster.drop(*cluster.sent(ReadIndexRequest))
+        cluster[2].input("read", "urgent")
+        cluster.time_out(ReadIndexRequest, 2, 1)
+        cluster.settle()
+        self.assertEqual((set(cluster[2].refused), set(cluster[2].reads)), ({"lazy"}, {"urgent"}))
 
     def test_lazy_read_fails_without_a_quorum(self) -> None:
-        c, leader = led(3)
-        c.isolate(1)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
         leader.input("read", "r", lazy=True)
-        c.advance(4.0)
+        cluster.advance(4.0)
         self.assertEqual((leader.reads, set(leader.refused)), ({}, {"r"}))

@@ -21,71 +21,71 @@ from zlayer_consensus.raft import (
 class CommitTests(TestCase):
     def test_new_leader_appends_a_no_op(self) -> None:
         """This commits the entries of earlier leaders without a new proposal (H-21)."""
-        c = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: [1]}, leader=1)
-        c.advance(0.1)
-        self.assertEqual([node.commands for node in c.nodes.values()], [[b"1-2", b"1-3"]] * 3)
-        self.assertEqual(c[1].machine[-1].kind, EntryKind.NOOP)
+        cluster = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: [1]}, leader=1)
+        cluster.advance(0.1)
+        self.assertEqual([node.commands for node in cluster.nodes.values()], [[b"1-2", b"1-3"]] * 3)
+        self.assertEqual(cluster[1].machine[-1].kind, EntryKind.NOOP)
 
     def test_entry_is_not_committed_until_it_is_durable_on_a_majority(self) -> None:
         """Only completed writes count, and that includes the leader's own write (H-34, J-21, J-22)."""
-        c = CoreCluster(3, leader=1)
-        for node in c.nodes.values():
+        cluster = CoreCluster(3, leader=1)
+        for node in cluster.nodes.values():
             node.hold_disk = True
-        commit = c[1].core.commit_index
-        c[1].write(b"a")
-        self.assertEqual(c[1].core.commit_index, commit)
-        c[1].sync()
-        c.settle()
-        self.assertEqual(c[1].core.commit_index, commit)
-        c[2].sync()
-        c.settle()
-        self.assertEqual(c[1].core.commit_index, commit + 1)
+        commit = cluster[1].core.commit_index
+        cluster[1].write(b"a")
+        self.assertEqual(cluster[1].core.commit_index, commit)
+        cluster[1].sync()
+        cluster.settle()
+        self.assertEqual(cluster[1].core.commit_index, commit)
+        cluster[2].sync()
+        cluster.settle()
+        self.assertEqual(cluster[1].core.commit_index, commit + 1)
 
     def test_single_node_commits_only_after_its_own_fsync(self) -> None:
         """Its own disk is the majority, so a crash before the fsync loses only an uncommitted entry (J-21)."""
-        c = CoreCluster(1)
-        c.advance(0.0)
-        c[1].hold_disk = True
-        c[1].write(b"a")
-        self.assertEqual(c[1].commands, [])
-        c[1].restart()
-        c[1].hold_disk = False
-        c.advance(0.0)
-        self.assertEqual((c[1].role, c[1].commands), (Role.LEADER, []))
+        cluster = CoreCluster(1)
+        cluster.advance(0.0)
+        cluster[1].hold_disk = True
+        cluster[1].write(b"a")
+        self.assertEqual(cluster[1].commands, [])
+        cluster[1].restart()
+        cluster[1].hold_disk = False
+        cluster.advance(0.0)
+        self.assertEqual((cluster[1].role, cluster[1].commands), (Role.LEADER, []))
 
     def test_entry_can_commit_before_the_leader_has_written_it(self) -> None:
         """The leader writes in parallel with replication, and a majority of followers is enough."""
-        c = CoreCluster(3, leader=1)
-        c[1].hold_disk = True
-        c[1].write(b"a")
-        self.assertEqual(c[1].commands, [b"a"])
-        self.assertLess(c[1].core.durable, c[1].core.commit_index)
-        c[1].propose(b"b")
-        for write in c[1].disk.pending:
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].hold_disk = True
+        cluster[1].write(b"a")
+        self.assertEqual(cluster[1].commands, [b"a"])
+        self.assertLess(cluster[1].core.durable, cluster[1].core.commit_index)
+        cluster[1].propose(b"b")
+        for write in cluster[1].disk.pending:
             state = write.write.hard_state
-            self.assertTrue(state is None or state.commit <= c[1].core.durable)
+            self.assertTrue(state is None or state.commit <= cluster[1].core.durable)
 
     def test_committed_entries_survive_a_power_failure_of_all_nodes(self) -> None:
         """All nodes restart with only what was durable (J-22)."""
-        c = CoreCluster(3, leader=1)
+        cluster = CoreCluster(3, leader=1)
         done = 0
         for number in range(30):
-            c[1 + number % 3].hold_disk = True
-            c[1].write(b"%d" % number, seconds=0.01)
-            c[1 + number % 3].hold_disk = False
-            done = len(c[1].commands)
-        c.restart()
-        c.advance(10.0)
-        self.assertEqual(c.leader().commands[:done], numbers(done))
+            cluster[1 + number % 3].hold_disk = True
+            cluster[1].write(b"%d" % number, seconds=0.01)
+            cluster[1 + number % 3].hold_disk = False
+            done = len(cluster[1].commands)
+        cluster.restart()
+        cluster.advance(10.0)
+        self.assertEqual(cluster.leader().commands[:done], numbers(done))
         self.assertEqual(done, 30)
 
     def test_a_follower_that_restarts_within_a_term_learns_the_commit_index(self) -> None:
         """The follower has to verify its log again. Its heartbeat replies show the leader that it needs an append."""
-        c = CoreCluster(3, leader=1)
-        c[1].write(b"a")
-        c[2].restart()
-        c.advance(1.0)
-        self.assertEqual((c[2].commands, c[2].core.term), ([b"a"], 1))
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].write(b"a")
+        cluster[2].restart()
+        cluster.advance(1.0)
+        self.assertEqual((cluster[2].commands, cluster[2].core.term), ([b"a"], 1))
 
 
 class ConvergenceTests(TestCase):
@@ -101,27 +101,29 @@ class ConvergenceTests(TestCase):
             7: [1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
         }
         for entries in (300, 1):
-            c = CoreCluster(7, logs=logs, terms={1: 7}, max_payload_entries=entries, leader=1)
-            c.advance(2.0)
-            for node in c.nodes.values():
-                self.assertTrue(node.disk.written.entries == c[1].disk.written.entries)
-                self.assertEqual(node.core.commit_index, c[1].core.last.index)
+            cluster = CoreCluster(7, logs=logs, terms={1: 7}, max_payload_entries=entries, leader=1)
+            cluster.advance(2.0)
+            for node in cluster.nodes.values():
+                self.assertTrue(node.disk.written.entries == cluster[1].disk.written.entries)
+                self.assertEqual(node.core.commit_index, cluster[1].core.last.index)
 
     def test_conflict_is_found_with_few_appends(self) -> None:
         """The leader needs one probe for each conflicting term, not one for each entry (§5.3)."""
-        c = CoreCluster(2, logs={1: [1, *[5] * 100], 2: [1, *[2] * 40, *[3] * 40, *[4] * 40]}, terms={2: 5}, leader=1)
-        self.assertTrue(c[2].disk.written.entries == c[1].disk.written.entries)
-        self.assertLess(c.delivered[AppendRequest], 8)
+        cluster = CoreCluster(
+            2, logs={1: [1, *[5] * 100], 2: [1, *[2] * 40, *[3] * 40, *[4] * 40]}, terms={2: 5}, leader=1
+        )
+        self.assertTrue(cluster[2].disk.written.entries == cluster[1].disk.written.entries)
+        self.assertLess(cluster.delivered[AppendRequest], 8)
 
     def test_old_entries_are_read_from_the_store(self) -> None:
         """Entries that are no longer in memory are read in bounded batches, one batch at a time."""
-        c = CoreCluster(3, _log_cache_bytes=0, max_payload_entries=7, leader=1)
-        c.cut({1, 2}, {3})
+        cluster = CoreCluster(3, _log_cache_bytes=0, max_payload_entries=7, leader=1)
+        cluster.cut({1, 2}, {3})
         for number in numbers(50):
-            c[1].write(number)
-        c.heal()
-        c.advance(8.0)
-        self.assertEqual(c[3].commands, numbers(50))
+            cluster[1].write(number)
+        cluster.heal()
+        cluster.advance(8.0)
+        self.assertEqual(cluster[3].commands, numbers(50))
 
     def test_wrong_entries_from_the_store_stop_the_leader(self) -> None:
         """A store that returns other entries than the log has is broken, so they are not sent (J-27)."""
@@ -133,84 +135,84 @@ class ConvergenceTests(TestCase):
             self.serve_wrong_entries(wrong)
 
     def serve_wrong_entries(self, wrong: Callable[[list[Entry]], list[Entry]]) -> None:
-        c = CoreCluster(3, logs={1: [1] * 20, 2: [1] * 20, 3: [1]}, terms={3: 1})
-        c[1].input("campaign")
-        while not c[1].log_reads:
-            for node in c.nodes.values():
+        cluster = CoreCluster(3, logs={1: [1] * 20, 2: [1] * 20, 3: [1]}, terms={3: 1})
+        cluster[1].input("campaign")
+        while not cluster[1].log_reads:
+            for node in cluster.nodes.values():
                 node.sync()
-            c.deliver(c.wire[0])
-        request = c[1].log_reads[0]
-        entries = c[1].disk.written.serve(request)
+            cluster.deliver(cluster.wire[0])
+        request = cluster[1].log_reads[0]
+        entries = cluster[1].disk.written.serve(request)
         assert entries is not None
         with self.assertRaisesRegex(InvariantBroken, "are not those in the log"):
-            c[1].input("log_read", request, wrong(entries))
-        self.assertEqual([e for e in c.wire if e.source == 1 and e.target == 3], [])
+            cluster[1].input("log_read", request, wrong(entries))
+        self.assertEqual([e for e in cluster.wire if e.source == 1 and e.target == 3], [])
 
     def test_follower_catches_up_after_any_single_loss_in_a_window(self) -> None:
         """Each request and each reply of eight appends is lost in turn (§5.3)."""
         for position in range(8):
             for kind in (AppendRequest, AppendReply):
-                c = CoreCluster(3, max_payload_entries=1, leader=1)
-                c.advance(0.1)
-                c[1].input("propose", [NewEntry(number) for number in numbers(8)], 0)
+                cluster = CoreCluster(3, max_payload_entries=1, leader=1)
+                cluster.advance(0.1)
+                cluster[1].input("propose", [NewEntry(number) for number in numbers(8)], 0)
                 seen = 0
-                while c.wire:
-                    c.sync()
-                    envelope = c.wire[0]
+                while cluster.wire:
+                    cluster.sync()
+                    envelope = cluster.wire[0]
                     if isinstance(envelope.message, kind) and 3 in (envelope.source, envelope.target):
                         seen += 1
                         if seen == position + 1:
-                            c.drop(envelope)
+                            cluster.drop(envelope)
                             continue
-                    c.deliver(envelope)
-                    c.sync()
+                    cluster.deliver(envelope)
+                    cluster.sync()
                 self.assertGreater(seen, position)
-                c.advance(6.0)
-                self.assertEqual(c[3].commands, numbers(8), (position, kind))
+                cluster.advance(6.0)
+                self.assertEqual(cluster[3].commands, numbers(8), (position, kind))
 
 
 class ProposalTests(TestCase):
     def test_follower_refuses_a_proposal_and_names_the_leader(self) -> None:
         """The error has the leader's addresses, and nothing is appended (H-33)."""
-        c = CoreCluster(3, leader=1)
-        self.assertIsNone(c[2].propose(b"a"))
-        error = c[2].refused["propose"]
+        cluster = CoreCluster(3, leader=1)
+        self.assertIsNone(cluster[2].propose(b"a"))
+        error = cluster[2].refused["propose"]
         assert isinstance(error, NotLeader)
         self.assertEqual(
             (error.leader_id, error.leader_address, error.leader_client_address), (1, "n1:7000", "n1:8000")
         )
-        self.assertEqual(c[2].log, [])
+        self.assertEqual(cluster[2].log, [])
 
     def test_proposals_get_consecutive_indexes_in_order(self) -> None:
         """The order is kept both within a batch and between batches (H-88)."""
-        c = CoreCluster(3, leader=1)
-        first, second = c[1].propose(*numbers(3)), c[1].propose(b"x")
+        cluster = CoreCluster(3, leader=1)
+        first, second = cluster[1].propose(*numbers(3)), cluster[1].propose(b"x")
         assert first is not None and second is not None
         self.assertEqual((second.first - first.first, first.term), (3, 1))
-        c.advance(0.1)
-        self.assertEqual(c[2].commands, [*numbers(3), b"x"])
+        cluster.advance(0.1)
+        self.assertEqual(cluster[2].commands, [*numbers(3), b"x"])
 
     def test_empty_batch_appends_nothing(self) -> None:
-        c = CoreCluster(3, leader=1)
-        last = c[1].core.last
-        self.assertIsNone(c[1].propose())
-        self.assertEqual((c[1].core.last, c[1].refused), (last, {}))
+        cluster = CoreCluster(3, leader=1)
+        last = cluster[1].core.last
+        self.assertIsNone(cluster[1].propose())
+        self.assertEqual((cluster[1].core.last, cluster[1].refused), (last, {}))
 
     def test_entry_of_a_crashed_leader_survives_only_if_it_was_replicated(self) -> None:
         """Either outcome is correct, because the entry was never reported as committed (H-34)."""
         for received in (False, True):
-            c = CoreCluster(3, leader=1)
-            c.advance(0.1)
-            c[1].propose(b"a")
-            c[1].sync()
+            cluster = CoreCluster(3, leader=1)
+            cluster.advance(0.1)
+            cluster[1].propose(b"a")
+            cluster[1].sync()
             if received:
-                c.deliver(*c.sent(AppendRequest, target=2))
-                c[2].sync()
-            self.assertEqual(c[1].commands, [])
-            c[1].crash()
-            c.wire.clear()
-            c.advance(10.0)
-            c[1].start()
-            c.advance(1.0)
-            for node in c.nodes.values():
+                cluster.deliver(*cluster.sent(AppendRequest, target=2))
+                cluster[2].sync()
+            self.assertEqual(cluster[1].commands, [])
+            cluster[1].crash()
+            cluster.wire.clear()
+            cluster.advance(10.0)
+            cluster[1].start()
+            cluster.advance(1.0)
+            for node in cluster.nodes.values():
                 self.assertEqual(node.commands, [b"a"] if received else [])

@@ -6,7 +6,7 @@ from dataclasses import replace
 from unittest import TestCase
 
 from tests.kits.core_cluster import CoreCluster, Node
-from tests.kits.core_scripts import add_learners, led, numbers, voters
+from tests.kits.core_scripts import add_learners, elected_cluster, numbers, voters
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
     AppendRequest,
@@ -23,141 +23,143 @@ from zlayer_consensus.raft import (
 
 def with_lagging_follower(**settings: int) -> tuple[CoreCluster, Node]:
     """Return a cluster whose leader has purged entries that node 3 missed during a partition."""
-    c, leader = led(3, **{"max_in_snapshot_log_to_keep": 0, **settings})
-    c.cut({1, 2}, {3})
+    cluster, leader = elected_cluster(3, **{"max_in_snapshot_log_to_keep": 0, **settings})
+    cluster.cut({1, 2}, {3})
     leader.write(*numbers(20), seconds=0.5)
     leader.snapshot()
-    c.heal()
-    return c, leader
+    cluster.heal()
+    return cluster, leader
 
 
 class SendingTests(TestCase):
     def test_blank_learner_catches_up_from_a_fully_purged_log(self) -> None:
         """The leader has no entries left, so it sends its snapshot (J-32)."""
-        c, leader = led(1, max_in_snapshot_log_to_keep=0)
+        cluster, leader = elected_cluster(1, max_in_snapshot_log_to_keep=0)
         leader.write(*numbers(10))
         leader.snapshot()
-        add_learners(c, 2)
-        c.advance(1.0)
-        self.assertEqual(c[2].commands, numbers(10))
+        add_learners(cluster, 2)
+        cluster.advance(1.0)
+        self.assertEqual(cluster[2].commands, numbers(10))
         leader.change("vote", voters(1, 2))
-        c.advance(1.0)
+        cluster.advance(1.0)
         self.assertIn("vote", leader.done)
 
     def test_leader_sends_a_snapshot_if_entries_are_purged_while_being_read(self) -> None:
         """Either the store reports that the entries are gone, or the position before them is no longer known (H-60)."""
         for gone in (True, False):
-            c, leader = led(3, max_in_snapshot_log_to_keep=0, _log_cache_bytes=0)
-            c.cut({1, 2}, {3})
+            cluster, leader = elected_cluster(3, max_in_snapshot_log_to_keep=0, _log_cache_bytes=0)
+            cluster.cut({1, 2}, {3})
             for number in numbers(20):
                 leader.write(number)
-            c.heal()
-            c.sleep(5.5)
+            cluster.heal()
+            cluster.sleep(5.5)
             for peer in (2, 3):
-                c.time_out(AppendRequest, 1, peer)
-                c.time_out(HeartbeatRequest, 1, peer)
+                cluster.time_out(AppendRequest, 1, peer)
+                cluster.time_out(HeartbeatRequest, 1, peer)
             leader.input("heartbeat")
-            c.deliver(*c.sent(HeartbeatRequest, target=3))
-            c.deliver(*c.sent(HeartbeatReply, source=3))
+            cluster.deliver(*cluster.sent(HeartbeatRequest, target=3))
+            cluster.deliver(*cluster.sent(HeartbeatReply, source=3))
             (request,) = leader.log_reads
             leader.log_reads.clear()
             entries = leader.disk.written.serve(request)
             leader.snapshot()
             leader.input("log_read", request, None if gone else entries)
             self.assertEqual(leader.core.progress()[3].state, "snapshot")
-            self.assertEqual(c.sent(AppendRequest, target=3), [])
-            c.advance(3.0)
-            self.assertEqual(c[3].commands, numbers(20))
+            self.assertEqual(cluster.sent(AppendRequest, target=3), [])
+            cluster.advance(3.0)
+            self.assertEqual(cluster[3].commands, numbers(20))
 
     def test_failed_snapshot_transfer_is_retried(self) -> None:
         """The leader retries after the peer's next reply. Until then, the peer gets only heartbeats."""
-        c, leader = with_lagging_follower()
-        c.hold_transfers = True
-        c.advance(6.0)
-        (transfer,) = c.transfers
-        c.transfers.clear()
+        cluster, leader = with_lagging_follower()
+        cluster.hold_transfers = True
+        cluster.advance(6.0)
+        (transfer,) = cluster.transfers
+        cluster.transfers.clear()
         leader.input("snapshot_sent", transfer.request, None)
-        self.assertEqual(c.transfers, [])
-        c.hold_transfers = False
-        c.advance(1.0)
-        self.assertEqual(c[3].commands, numbers(20))
+        self.assertEqual(cluster.transfers, [])
+        cluster.hold_transfers = False
+        cluster.advance(1.0)
+        self.assertEqual(cluster[3].commands, numbers(20))
 
     def test_only_heartbeats_are_sent_during_a_transfer(self) -> None:
         """The peer still counts as live, so the leader keeps its quorum."""
-        c, leader = with_lagging_follower()
-        c.hold_transfers = True
-        c.advance(6.0)
-        c[2].crash()
-        before = c.delivered[AppendRequest]
+        cluster, leader = with_lagging_follower()
+        cluster.hold_transfers = True
+        cluster.advance(6.0)
+        cluster[2].crash()
+        before = cluster.delivered[AppendRequest]
         leader.propose(b"x")
-        c.advance(20.0)
-        self.assertEqual((leader.role, len(c.transfers)), (Role.LEADER, 1))
-        self.assertEqual(c.delivered[AppendRequest], before)
-        c.hold_transfers = False
-        c.advance(1.0)
+        cluster.advance(20.0)
+        self.assertEqual((leader.role, len(cluster.transfers)), (Role.LEADER, 1))
+        self.assertEqual(cluster.delivered[AppendRequest], before)
+        cluster.hold_transfers = False
+        cluster.advance(1.0)
         self.assertEqual(leader.commands[-1], b"x")
 
     def test_result_of_an_earlier_transfer_is_ignored(self) -> None:
         """A transfer that was abandoned, or that started in an earlier term, does not change the match index (H-64)."""
-        c, leader = with_lagging_follower()
-        c.hold_transfers = True
-        c.advance(6.0)
-        old = c.transfers.pop()
+        cluster, leader = with_lagging_follower()
+        cluster.hold_transfers = True
+        cluster.advance(6.0)
+        old = cluster.transfers.pop()
         leader.input("snapshot_sent", old.request, None)
-        c.advance(0.5)
-        self.assertEqual(len(c.transfers), 1)
+        cluster.advance(0.5)
+        self.assertEqual(len(cluster.transfers), 1)
         leader.input("snapshot_sent", old.request, old.point.last)
         self.assertLess(leader.core.progress()[3].match_index, old.point.last.index)
-        c.isolate(3)
+        cluster.isolate(3)
         for giver, taker in ((1, 2), (2, 1)):
-            c[giver].input("transfer", "t", taker)
-            c.settle()
+            cluster[giver].input("transfer", "t", taker)
+            cluster.settle()
         self.assertEqual((leader.role, leader.core.term), (Role.LEADER, 3))
         leader.input("snapshot_sent", old.request, old.point.last)
         self.assertLess(leader.core.progress()[3].match_index, old.point.last.index)
 
     def test_an_installed_position_that_is_not_in_the_log_stops_the_leader(self) -> None:
         """A peer cannot have installed a snapshot of entries that were never committed."""
-        c, leader = with_lagging_follower()
-        c.hold_transfers = True
-        c.advance(6.0)
+        cluster, leader = with_lagging_follower()
+        cluster.hold_transfers = True
+        cluster.advance(6.0)
         with self.assertRaisesRegex(InvariantBroken, "installed a snapshot"):
-            leader.input("snapshot_sent", c.transfers[0].request, LogId(1, 999))
+            leader.input("snapshot_sent", cluster.transfers[0].request, LogId(1, 999))
 
 
 class PurgeTests(TestCase):
     def test_entries_after_a_snapshot_in_transfer_are_not_purged(self) -> None:
         """The follower needs them next, so they are kept even if newer snapshots are taken (H-65)."""
-        c, leader = with_lagging_follower()
-        c.hold_transfers = True
-        c.advance(6.0)
-        pinned = c.transfers[0].point.last.index
+        cluster, leader = with_lagging_follower()
+        cluster.hold_transfers = True
+        cluster.advance(6.0)
+        pinned = cluster.transfers[0].point.last.index
         for number in numbers(10):
             leader.write(number)
             leader.snapshot()
         self.assertEqual(leader.core.purged.index, pinned)
-        c.hold_transfers = False
-        c.advance(1.0)
-        self.assertEqual((c[3].commands, c.delivered[HeartbeatRequest] > 0), ([*numbers(20), *numbers(10)], True))
-        self.assertEqual(c[3].core.purged.index, pinned, "one transfer was enough")
+        cluster.hold_transfers = False
+        cluster.advance(1.0)
+        self.assertEqual(
+            (cluster[3].commands, cluster.delivered[HeartbeatRequest] > 0), ([*numbers(20), *numbers(10)], True)
+        )
+        self.assertEqual(cluster[3].core.purged.index, pinned, "one transfer was enough")
 
     def test_entries_kept_for_a_transfer_are_limited_in_size(self) -> None:
         """Above the limit, the log is purged and the follower gets another snapshot (H-65)."""
-        c, leader = with_lagging_follower(_max_pinned_log_bytes=4 << 20)
-        c.hold_transfers = True
-        c.advance(6.0)
-        pinned = c.transfers[0].point.last.index
+        cluster, leader = with_lagging_follower(_max_pinned_log_bytes=4 << 20)
+        cluster.hold_transfers = True
+        cluster.advance(6.0)
+        pinned = cluster.transfers[0].point.last.index
         for _ in range(8):
             leader.write(bytes(1 << 20))
             leader.snapshot()
         self.assertGreater(leader.core.purged.index, pinned)
-        c.hold_transfers = False
-        c.advance(2.0)
-        self.assertEqual(len(c[3].commands), 28)
+        cluster.hold_transfers = False
+        cluster.advance(2.0)
+        self.assertEqual(len(cluster[3].commands), 28)
 
     def test_purge_keeps_the_configured_number_of_entries(self) -> None:
         """A follower that is only slightly behind then needs no snapshot (H-65)."""
-        _c, leader = led(3, max_in_snapshot_log_to_keep=7)
+        _c, leader = elected_cluster(3, max_in_snapshot_log_to_keep=7)
         leader.write(*numbers(20), seconds=0.5)
         point = leader.snapshot()
         self.assertEqual(leader.core.purged.index, point.last.index - 7)
@@ -166,7 +168,7 @@ class PurgeTests(TestCase):
 
     def test_requested_purge_stops_at_the_snapshot(self) -> None:
         """Without a snapshot, nothing is purged (H-60)."""
-        _c, leader = led(3)
+        _c, leader = elected_cluster(3)
         leader.write(*numbers(20), seconds=0.5)
         self.assertIsNone(leader.input("purge", 4).purge)
         leader.snapshot(10)
@@ -180,9 +182,9 @@ class PurgeTests(TestCase):
         """The purge may end in the middle of a run of entries that have the same term."""
         terms = [1, 1, 2, 4, 4, 4, 5]
         for upto in range(1, len(terms) + 2):
-            c = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, max_in_snapshot_log_to_keep=0)
-            leader = c.elect(1)
-            c.advance(0.5)
+            cluster = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, max_in_snapshot_log_to_keep=0)
+            leader = cluster.elect(1)
+            cluster.advance(0.5)
             before = [leader.core.term_at(index) for index in range(upto, leader.core.last.index + 1)]
             leader.snapshot(upto)
             self.assertEqual(leader.core.purged.index, upto)
@@ -190,12 +192,12 @@ class PurgeTests(TestCase):
             self.assertEqual(before, after, upto)
             leader.write(b"x", seconds=0.5)
             leader.restart()
-            c.advance(5.0)
-            self.assertEqual(leader.commands, c[2].commands)
+            cluster.advance(5.0)
+            self.assertEqual(leader.commands, cluster[2].commands)
 
     def test_snapshot_of_entries_that_are_not_durable_stops_the_node(self) -> None:
         """A state machine must never store a position beyond the durable log."""
-        _c, leader = led(3)
+        _c, leader = elected_cluster(3)
         leader.hold_disk = True
         leader.write(b"a")
         self.assertGreater(leader.core.commit_index, leader.core.durable)
@@ -208,22 +210,22 @@ class InstallTests(TestCase):
     """How a follower handles a leader's snapshot."""
 
     def follower(self, terms: list[int], commit: int = 1) -> tuple[CoreCluster, Node]:
-        c = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, terms=dict.fromkeys((1, 2, 3), 5))
-        entries = tuple(c[1].disk.written.entries[:commit])
-        c.ask(1, 2, AppendRequest(5, 0, 0, LogId(0, 0), entries[:1], 0))
-        c.ask(1, 2, AppendRequest(5, 0, 1, LogId(0, 1), entries[1:], commit))
-        self.assertEqual(c[1].core.commit_index, commit)
-        return c, c[1]
+        cluster = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, terms=dict.fromkeys((1, 2, 3), 5))
+        entries = tuple(cluster[1].disk.written.entries[:commit])
+        cluster.send_request(1, 2, AppendRequest(5, 0, 0, LogId(0, 0), entries[:1], 0))
+        cluster.send_request(1, 2, AppendRequest(5, 0, 1, LogId(0, 1), entries[1:], commit))
+        self.assertEqual(cluster[1].core.commit_index, commit)
+        return cluster, cluster[1]
 
-    def offer(self, c: CoreCluster, last: LogId, term: int = 5, sender: int = 2) -> str:
-        verdict, effects = c[1].core.snapshot_offered(sender, term, last, c.now)
-        c[1]._execute(effects)
+    def offer(self, cluster: CoreCluster, last: LogId, term: int = 5, sender: int = 2) -> str:
+        verdict, effects = cluster[1].core.snapshot_offered(sender, term, last, cluster.now)
+        cluster[1]._execute(effects)
         return str(verdict)
 
-    def install(self, c: CoreCluster, last: LogId) -> None:
+    def install(self, cluster: CoreCluster, last: LogId) -> None:
         """Publish and install a snapshot, as the driver does."""
-        point = SnapshotPoint(last, c.membership)
-        node = c[1]
+        point = SnapshotPoint(last, cluster.membership)
+        node = cluster[1]
         data = [Entry.make(index, 1, EntryKind.NOOP) for index in range(1, last.index + 1)]
         if node.core.needs_install(point):
             node.disk.publish(point, data, installed=True)
@@ -232,78 +234,78 @@ class InstallTests(TestCase):
 
     def test_snapshot_of_committed_entries_is_not_installed(self) -> None:
         """The follower replies that it already has the entries, and changes nothing (H-61)."""
-        c, node = self.follower([1, 1, 1, 1], commit=4)
+        cluster, node = self.follower([1, 1, 1, 1], commit=4)
         for index in (2, 3, 4):
-            self.assertEqual(self.offer(c, LogId(1, index)), "covered")
-            self.assertFalse(node.core.needs_install(SnapshotPoint(LogId(1, index), c.membership)))
-        self.install(c, LogId(1, 3))
+            self.assertEqual(self.offer(cluster, LogId(1, index)), "covered")
+            self.assertFalse(node.core.needs_install(SnapshotPoint(LogId(1, index), cluster.membership)))
+        self.install(cluster, LogId(1, 3))
         self.assertEqual((node.core.commit_index, node.core.last, node.core.purged.index), (4, LogId(1, 5), 0))
 
     def test_snapshot_is_not_confirmed_until_its_entries_are_durable(self) -> None:
         """Until the write completes, the follower asks the leader to try again (H-61, H-01)."""
-        c, node = self.follower([1])
+        cluster, node = self.follower([1])
         node.hold_disk = True
         entries = tuple(Entry.make(index, 1, EntryKind.NOOP) for index in (3, 4))
-        c.ask(1, 2, AppendRequest(5, 0, 1, LogId(1, 2), entries, 4), sync=False)
-        self.assertEqual(self.offer(c, LogId(1, 4)), "busy")
+        cluster.send_request(1, 2, AppendRequest(5, 0, 1, LogId(1, 2), entries, 4), sync=False)
+        self.assertEqual(self.offer(cluster, LogId(1, 4)), "busy")
         node.sync()
-        self.assertEqual(self.offer(c, LogId(1, 4)), "covered")
+        self.assertEqual(self.offer(cluster, LogId(1, 4)), "covered")
 
     def test_snapshot_that_matches_the_log_only_advances_the_commit_index(self) -> None:
         """The entries after the snapshot are kept (H-62)."""
-        c, node = self.follower([1, 1, 2, 2, 2])
-        self.assertEqual(self.offer(c, LogId(2, 5)), "covered")
+        cluster, node = self.follower([1, 1, 2, 2, 2])
+        self.assertEqual(self.offer(cluster, LogId(2, 5)), "covered")
         self.assertEqual((node.core.commit_index, node.core.last), (5, LogId(2, 6)))
-        c, node = self.follower([1, 1, 2, 2, 2])
-        self.assertFalse(node.core.needs_install(SnapshotPoint(LogId(2, 5), c.membership)))
-        node.input("install", SnapshotPoint(LogId(2, 5), c.membership))
+        cluster, node = self.follower([1, 1, 2, 2, 2])
+        self.assertFalse(node.core.needs_install(SnapshotPoint(LogId(2, 5), cluster.membership)))
+        node.input("install", SnapshotPoint(LogId(2, 5), cluster.membership))
         self.assertEqual((node.core.commit_index, node.core.last), (5, LogId(2, 6)))
 
     def test_snapshot_that_conflicts_with_the_log_replaces_it(self) -> None:
         """The whole log is discarded, and entries that follow the snapshot are accepted (H-63, J-84)."""
-        c, node = self.follower([1, 1, 2, 2, 2])
-        self.assertEqual(self.offer(c, LogId(3, 5)), "accept")
-        self.install(c, LogId(3, 5))
+        cluster, node = self.follower([1, 1, 2, 2, 2])
+        self.assertEqual(self.offer(cluster, LogId(3, 5)), "accept")
+        self.install(cluster, LogId(3, 5))
         self.assertEqual((node.core.last, node.core.purged, node.core.commit_index), (LogId(3, 5), LogId(3, 5), 5))
         node.sync()
         self.assertEqual(node.core.durable, 5)
-        reply = c.ask(1, 2, AppendRequest(5, 1, 0, LogId(3, 5), (Entry.make(6, 5, EntryKind.NOOP),), 6))
+        reply = cluster.send_request(1, 2, AppendRequest(5, 1, 0, LogId(3, 5), (Entry.make(6, 5, EntryKind.NOOP),), 6))
         self.assertEqual((reply.success, reply.match), (True, 6))
 
     def test_heartbeat_reply_reports_acknowledged_entries_during_an_install(self) -> None:
         """Otherwise the leader would conclude that the follower has lost entries (J-26)."""
-        c, node = self.follower([1])
+        cluster, node = self.follower([1])
         node.hold_disk = True
         entries = tuple(Entry.make(index, 5, EntryKind.NOOP) for index in (3, 4))
-        self.assertIsNone(c.ask(1, 2, AppendRequest(5, 0, 0, LogId(1, 2), entries, 0), sync=False))
-        self.install(c, LogId(5, 6))
+        self.assertIsNone(cluster.send_request(1, 2, AppendRequest(5, 0, 0, LogId(1, 2), entries, 0), sync=False))
+        self.install(cluster, LogId(5, 6))
         node.sync(1)
-        reply = c.ask(1, 2, HeartbeatRequest(5, 1, 1), sync=False)
+        reply = cluster.send_request(1, 2, HeartbeatRequest(5, 1, 1), sync=False)
         self.assertEqual(reply.last_index, 4)
 
     def test_snapshot_that_contradicts_a_committed_entry_stops_the_node(self) -> None:
         """The snapshot ends at a committed index, but with another term (J-86, H-25)."""
-        c, _ = self.follower([1, 1, 1], commit=4)
+        cluster, _ = self.follower([1, 1, 1], commit=4)
         with self.assertRaisesRegex(InvariantBroken, "committed"):
-            self.offer(c, LogId(2, 3))
+            self.offer(cluster, LogId(2, 3))
 
     def test_installing_the_same_or_an_older_snapshot_changes_nothing(self) -> None:
         """Such a snapshot may still have been in flight when the first one was installed (J-87, J-85)."""
-        c, node = self.follower([1])
-        self.offer(c, LogId(4, 30))
-        self.install(c, LogId(4, 30))
+        cluster, node = self.follower([1])
+        self.offer(cluster, LogId(4, 30))
+        self.install(cluster, LogId(4, 30))
         for last in (LogId(4, 30), LogId(4, 20)):
-            self.install(c, last)
+            self.install(cluster, last)
             self.assertEqual((node.core.last, node.core.commit_index), (LogId(4, 30), 30))
         self.assertEqual(len(node.disk.pending), 1)
 
     def test_newer_snapshot_replaces_one_that_is_not_yet_durable(self) -> None:
         """The completed write of the first snapshot does not make the second durable (J-85)."""
-        c, node = self.follower([1])
+        cluster, node = self.follower([1])
         node.hold_disk = True
-        self.install(c, LogId(4, 30))
-        self.install(c, LogId(4, 40))
-        self.assertEqual(self.offer(c, LogId(4, 30)), "busy")
+        self.install(cluster, LogId(4, 30))
+        self.install(cluster, LogId(4, 40))
+        self.assertEqual(self.offer(cluster, LogId(4, 30)), "busy")
         node.sync(1)
         self.assertLess(node.core.durable, 40)
         node.sync()
@@ -311,71 +313,71 @@ class InstallTests(TestCase):
 
     def test_term_survives_a_snapshot_install(self) -> None:
         """The hard state must not be discarded together with the log (J-88, J-02)."""
-        c, node = self.follower([1])
-        c.ask(1, 3, HeartbeatRequest(9, 0, 1))
-        self.install(c, LogId(4, 30))
+        cluster, node = self.follower([1])
+        cluster.send_request(1, 3, HeartbeatRequest(9, 0, 1))
+        self.install(cluster, LogId(4, 30))
         node.sync()
         node.restart()
         self.assertEqual((node.core.term, node.core.last, node.core.commit_index), (9, LogId(4, 30), 30))
 
     def test_snapshot_from_a_deposed_leader_is_refused_as_stale(self) -> None:
         """Chunks from an older term are refused once the new leader has sent its own (H-64)."""
-        c, node = self.follower([1])
-        self.assertEqual(self.offer(c, LogId(4, 30)), "accept")
-        self.assertEqual(self.offer(c, LogId(5, 31), term=6, sender=3), "accept")
-        self.assertEqual(self.offer(c, LogId(4, 30)), "stale")
+        cluster, node = self.follower([1])
+        self.assertEqual(self.offer(cluster, LogId(4, 30)), "accept")
+        self.assertEqual(self.offer(cluster, LogId(5, 31), term=6, sender=3), "accept")
+        self.assertEqual(self.offer(cluster, LogId(4, 30)), "stale")
         self.assertEqual((node.core.term, node.core.leader_id), (6, 3))
 
     def test_snapshot_chunk_resets_the_election_timer(self) -> None:
         """A follower that is receiving a snapshot must not campaign."""
-        c, node = self.follower([1])
+        cluster, node = self.follower([1])
         for _ in range(10):
-            c.sleep(1.4)
-            self.offer(c, LogId(4, 30))
+            cluster.sleep(1.4)
+            self.offer(cluster, LogId(4, 30))
             wake = node.core.next_wake
-            assert wake is not None and wake > c.now + 1.4
+            assert wake is not None and wake > cluster.now + 1.4
 
     def test_snapshot_with_a_term_out_of_range_is_refused(self) -> None:
         """A garbage term must not be adopted (H-15)."""
-        c, node = self.follower([1])
+        cluster, node = self.follower([1])
         for term in (-1, 1 << 62):
             with self.assertRaises(InvalidMessage):
-                node.core.snapshot_offered(2, term, LogId(1, 9), c.now)
+                node.core.snapshot_offered(2, term, LogId(1, 9), cluster.now)
 
     def test_follower_recovers_from_a_crash_at_each_step_of_an_install(self) -> None:
         """After each restart, the log and the snapshot agree, and the follower catches up (H-66)."""
         for crash in ("before", "published", "written", "durable"):
-            c, leader = with_lagging_follower()
-            c.hold_transfers = True
-            c.advance(6.0)
-            transfer = c.transfers[0]
+            cluster, leader = with_lagging_follower()
+            cluster.hold_transfers = True
+            cluster.advance(6.0)
+            transfer = cluster.transfers[0]
             if crash == "published":
-                c[3].disk.publish(transfer.point, transfer.data, installed=True)
+                cluster[3].disk.publish(transfer.point, transfer.data, installed=True)
             elif crash != "before":
-                c[3].hold_disk = True
-                c[3].take_snapshot(1, transfer, leader.core.term)
+                cluster[3].hold_disk = True
+                cluster[3].take_snapshot(1, transfer, leader.core.term)
                 if crash == "durable":
-                    c[3].sync()
-            c[3].crash()
-            c[3].hold_disk = False
-            c[3].start()
+                    cluster[3].sync()
+            cluster[3].crash()
+            cluster[3].hold_disk = False
+            cluster[3].start()
             have = crash != "before"
-            self.assertEqual(c[3].commands, numbers(20) if have else [], crash)
-            self.assertEqual(c[3].core.commit_index == transfer.point.last.index, have)
-            c.hold_transfers = False
-            c.advance(8.0)
+            self.assertEqual(cluster[3].commands, numbers(20) if have else [], crash)
+            self.assertEqual(cluster[3].core.commit_index == transfer.point.last.index, have)
+            cluster.hold_transfers = False
+            cluster.advance(8.0)
             leader.propose(b"x")
-            c.advance(1.0)
-            self.assertEqual(c[3].commands, [*numbers(20), b"x"], crash)
+            cluster.advance(1.0)
+            self.assertEqual(cluster[3].commands, [*numbers(20), b"x"], crash)
 
     def test_applied_entries_count_as_committed_after_a_restart(self) -> None:
         """The state machine may be ahead of the commit index on disk (H-68)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.write(*numbers(5))
         start = leader.disk.start()
         self.assertLess(start.hard_state.commit, leader.core.commit_index)
         start = replace(start, last_applied=leader.core.commit_index)
-        core = RaftCore(node_id=1, config=c.config, start=start, random=lambda: 0.5, now=c.now)
+        core = RaftCore(node_id=1, config=cluster.config, start=start, random=lambda: 0.5, now=cluster.now)
         self.assertEqual(core.commit_index, leader.core.commit_index)
         leader.snapshot()
         leader.restart()
@@ -384,16 +386,14 @@ class InstallTests(TestCase):
 
 class ConfigurationTests(TestCase):
     def test_snapshot_has_the_configuration_at_its_index(self) -> None:
-        """It has the voters and tombstones of that time, not those of a later or uncommitted configuration (H-67,
-        J-61).
-        """
-        c, leader = led(4, 5)
+        """It has the voters and tombstones of that time, not those of a later configuration (H-67, J-61)."""
+        cluster, leader = elected_cluster(4, 5)
         leader.write(b"a")
         early = len(leader.machine)
         leader.change("remove", voters(1, 2, 3))
-        c.advance(0.5)
+        cluster.advance(0.5)
         late = len(leader.machine)
-        c.isolate(1)
+        cluster.isolate(1)
         leader.change("uncommitted", voters(1, 2))
         self.assertEqual(leader.core.membership_at(early).tombstones, frozenset())
         self.assertEqual(leader.core.membership_at(early).voters, {1, 2, 3, 4})
@@ -403,50 +403,50 @@ class ConfigurationTests(TestCase):
 
     def test_follower_adopts_the_configuration_of_an_installed_snapshot(self) -> None:
         """It also adopts the tombstones, and then any later configurations from the log (H-52)."""
-        c, leader = led(4, 5, max_in_snapshot_log_to_keep=0)
-        c.isolate(3)
+        cluster, leader = elected_cluster(4, 5, max_in_snapshot_log_to_keep=0)
+        cluster.isolate(3)
         leader.change("remove", voters(1, 2, 3))
-        c.settle()
+        cluster.settle()
         leader.write(b"a")
         leader.snapshot()
         leader.change("add", voters(1, 2, 3, 5))
-        c.settle()
+        cluster.settle()
         self.assertIn("add", leader.done)
-        c.heal()
-        c.advance(8.0)
-        self.assertEqual(c[3].core.membership, leader.core.membership)
-        self.assertEqual(c[3].core.committed_membership.tombstones, {4})
-        c[3].restart()
-        self.assertEqual(c[3].core.membership, leader.core.membership)
+        cluster.heal()
+        cluster.advance(8.0)
+        self.assertEqual(cluster[3].core.membership, leader.core.membership)
+        self.assertEqual(cluster[3].core.committed_membership.tombstones, {4})
+        cluster[3].restart()
+        self.assertEqual(cluster[3].core.membership, leader.core.membership)
 
     def test_snapshot_install_discards_an_uncommitted_configuration(self) -> None:
         """The configuration of a deposed leader is discarded with its log, so that quorums keep overlapping (J-61)."""
-        c, leader = led(3, 4, max_in_snapshot_log_to_keep=0)
-        c.isolate(1)
+        cluster, leader = elected_cluster(3, 4, max_in_snapshot_log_to_keep=0)
+        cluster.isolate(1)
         leader.change("lost", voters(1, 4))
-        c.sleep(3.1)
-        c[2].input("campaign")
-        c.settle()
-        c[2].write(*numbers(5))
-        c[2].snapshot()
+        cluster.sleep(3.1)
+        cluster[2].input("campaign")
+        cluster.settle()
+        cluster[2].write(*numbers(5))
+        cluster[2].snapshot()
         self.assertTrue(leader.core.membership.joint)
-        c.heal()
-        c.advance(8.0)
-        self.assertEqual(leader.core.membership, c[2].core.membership)
+        cluster.heal()
+        cluster.advance(8.0)
+        self.assertEqual(leader.core.membership, cluster[2].core.membership)
         self.assertFalse(leader.core.membership.joint)
         self.assertEqual(leader.commands, numbers(5))
 
     def test_node_learns_of_its_removal_from_a_snapshot(self) -> None:
         """A tombstone in a snapshot has the same effect as one in an entry (H-47)."""
-        c, leader = led(3)
-        self.assertFalse(c[3].removed)
+        cluster, leader = elected_cluster(3)
+        self.assertFalse(cluster[3].removed)
         gone = leader.core.membership.after(voters(1, 2)).left_joint()
         point = SnapshotPoint(LogId(1, 50), gone)
-        verdict, effects = c[3].core.snapshot_offered(1, 1, point.last, c.now)
+        verdict, effects = cluster[3].core.snapshot_offered(1, 1, point.last, cluster.now)
         self.assertEqual(verdict, "accept")
-        c[3]._execute(effects)
-        c[3].machine = [Entry.make(index, 1, EntryKind.NOOP) for index in range(1, 51)]
-        c[3].commit = 50
-        c[3].disk.publish(point, c[3].machine, installed=True)
-        c[3].input("install", point)
-        self.assertTrue(c[3].removed)
+        cluster[3]._execute(effects)
+        cluster[3].machine = [Entry.make(index, 1, EntryKind.NOOP) for index in range(1, 51)]
+        cluster[3].commit = 50
+        cluster[3].disk.publish(point, cluster[3].machine, installed=True)
+        cluster[3].input("install", point)
+        self.assertTrue(cluster[3].removed)

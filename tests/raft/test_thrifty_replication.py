@@ -7,7 +7,7 @@ from typing import Any
 from unittest import TestCase
 
 from tests.kits.core_cluster import CoreCluster, Node
-from tests.kits.core_scripts import led
+from tests.kits.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, Role
 
 FALLBACK_DELAY = 0.0051
@@ -34,148 +34,150 @@ def read(node: Node, count: int) -> None:
         node.cluster.advance(0.001)
 
 
-def over_slow_links(c: CoreCluster, start: Callable[[], object]) -> None:
+def over_slow_links(cluster: CoreCluster, start: Callable[[], object]) -> None:
     """Call ``start`` every 4 ms, and deliver each message only after the next call."""
     for _ in range(20):
-        in_flight = list(c.wire)
+        in_flight = list(cluster.wire)
         start()
-        c.deliver(*in_flight)
-        c.sync()
-        c.sleep(0.004)
-        c[1].input("tick")
+        cluster.deliver(*in_flight)
+        cluster.sync()
+        cluster.sleep(0.004)
+        cluster[1].input("tick")
 
 
 def with_node_3_spared(**settings: Any) -> tuple[CoreCluster, Node]:
     """Return a cluster whose leader holds entries back from node 3."""
-    c, leader = led(3, **settings)
+    cluster, leader = elected_cluster(3, **settings)
     assert write(leader, 20) == {2: 0, 3: 12}
-    return c, leader
+    return cluster, leader
 
 
 class AppendTests(TestCase):
     def test_only_a_majority_gets_each_entry_at_once(self) -> None:
         for size in (2, 3, 4, 5):
             with self.subTest(size=size):
-                _, leader = led(size)
+                _, leader = elected_cluster(size)
                 self.assertEqual(list(write(leader, 100).values()).count(0), size // 2)
 
     def test_remaining_peers_get_a_batch_every_25_ms(self) -> None:
-        c, leader = with_node_3_spared()
-        c.delivered.clear()
+        cluster, leader = with_node_3_spared()
+        cluster.delivered.clear()
         self.assertLessEqual(write(leader, 100)[3], 25)
-        self.assertEqual(c.delivered[AppendRequest], 100 + 4)
+        self.assertEqual(cluster.delivered[AppendRequest], 100 + 4)
 
     def test_all_peers_get_each_entry_at_once_if_writes_are_infrequent(self) -> None:
-        _, leader = led(3)
+        _, leader = elected_cluster(3)
         self.assertEqual(write(leader, 30, every=FALLBACK_DELAY), {2: 0, 3: 0})
 
     def test_all_peers_get_each_entry_at_once_if_commits_are_frequent_but_slow(self) -> None:
-        c, leader = led(3, max_payload_entries=10)
+        cluster, leader = elected_cluster(3, max_payload_entries=10)
 
         sizes = iter([10] * 15 + [1] * 5)  # full appends are sent at once, so commits are 4 ms apart
 
         def start() -> None:
             leader.propose(*[b"a"] * next(sizes))
-            self.assertEqual(len(c.sent(AppendRequest, target=3)), len(c.sent(AppendRequest, target=2)))
+            self.assertEqual(len(cluster.sent(AppendRequest, target=3)), len(cluster.sent(AppendRequest, target=2)))
 
-        over_slow_links(c, start)
+        over_slow_links(cluster, start)
 
     def test_deferred_entries_are_sent_before_they_are_purged(self) -> None:
-        c, leader = with_node_3_spared(max_in_snapshot_log_to_keep=0)
+        cluster, leader = with_node_3_spared(max_in_snapshot_log_to_keep=0)
         leader.snapshot()
-        c.advance(FALLBACK_DELAY)
-        self.assertEqual((c[3].commands, c[3].disk.snapshot), (leader.commands, None))
+        cluster.advance(FALLBACK_DELAY)
+        self.assertEqual((cluster[3].commands, cluster[3].disk.snapshot), (leader.commands, None))
 
     def test_many_or_large_entries_are_not_deferred(self) -> None:
         for size, lag in ((1, 63), (20_000, 3), (100_000, 0)):
             with self.subTest(size=size):
-                _, leader = led(3)
+                _, leader = elected_cluster(3)
                 self.assertEqual(write(leader, 100, every=0, size=size)[3], lag)
 
     def test_deferred_entries_are_sent_soon_after_the_last_write(self) -> None:
-        c, leader = with_node_3_spared()
-        c.advance(FALLBACK_DELAY)
-        self.assertEqual(c[3].commands, leader.commands)
+        cluster, leader = with_node_3_spared()
+        cluster.advance(FALLBACK_DELAY)
+        self.assertEqual(cluster[3].commands, leader.commands)
 
     def test_deferred_entries_are_sent_when_a_disk_of_the_majority_stalls(self) -> None:
         for stalled in (1, 2):
             with self.subTest(stalled=stalled):
-                c, leader = with_node_3_spared()
-                c[stalled].hold_disk = True
+                cluster, leader = with_node_3_spared()
+                cluster[stalled].hold_disk = True
                 leader.write(b"next")
                 self.assertNotIn(b"next", leader.commands)
-                c.advance(FALLBACK_DELAY)
+                cluster.advance(FALLBACK_DELAY)
                 self.assertIn(b"next", leader.commands)
                 self.assertEqual(write(leader, 30)[3], 0)
 
     def test_follower_that_serves_reads_gets_each_entry_at_once(self) -> None:
-        c, leader = with_node_3_spared()
-        read(c[3], 1)
+        cluster, leader = with_node_3_spared()
+        read(cluster[3], 1)
         self.assertEqual(write(leader, 100)[3], 0)
         self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped reading")
 
     def test_follower_that_forwards_proposals_gets_each_entry_at_once(self) -> None:
-        c, leader = with_node_3_spared()
-        leader.core.forwarded(3, c.now)
+        cluster, leader = with_node_3_spared()
+        leader.core.forwarded(3, cluster.now)
         self.assertEqual(write(leader, 100)[3], 0)
         self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped writing")
 
     def test_learner_gets_each_entry_at_once(self) -> None:
-        _, leader = led(3, 4)
+        _, leader = elected_cluster(3, 4)
         self.assertEqual(write(leader, 30)[4], 0)
 
     def test_leadership_can_be_transferred_to_a_peer_with_deferred_entries(self) -> None:
-        c, leader = with_node_3_spared()
+        cluster, leader = with_node_3_spared()
         leader.input("transfer", "t", 3)
-        c.advance(FALLBACK_DELAY)
-        self.assertIs(c[3].role, Role.LEADER)
+        cluster.advance(FALLBACK_DELAY)
+        self.assertIs(cluster[3].role, Role.LEADER)
 
     def test_deferred_entries_reach_all_peers_within_an_election_timeout_of_a_leader_crash(self) -> None:
-        c, leader = with_node_3_spared()
+        cluster, leader = with_node_3_spared()
         leader.crash()
-        c.advance(c.config.election_timeout_max)
-        self.assertEqual([len(c[2].commands), len(c[3].commands)], [20, 20])
+        cluster.advance(cluster.config.election_timeout_max)
+        self.assertEqual([len(cluster[2].commands), len(cluster[3].commands)], [20, 20])
 
 
 class ReadTests(TestCase):
     def test_only_a_majority_confirms_each_read(self) -> None:
         for size in (2, 3, 4, 5):
             with self.subTest(size=size):
-                c, leader = led(size)
+                cluster, leader = elected_cluster(size)
                 read(leader, 10)
-                c.delivered.clear()
+                cluster.delivered.clear()
                 read(leader, 20)
-                self.assertEqual(c.delivered[HeartbeatRequest], 20 * (size // 2))
+                self.assertEqual(cluster.delivered[HeartbeatRequest], 20 * (size // 2))
 
     def test_read_is_confirmed_by_another_peer_if_the_usual_one_is_silent(self) -> None:
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         read(leader, 10)
-        c.isolate(2)
+        cluster.isolate(2)
         leader.input("read", "r")
-        c.settle()
+        cluster.settle()
         self.assertNotIn("r", leader.reads)
-        c.advance(FALLBACK_DELAY)
+        cluster.advance(FALLBACK_DELAY)
         self.assertIn("r", leader.reads)
         read(leader, 20)
 
     def test_all_peers_confirm_each_read_if_confirmations_are_frequent_but_slow(self) -> None:
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
 
         def start() -> None:
             leader.input("read", object())
-            self.assertEqual(len(c.sent(HeartbeatRequest, target=3)), len(c.sent(HeartbeatRequest, target=2)))
+            self.assertEqual(
+                len(cluster.sent(HeartbeatRequest, target=3)), len(cluster.sent(HeartbeatRequest, target=2))
+            )
 
-        over_slow_links(c, start)
+        over_slow_links(cluster, start)
 
     def test_peer_that_confirms_no_reads_still_gets_regular_heartbeats(self) -> None:
-        c, leader = led(3)
-        c[3].changes.clear()
+        cluster, leader = elected_cluster(3)
+        cluster[3].changes.clear()
         read(leader, 3500)
-        self.assertEqual(c[3].changes, [])
+        self.assertEqual(cluster[3].changes, [])
 
     def test_peer_that_confirms_no_reads_learns_of_a_commit_with_the_next_read(self) -> None:
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         read(leader, 10)
         leader.write(b"a")
         read(leader, 1)
-        self.assertEqual(c[3].commands, [b"a"])
+        self.assertEqual(cluster[3].commands, [b"a"])

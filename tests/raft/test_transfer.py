@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.core_cluster import CoreCluster
-from tests.kits.core_scripts import led, numbers, voters
+from tests.kits.core_scripts import elected_cluster, numbers, voters
 from zlayer_consensus.errors import NotLeader, TransferFailed, TransferInProgress
 from zlayer_consensus.raft import (
     AppendRequest,
@@ -20,23 +20,23 @@ from zlayer_consensus.raft import (
 
 class TransferTests(TestCase):
     def test_transfer_without_a_target_chooses_the_most_up_to_date_voter(self) -> None:
-        c, leader = led(3, 4)
-        c.cut({1, 3, 4}, {2})
+        cluster, leader = elected_cluster(3, 4)
+        cluster.cut({1, 3, 4}, {2})
         leader.write(*numbers(5))
         leader.input("transfer", "t", None)
         self.assertEqual(leader.core.transferring, 3)
-        c.settle()
+        cluster.settle()
         self.assertEqual(leader.done["t"], 3)
 
     def test_transfer_fails_if_the_target_crashes_after_timeout_now(self) -> None:
         """After an election timeout, the caller gets an error and the leader accepts proposals again (H-90, J-46)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.input("transfer", "t", 3)
-        c.deliver(*c.sent(TimeoutNowRequest))
-        c[3].crash()
-        c.wire.clear()
+        cluster.deliver(*cluster.sent(TimeoutNowRequest))
+        cluster[3].crash()
+        cluster.wire.clear()
         self.assertIsNone(leader.propose(b"refused"))
-        c.advance(c.config.election_timeout_max + 0.3)
+        cluster.advance(cluster.config.election_timeout_max + 0.3)
         self.assertIsInstance(leader.refused["t"], TransferFailed)
         self.assertIsNone(leader.core.transferring)
         leader.write(b"a")
@@ -47,27 +47,27 @@ class TransferTests(TestCase):
 
         Every caller gets the error (H-90, H-93).
         """
-        c, leader = led(3)
-        c.isolate(3)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(3)
         leader.propose(b"a")
         for token in ("first", "again"):
             leader.input("transfer", token, 3)
-        c.advance(4.0)
-        self.assertEqual(c.delivered[TimeoutNowRequest], 0)
+        cluster.advance(4.0)
+        self.assertEqual(cluster.delivered[TimeoutNowRequest], 0)
         self.assertEqual([TransferFailed] * 2, [type(leader.refused[token]) for token in ("first", "again")])
 
     def test_reelected_leader_forgets_an_earlier_transfer(self) -> None:
         """A leader that was deposed during a transfer accepts proposals when it is elected again (J-46)."""
-        c, leader = led(3)
-        c.isolate(1)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
         leader.input("transfer", "t", 3)
-        c.ask(1, 2, HeartbeatRequest(2, 0, 1))
-        c.heal()
-        c.wire.clear()
-        c.sleep(3.0)
+        cluster.send_request(1, 2, HeartbeatRequest(2, 0, 1))
+        cluster.heal()
+        cluster.wire.clear()
+        cluster.sleep(3.0)
         for peer in (2, 3):
-            c.time_out(HeartbeatRequest, 1, peer)
-        c.elect(1)
+            cluster.time_out(HeartbeatRequest, 1, peer)
+        cluster.elect(1)
         self.assertIsNone(leader.core.transferring)
         leader.write(b"a", seconds=0.5)
         self.assertEqual(leader.commands, [b"a"])
@@ -75,40 +75,40 @@ class TransferTests(TestCase):
 
     def test_timeout_now_waits_until_the_target_has_all_entries(self) -> None:
         """It is sent when the target's match index reaches the leader's last entry (H-91)."""
-        c, leader = led(3)
-        c.cut_link(1, 3)
+        cluster, leader = elected_cluster(3)
+        cluster.cut_link(1, 3)
         leader.write(b"a")
         leader.input("transfer", "t", 3)
-        c.settle()
-        self.assertEqual(c.delivered[TimeoutNowRequest], 0)
-        c.heal()
-        c.advance(1.0) if leader.core.progress()[3].match_index == leader.core.last.index else c.time_out(
+        cluster.settle()
+        self.assertEqual(cluster.delivered[TimeoutNowRequest], 0)
+        cluster.heal()
+        cluster.advance(1.0) if leader.core.progress()[3].match_index == leader.core.last.index else cluster.time_out(
             AppendRequest, 1, 3
         )
-        c.advance(1.0)
-        self.assertEqual((c[3].role, leader.done), (Role.LEADER, {"t": 3}))
-        self.assertEqual(c[3].commands, [b"a"])
+        cluster.advance(1.0)
+        self.assertEqual((cluster[3].role, leader.done), (Role.LEADER, {"t": 3}))
+        self.assertEqual(cluster[3].commands, [b"a"])
 
     def test_timeout_now_waits_until_the_log_of_the_leader_is_durable(self) -> None:
         """It is not enough that the target has all entries (H-91)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.hold_disk = True
         leader.write(b"a")
         leader.input("transfer", "t", 3)
-        self.assertEqual(c.sent(TimeoutNowRequest), [])
+        self.assertEqual(cluster.sent(TimeoutNowRequest), [])
         leader.sync()
-        self.assertEqual(len(c.sent(TimeoutNowRequest)), 1)
+        self.assertEqual(len(cluster.sent(TimeoutNowRequest)), 1)
 
     def test_transfer_to_a_learner_non_member_or_dead_node_is_refused(self) -> None:
         """A transfer to the leader itself succeeds at once (H-92)."""
-        c, leader = led(3, 4)
+        cluster, leader = elected_cluster(3, 4)
         for target in (4, 9):
             leader.input("transfer", target, target)
             self.assertIsInstance(leader.refused[target], TransferFailed)
         leader.input("transfer", "self", 1)
         self.assertEqual(leader.done["self"], 1)
-        c[3].crash()
-        c.advance(3.5)
+        cluster[3].crash()
+        cluster.advance(3.5)
         leader.input("transfer", "dead", 3)
         self.assertIsInstance(leader.refused["dead"], TransferFailed)
         self.assertIsNone(leader.core.transferring)
@@ -117,65 +117,65 @@ class TransferTests(TestCase):
 
     def test_follower_refuses_a_transfer(self) -> None:
         """Only the leader can transfer leadership (H-92)."""
-        c, _ = led(3)
-        c[2].input("transfer", "t", 3)
-        self.assertIsInstance(c[2].refused["t"], NotLeader)
+        cluster, _ = elected_cluster(3)
+        cluster[2].input("transfer", "t", 3)
+        self.assertIsInstance(cluster[2].refused["t"], NotLeader)
 
     def test_transfer_fails_in_a_single_node_cluster(self) -> None:
         """There is no voter that could take over (H-92)."""
-        c = CoreCluster(1)
-        c.advance(0.0)
-        c[1].input("transfer", "t", None)
-        self.assertIsInstance(c[1].refused["t"], TransferFailed)
+        cluster = CoreCluster(1)
+        cluster.advance(0.0)
+        cluster[1].input("transfer", "t", None)
+        self.assertIsInstance(cluster[1].refused["t"], TransferFailed)
 
     def test_second_transfer_is_refused_unless_it_has_the_same_target(self) -> None:
         """A second request for the same target shares the outcome of the first (H-93)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.input("transfer", "first", 3)
         leader.input("transfer", "again", 3)
         leader.input("transfer", "other", 2)
         error = leader.refused["other"]
         assert isinstance(error, TransferInProgress)
         self.assertEqual(error.target, 3)
-        c.settle()
+        cluster.settle()
         self.assertEqual(leader.done, {"first": 3, "again": 3})
         self.assertEqual(set(leader.refused), {"other"})
 
     def test_timeout_now_from_an_older_term_or_a_non_leader_is_ignored(self) -> None:
         """The request gets a reply, but starts no election (H-94)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.input("transfer", "t", 3)
-        late = c.sent(TimeoutNowRequest)[0].message
-        c.wire.clear()
-        c.sleep(2.0)
+        late = cluster.sent(TimeoutNowRequest)[0].message
+        cluster.wire.clear()
+        cluster.sleep(2.0)
         for node_id in (2, 3):
-            c.ask(node_id, 2 if node_id == 3 else 3, HeartbeatRequest(5, 0, 1))
-        self.assertEqual(c.ask(3, 1, late), TimeoutNowReply(5))
-        self.assertEqual((c[3].role, c[3].core.term), (Role.FOLLOWER, 5))
-        self.assertIsInstance(c.ask(3, 1, TimeoutNowRequest(5)), TimeoutNowReply)
-        self.assertIsInstance(c.ask(3, 1, TimeoutNowRequest(6)), TimeoutNowReply)
-        self.assertEqual((c[3].role, c[3].core.term), (Role.FOLLOWER, 5))
+            cluster.send_request(node_id, 2 if node_id == 3 else 3, HeartbeatRequest(5, 0, 1))
+        self.assertEqual(cluster.send_request(3, 1, late), TimeoutNowReply(5))
+        self.assertEqual((cluster[3].role, cluster[3].core.term), (Role.FOLLOWER, 5))
+        self.assertIsInstance(cluster.send_request(3, 1, TimeoutNowRequest(5)), TimeoutNowReply)
+        self.assertIsInstance(cluster.send_request(3, 1, TimeoutNowRequest(6)), TimeoutNowReply)
+        self.assertEqual((cluster[3].role, cluster[3].core.term), (Role.FOLLOWER, 5))
 
     def test_timeout_now_from_an_earlier_term_of_the_same_leader_is_ignored(self) -> None:
         """Node 1 is the leader again, two terms later, when its old request arrives (H-94)."""
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         for source, successor in ((1, 2), (2, 1)):
-            c[source].input("transfer", "t", successor)
-            c.settle()
-        self.assertEqual((c[3].core.leader_id, c[3].core.term), (1, 3))
-        c.ask(3, 1, TimeoutNowRequest(1))
-        self.assertEqual((c[3].role, c[3].core.term, leader.role), (Role.FOLLOWER, 3, Role.LEADER))
+            cluster[source].input("transfer", "t", successor)
+            cluster.settle()
+        self.assertEqual((cluster[3].core.leader_id, cluster[3].core.term), (1, 3))
+        cluster.send_request(3, 1, TimeoutNowRequest(1))
+        self.assertEqual((cluster[3].role, cluster[3].core.term, leader.role), (Role.FOLLOWER, 3, Role.LEADER))
 
     def test_learner_ignores_timeout_now(self) -> None:
         """A node that is not a voter never campaigns (H-94, H-13)."""
-        c, _ = led(3, 4)
-        c.ask(4, 1, TimeoutNowRequest(1))
-        self.assertEqual(c.sent(VoteRequest), [])
+        cluster, _ = elected_cluster(3, 4)
+        cluster.send_request(4, 1, TimeoutNowRequest(1))
+        self.assertEqual(cluster.sent(VoteRequest), [])
 
     def test_proposal_during_a_transfer_is_refused_without_being_appended(self) -> None:
         """The error names the transfer target (H-95)."""
-        c, leader = led(3)
-        c.isolate(3)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(3)
         leader.propose(b"a")
         leader.input("transfer", "t", 3)
         last = leader.core.last
@@ -185,34 +185,34 @@ class TransferTests(TestCase):
         self.assertEqual((error.target, leader.core.last), (3, last))
 
     def test_a_lost_timeout_now_is_sent_again(self) -> None:
-        c, leader = led(3)
+        cluster, leader = elected_cluster(3)
         leader.input("transfer", "t", 3)
-        c.drop(*c.sent(TimeoutNowRequest))
-        c.advance(1.5)
-        self.assertEqual((c[3].role, leader.done), (Role.LEADER, {"t": 3}))
+        cluster.drop(*cluster.sent(TimeoutNowRequest))
+        cluster.advance(1.5)
+        self.assertEqual((cluster[3].role, leader.done), (Role.LEADER, {"t": 3}))
 
     def test_transfer_fails_if_another_node_wins_the_election(self) -> None:
-        c, leader = led(3)
-        c.isolate(1)
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
         leader.input("transfer", "t", 3)
-        c.heal()
-        c.wire.clear()
-        c.elect(2)
-        c.advance(1.0)
+        cluster.heal()
+        cluster.wire.clear()
+        cluster.elect(2)
+        cluster.advance(1.0)
         self.assertIsInstance(leader.refused["t"], TransferFailed)
 
     def test_transfer_ends_if_its_target_is_demoted_meanwhile(self) -> None:
         """The caller gets a result, and the cluster keeps accepting changes."""
-        c, leader = led(3)
-        c.cut({1, 2}, {3})
+        cluster, leader = elected_cluster(3)
+        cluster.cut({1, 2}, {3})
         leader.change("remove", voters(1, 2, retain=True))
         leader.input("transfer", "t", 3)
-        c.settle()
-        c.heal()
-        c.advance(6.0)
+        cluster.settle()
+        cluster.heal()
+        cluster.advance(6.0)
         self.assertIn("remove", leader.done)
         self.assertTrue({"t"} & (set(leader.refused) | set(leader.done)))
-        now = c.leader()
+        now = cluster.leader()
         now.change("drop", RemoveLearner(3))
-        c.advance(1.0)
+        cluster.advance(1.0)
         self.assertIn("drop", now.done)

@@ -23,110 +23,110 @@ class TermTests(TestCase):
     """How a node treats the term of a message (§5.1)."""
 
     def test_node_adopts_a_newer_term_and_refuses_an_older_one(self) -> None:
-        c = CoreCluster(3)
-        self.assertEqual(c.ask(1, 2, HeartbeatRequest(5, 0, 1)).term, 5)
-        self.assertEqual((c[1].core.term, c[1].core.leader_id), (5, 2))
-        old = c.ask(1, 3, HeartbeatRequest(4, 0, 1))
-        self.assertEqual((old.term, c[1].core.leader_id), (5, 2))
-        refused = c.ask(1, 3, AppendRequest(4, 0, 0, CONFIG, (), 0))
+        cluster = CoreCluster(3)
+        self.assertEqual(cluster.send_request(1, 2, HeartbeatRequest(5, 0, 1)).term, 5)
+        self.assertEqual((cluster[1].core.term, cluster[1].core.leader_id), (5, 2))
+        old = cluster.send_request(1, 3, HeartbeatRequest(4, 0, 1))
+        self.assertEqual((old.term, cluster[1].core.leader_id), (5, 2))
+        refused = cluster.send_request(1, 3, AppendRequest(4, 0, 0, CONFIG, (), 0))
         self.assertEqual((refused.term, refused.success), (5, False))
 
     def test_a_reply_with_a_newer_term_deposes_a_leader(self) -> None:
-        c = CoreCluster(3)
-        c.elect(1).input("heartbeat")
-        request = c.sent(HeartbeatRequest, target=2)[0].message
-        c[1].input("response", 2, request, HeartbeatReply(7, request.round, 0, 0))
-        self.assertEqual((c[1].role, c[1].core.term, c[1].core.leader_id), (Role.FOLLOWER, 7, None))
+        cluster = CoreCluster(3)
+        cluster.elect(1).input("heartbeat")
+        request = cluster.sent(HeartbeatRequest, target=2)[0].message
+        cluster[1].input("response", 2, request, HeartbeatReply(7, request.round, 0, 0))
+        self.assertEqual((cluster[1].role, cluster[1].core.term, cluster[1].core.leader_id), (Role.FOLLOWER, 7, None))
 
     def test_term_out_of_range_is_refused_without_effect(self) -> None:
         """This holds for requests and for replies. The largest valid term is accepted (H-15)."""
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         for term in (-1, MAX_TERM + 1, 1 << 63):
             for message in (HeartbeatRequest(term, 0, 1), vote(term), AppendRequest(term, 0, 0, CONFIG, (), 0)):
                 with self.assertRaises(InvalidMessage):
-                    c[1].core.request("token", 2, message, c.now)
-        c.elect(1).input("heartbeat")
-        request = c.sent(HeartbeatRequest, target=2)[0].message
-        c[1].input("response", 2, request, HeartbeatReply(1 << 63, request.round, 0, 0))
-        self.assertEqual((c[1].core.term, c[1].role), (1, Role.LEADER))
-        self.assertEqual(c.ask(3, 2, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
+                    cluster[1].core.request("token", 2, message, cluster.now)
+        cluster.elect(1).input("heartbeat")
+        request = cluster.sent(HeartbeatRequest, target=2)[0].message
+        cluster[1].input("response", 2, request, HeartbeatReply(1 << 63, request.round, 0, 0))
+        self.assertEqual((cluster[1].core.term, cluster[1].role), (1, Role.LEADER))
+        self.assertEqual(cluster.send_request(3, 2, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
 
     def test_node_refuses_a_message_from_itself(self) -> None:
         """A wrong address can make a node connect to itself (H-28, J-65)."""
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         for message in (HeartbeatRequest(3, 0, 1), vote(3), AppendRequest(3, 0, 0, CONFIG, (), 0)):
             with self.assertRaises(InvalidMessage):
-                c[1].core.request("token", 1, message, c.now)
+                cluster[1].core.request("token", 1, message, cluster.now)
         with self.assertRaises(InvalidMessage):
-            c[1].core.snapshot_offered(1, 3, LogId(1, 9), c.now)
-        self.assertEqual(c[1].core.term, 0)
+            cluster[1].core.snapshot_offered(1, 3, LogId(1, 9), cluster.now)
+        self.assertEqual(cluster[1].core.term, 0)
 
 
 class VoteTests(TestCase):
     def test_vote_is_sent_only_after_it_is_durable(self) -> None:
         """A crash before the write completes leaves no vote, so there must have been no reply (H-01)."""
-        c = CoreCluster(3)
-        c[1].hold_disk = True
-        self.assertIsNone(c.ask(1, 2, vote(1), sync=False))
-        c[1].restart()
-        self.assertEqual(c[1].core.voted_for, 0)
-        self.assertTrue(c.ask(1, 3, vote(1)).granted)
-        c[1].restart()
-        self.assertFalse(c.ask(1, 2, vote(1)).granted)
+        cluster = CoreCluster(3)
+        cluster[1].hold_disk = True
+        self.assertIsNone(cluster.send_request(1, 2, vote(1), sync=False))
+        cluster[1].restart()
+        self.assertEqual(cluster[1].core.voted_for, 0)
+        self.assertTrue(cluster.send_request(1, 3, vote(1)).granted)
+        cluster[1].restart()
+        self.assertFalse(cluster.send_request(1, 2, vote(1)).granted)
 
     def test_candidate_requests_votes_only_after_its_own_vote_is_durable(self) -> None:
         """The requests wait for the write of the new term (H-01)."""
-        c = CoreCluster(3, enable_prevote=False)
-        c[1].hold_disk = True
-        c[1].input("campaign")
-        self.assertEqual((c[1].role, c[1].core.term), (Role.CANDIDATE, 1))
-        self.assertEqual(c.sent(VoteRequest), [])
-        c[1].sync()
-        self.assertEqual({e.target for e in c.sent(VoteRequest)}, {2, 3})
+        cluster = CoreCluster(3, enable_prevote=False)
+        cluster[1].hold_disk = True
+        cluster[1].input("campaign")
+        self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.CANDIDATE, 1))
+        self.assertEqual(cluster.sent(VoteRequest), [])
+        cluster[1].sync()
+        self.assertEqual({e.target for e in cluster.sent(VoteRequest)}, {2, 3})
 
     def test_own_vote_counts_only_after_it_is_durable(self) -> None:
         """Even a single node is not elected until its write completes (H-01, J-21)."""
-        c = CoreCluster(1, enable_prevote=False)
-        c[1].hold_disk = True
-        c[1].input("tick")
-        self.assertEqual(c[1].role, Role.CANDIDATE)
-        c[1].sync()
-        self.assertEqual(c[1].role, Role.LEADER)
-        self.assertFalse(c[1].core.leads)
-        c[1].sync()
-        self.assertTrue(c[1].core.leads)
+        cluster = CoreCluster(1, enable_prevote=False)
+        cluster[1].hold_disk = True
+        cluster[1].input("tick")
+        self.assertEqual(cluster[1].role, Role.CANDIDATE)
+        cluster[1].sync()
+        self.assertEqual(cluster[1].role, Role.LEADER)
+        self.assertFalse(cluster[1].core.leads)
+        cluster[1].sync()
+        self.assertTrue(cluster[1].core.leads)
 
     def test_node_votes_for_only_one_candidate_per_term(self) -> None:
         """It repeats its vote for the same candidate and refuses another, also after a restart (H-02)."""
-        c = CoreCluster(3)
-        self.assertTrue(c.ask(1, 2, vote(1)).granted)
-        self.assertTrue(c.ask(1, 2, vote(1)).granted)
-        self.assertFalse(c.ask(1, 3, vote(1)).granted)
-        c[1].restart()
-        self.assertTrue(c.ask(1, 2, vote(1)).granted)
-        self.assertFalse(c.ask(1, 3, vote(1)).granted)
+        cluster = CoreCluster(3)
+        self.assertTrue(cluster.send_request(1, 2, vote(1)).granted)
+        self.assertTrue(cluster.send_request(1, 2, vote(1)).granted)
+        self.assertFalse(cluster.send_request(1, 3, vote(1)).granted)
+        cluster[1].restart()
+        self.assertTrue(cluster.send_request(1, 2, vote(1)).granted)
+        self.assertFalse(cluster.send_request(1, 3, vote(1)).granted)
 
     def test_pre_candidate_repeats_its_vote(self) -> None:
         """A duplicate request is granted even if the voter has started its own pre-vote meanwhile (H-02)."""
-        c = CoreCluster(3)
-        c.ask(1, 2, vote(1))
-        c[1].input("campaign")
-        self.assertEqual(c[1].role, Role.PRE_CANDIDATE)
-        self.assertTrue(c.ask(1, 2, vote(1)).granted)
-        self.assertEqual(c[1].role, Role.FOLLOWER)
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, vote(1))
+        cluster[1].input("campaign")
+        self.assertEqual(cluster[1].role, Role.PRE_CANDIDATE)
+        self.assertTrue(cluster.send_request(1, 2, vote(1)).granted)
+        self.assertEqual(cluster[1].role, Role.FOLLOWER)
 
     def test_candidate_does_not_vote_for_another_candidate(self) -> None:
         """It has already voted for itself in this term (H-02)."""
-        c = CoreCluster(3, enable_prevote=False)
-        c[1].input("campaign")
-        c[1].sync()
-        self.assertFalse(c.ask(1, 2, vote(1)).granted)
-        self.assertEqual((c[1].role, c[1].core.voted_for), (Role.CANDIDATE, 1))
+        cluster = CoreCluster(3, enable_prevote=False)
+        cluster[1].input("campaign")
+        cluster[1].sync()
+        self.assertFalse(cluster.send_request(1, 2, vote(1)).granted)
+        self.assertEqual((cluster[1].role, cluster[1].core.voted_for), (Role.CANDIDATE, 1))
 
     def test_vote_is_granted_only_to_a_candidate_with_an_up_to_date_log(self) -> None:
         """Logs are compared by their last term first, and then by their last index (H-03, §5.4.1)."""
         mine = LogId(3, 4)
-        c = CoreCluster(3, logs={1: [1, 2, 3]})
+        cluster = CoreCluster(3, logs={1: [1, 2, 3]})
         for term, index, granted in (
             (2, 9, False),
             (3, 3, False),
@@ -136,88 +136,90 @@ class VoteTests(TestCase):
             (0, 1, False),
         ):
             for pre in (True, False):
-                self.assertEqual(c[1].core.last, mine)
-                asked = c[1].core.term + 1
+                self.assertEqual(cluster[1].core.last, mine)
+                asked = cluster[1].core.term + 1
                 self.assertIs(
-                    c.ask(1, 2, vote(asked, LogId(term, index), pre=pre)).granted, granted, (term, index, pre)
+                    cluster.send_request(1, 2, vote(asked, LogId(term, index), pre=pre)).granted,
+                    granted,
+                    (term, index, pre),
                 )
 
     def test_candidate_counts_only_granted_votes_and_each_voter_once(self) -> None:
         """A reply in the candidate's term is not a vote unless it says so (J-06)."""
-        c = CoreCluster(5, enable_prevote=False)
-        c[1].input("campaign")
-        c[1].sync()
-        request = c.sent(VoteRequest)[0].message
+        cluster = CoreCluster(5, enable_prevote=False)
+        cluster[1].input("campaign")
+        cluster[1].sync()
+        request = cluster.sent(VoteRequest)[0].message
         for peer in (2, 3):
-            c[1].input("response", peer, request, VoteReply(1, request.campaign, False, False))
-        self.assertEqual(c[1].role, Role.CANDIDATE)
-        c[1].input("response", 4, request, VoteReply(1, request.campaign, False, True))
-        self.assertEqual(c[1].role, Role.CANDIDATE)
-        c[1].input("response", 4, request, VoteReply(1, request.campaign, False, True))
-        self.assertEqual(c[1].role, Role.CANDIDATE, "one voter counted twice")
-        c[1].input("response", 5, request, VoteReply(1, request.campaign, False, True))
-        self.assertEqual(c[1].role, Role.LEADER)
+            cluster[1].input("response", peer, request, VoteReply(1, request.campaign, False, False))
+        self.assertEqual(cluster[1].role, Role.CANDIDATE)
+        cluster[1].input("response", 4, request, VoteReply(1, request.campaign, False, True))
+        self.assertEqual(cluster[1].role, Role.CANDIDATE)
+        cluster[1].input("response", 4, request, VoteReply(1, request.campaign, False, True))
+        self.assertEqual(cluster[1].role, Role.CANDIDATE, "one voter counted twice")
+        cluster[1].input("response", 5, request, VoteReply(1, request.campaign, False, True))
+        self.assertEqual(cluster[1].role, Role.LEADER)
 
     def test_append_in_the_same_term_keeps_the_vote(self) -> None:
         """Only a newer term clears the vote (J-08)."""
-        c = CoreCluster(3)
-        c.ask(1, 2, vote(1))
-        c.ask(1, 2, AppendRequest(1, 0, 0, CONFIG, (), 0))
-        c.ask(1, 2, HeartbeatRequest(1, 0, 1))
-        self.assertEqual(c[1].core.voted_for, 2)
-        c.sleep(10)
-        self.assertFalse(c.ask(1, 3, vote(1)).granted)
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, vote(1))
+        cluster.send_request(1, 2, AppendRequest(1, 0, 0, CONFIG, (), 0))
+        cluster.send_request(1, 2, HeartbeatRequest(1, 0, 1))
+        self.assertEqual(cluster[1].core.voted_for, 2)
+        cluster.sleep(10)
+        self.assertFalse(cluster.send_request(1, 3, vote(1)).granted)
 
     def test_follower_accepts_a_leader_that_it_did_not_vote_for(self) -> None:
         """Another candidate may have won the term (J-09)."""
-        c = CoreCluster(3)
-        c.ask(1, 2, vote(1))
-        self.assertTrue(c.ask(1, 3, AppendRequest(1, 0, 0, CONFIG, (), 0)).success)
-        self.assertEqual((c[1].core.leader_id, c[1].core.voted_for), (3, 2))
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, vote(1))
+        self.assertTrue(cluster.send_request(1, 3, AppendRequest(1, 0, 0, CONFIG, (), 0)).success)
+        self.assertEqual((cluster[1].core.leader_id, cluster[1].core.voted_for), (3, 2))
 
     def test_candidate_follows_the_leader_of_its_term(self) -> None:
         """It keeps its vote, and drops the vote requests that it has not sent yet (H-04)."""
-        c = CoreCluster(3, enable_prevote=False)
-        c[1].hold_disk = True
-        c[1].input("campaign")
-        c.ask(1, 2, AppendRequest(1, 0, 0, CONFIG, (), 0), sync=False)
-        self.assertEqual((c[1].role, c[1].core.voted_for, c[1].core.leader_id), (Role.FOLLOWER, 1, 2))
-        c[1].sync()
-        self.assertEqual(c.sent(VoteRequest), [])
-        self.assertEqual(c[1].role, Role.FOLLOWER)
+        cluster = CoreCluster(3, enable_prevote=False)
+        cluster[1].hold_disk = True
+        cluster[1].input("campaign")
+        cluster.send_request(1, 2, AppendRequest(1, 0, 0, CONFIG, (), 0), sync=False)
+        self.assertEqual((cluster[1].role, cluster[1].core.voted_for, cluster[1].core.leader_id), (Role.FOLLOWER, 1, 2))
+        cluster[1].sync()
+        self.assertEqual(cluster.sent(VoteRequest), [])
+        self.assertEqual(cluster[1].role, Role.FOLLOWER)
 
     def test_second_leader_in_one_term_stops_the_node(self) -> None:
         """Neither a leader nor a follower may ignore this violation of election safety (H-05)."""
         for message in (HeartbeatRequest(1, 0, 1), AppendRequest(1, 0, 0, CONFIG, (), 0)):
-            c = CoreCluster(3, leader=1)
+            cluster = CoreCluster(3, leader=1)
             with self.assertRaisesRegex(InvariantBroken, "term 1"):
-                c.ask(1, 2, message)
+                cluster.send_request(1, 2, message)
             with self.assertRaisesRegex(InvariantBroken, "nodes 1 and 2 both lead"):
-                c.ask(3, 2, message)
-            self.assertIsNone(c[3].core.next_wake)
+                cluster.send_request(3, 2, message)
+            self.assertIsNone(cluster[3].core.next_wake)
 
     def test_purging_the_log_keeps_term_and_vote(self) -> None:
         """After a snapshot, a purge and a restart, the node still refuses a second vote in the term (J-02)."""
-        c = CoreCluster(3, max_in_snapshot_log_to_keep=0)
-        c.elect(1).write(b"a", seconds=0.5)
-        c[3].snapshot()
-        self.assertEqual(c[3].core.purged, c[3].core.last)
-        c[3].restart()
-        self.assertEqual(c[3].core.voted_for, 1)
-        self.assertFalse(c.ask(3, 2, vote(1, LogId(1, 9))).granted)
+        cluster = CoreCluster(3, max_in_snapshot_log_to_keep=0)
+        cluster.elect(1).write(b"a", seconds=0.5)
+        cluster[3].snapshot()
+        self.assertEqual(cluster[3].core.purged, cluster[3].core.last)
+        cluster[3].restart()
+        self.assertEqual(cluster[3].core.voted_for, 1)
+        self.assertFalse(cluster.send_request(3, 2, vote(1, LogId(1, 9))).granted)
 
     def test_terms_and_votes_survive_restarts_of_all_nodes(self) -> None:
         """The cluster also checks after every step that no term has two leaders (J-01)."""
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         for _ in range(20):
-            c.advance(2.0)
-            votes = {node.id: (node.core.term, node.core.voted_for) for node in c.nodes.values()}
-            for node in c.nodes.values():
+            cluster.advance(2.0)
+            votes = {node.id: (node.core.term, node.core.voted_for) for node in cluster.nodes.values()}
+            for node in cluster.nodes.values():
                 node.sync()
                 node.crash()
-            for node in c.nodes.values():
+            for node in cluster.nodes.values():
                 node.start()
-            self.assertEqual(votes, {node.id: (node.core.term, node.core.voted_for) for node in c.nodes.values()})
-        c.advance(10.0)
-        self.assertEqual(c.leader().core.term, max(c.leaders))
-        self.assertGreater(len(c.leaders), 5)
+            self.assertEqual(votes, {node.id: (node.core.term, node.core.voted_for) for node in cluster.nodes.values()})
+        cluster.advance(10.0)
+        self.assertEqual(cluster.leader().core.term, max(cluster.leaders))
+        self.assertGreater(len(cluster.leaders), 5)

@@ -24,175 +24,175 @@ from zlayer_consensus.raft import (
 class WindowTests(TestCase):
     """The appends in flight to one peer are bounded (H-32)."""
 
-    def in_flight(self, c: CoreCluster, peer: int = 3) -> list[AppendRequest]:
-        return [envelope.message for envelope in c.sent(AppendRequest, target=peer)]
+    def in_flight(self, cluster: CoreCluster, peer: int = 3) -> list[AppendRequest]:
+        return [envelope.message for envelope in cluster.sent(AppendRequest, target=peer)]
 
     def test_appends_in_flight_and_entries_per_append_are_bounded(self) -> None:
         """The remaining entries are sent as replies arrive (H-32)."""
-        c = CoreCluster(3, _max_inflight_appends=4, max_payload_entries=10, leader=1)
+        cluster = CoreCluster(3, _max_inflight_appends=4, max_payload_entries=10, leader=1)
         for _ in range(100):
-            c[1].propose(*numbers(10))
-        self.assertEqual([len(message.entries) for message in self.in_flight(c)], [10, 10, 10, 10])
-        c.advance(1.0)
-        self.assertEqual(len(c[3].commands), 1000)
+            cluster[1].propose(*numbers(10))
+        self.assertEqual([len(message.entries) for message in self.in_flight(cluster)], [10, 10, 10, 10])
+        cluster.advance(1.0)
+        self.assertEqual(len(cluster[3].commands), 1000)
 
     def test_wan_profile_allows_four_times_as_many_appends_in_flight(self) -> None:
-        c = CoreCluster(3, _max_inflight_appends=4, profile="wan", leader=1)
+        cluster = CoreCluster(3, _max_inflight_appends=4, profile="wan", leader=1)
         for _ in range(100):
-            c[1].propose(*numbers(1))
-        self.assertEqual(len(self.in_flight(c)), 16)
+            cluster[1].propose(*numbers(1))
+        self.assertEqual(len(self.in_flight(cluster)), 16)
 
     def test_bytes_in_flight_and_bytes_per_append_are_bounded(self) -> None:
         """An entry that exceeds the limit is sent in an append of its own (H-32)."""
-        c = CoreCluster(3, _max_payload_bytes=1000, max_inflight_bytes=3000, leader=1)
+        cluster = CoreCluster(3, _max_payload_bytes=1000, max_inflight_bytes=3000, leader=1)
         for _ in range(40):
-            c[1].propose(bytes(300))
-        c[1].propose(bytes(5000))
-        c[1].propose(bytes(300))
+            cluster[1].propose(bytes(300))
+        cluster[1].propose(bytes(5000))
+        cluster[1].propose(bytes(300))
         sizes = []
-        while messages := self.in_flight(c):
+        while messages := self.in_flight(cluster):
             flying = [sum(len(entry.raw) for entry in message.entries) for message in messages]
             self.assertLess(sum(flying), 3000 + max(flying))
             sizes.append(flying[0])
             self.assertTrue(flying[0] <= 1000 or len(messages[0].entries) == 1)
-            c.deliver(c.sent(AppendRequest, target=3)[0])
-            c[3].sync()
-            for reply in c.sent(AppendReply, source=3):
-                c.deliver(reply)
+            cluster.deliver(cluster.sent(AppendRequest, target=3)[0])
+            cluster[3].sync()
+            for reply in cluster.sent(AppendReply, source=3):
+                cluster.deliver(reply)
         self.assertIn(5000, [size - size % 1000 for size in sizes])
-        self.assertEqual(len(c[3].log), 42)
+        self.assertEqual(len(cluster[3].log), 42)
 
     def test_only_one_append_is_in_flight_while_probing(self) -> None:
         """The leader does not pipeline appends until the logs are known to match."""
-        c = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: []}, terms={3: 1})
-        c[1].input("campaign")
-        while c[1].role is not Role.LEADER:
-            c.sync()
-            c.deliver(c.wire[0])
+        cluster = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: []}, terms={3: 1})
+        cluster[1].input("campaign")
+        while cluster[1].role is not Role.LEADER:
+            cluster.sync()
+            cluster.deliver(cluster.wire[0])
         for number in numbers(10):
-            c[1].propose(number)
-        self.assertEqual(len(self.in_flight(c)), 1)
-        self.assertEqual(c[1].core.progress()[3].state, "probe")
+            cluster[1].propose(number)
+        self.assertEqual(len(self.in_flight(cluster)), 1)
+        self.assertEqual(cluster[1].core.progress()[3].state, "probe")
 
     def test_messages_to_a_hung_peer_are_bounded(self) -> None:
-        """At most one window of appends and two heartbeats are in flight, and the other peers are still served (J-33)."""
-        c = CoreCluster(3, leader=1)
+        """At most one window of appends and two heartbeats are in flight, and commits continue (J-33)."""
+        cluster = CoreCluster(3, leader=1)
         for number in numbers(100):
-            c[1].propose(number)
-            for envelope in list(c.wire):
+            cluster[1].propose(number)
+            for envelope in list(cluster.wire):
                 if envelope.target != 3:
-                    c.deliver(envelope)
-                    c.sync()
-            c.sleep(0.05)
-            c[1].input("tick")
-        c[1].input("heartbeat")
-        self.assertEqual(len(self.in_flight(c)), c.config.max_inflight_appends)
-        self.assertLessEqual(len(c.sent(HeartbeatRequest, target=3)), 2)
-        self.assertGreater(len(c[1].commands), 98)
+                    cluster.deliver(envelope)
+                    cluster.sync()
+            cluster.sleep(0.05)
+            cluster[1].input("tick")
+        cluster[1].input("heartbeat")
+        self.assertEqual(len(self.in_flight(cluster)), cluster.config.max_inflight_appends)
+        self.assertLessEqual(len(cluster.sent(HeartbeatRequest, target=3)), 2)
+        self.assertGreater(len(cluster[1].commands), 98)
 
     def test_no_appends_are_sent_after_a_loss_until_the_peer_replies(self) -> None:
         """A peer that is down costs one failed append, and then only heartbeats (J-33)."""
-        c = CoreCluster(3, leader=1)
-        c[3].crash()
-        c[1].write(b"a")
+        cluster = CoreCluster(3, leader=1)
+        cluster[3].crash()
+        cluster[1].write(b"a")
         sent = 0
         for number in numbers(50):
-            c[1].propose(number)
-            sent += len(c.sent(AppendRequest, target=3))
-            c.advance(0.1)
+            cluster[1].propose(number)
+            sent += len(cluster.sent(AppendRequest, target=3))
+            cluster.advance(0.1)
         self.assertEqual(sent, 0)
-        c[3].start()
-        c.advance(0.5)
-        self.assertEqual(c[3].commands, [b"a", *numbers(50)])
+        cluster[3].start()
+        cluster.advance(0.5)
+        self.assertEqual(cluster[3].commands, [b"a", *numbers(50)])
 
 
 class HeartbeatTests(TestCase):
     def test_at_most_two_heartbeats_per_peer_are_in_flight(self) -> None:
         """This holds however many intervals pass and however many reads arrive."""
-        c = CoreCluster(3, leader=1)
+        cluster = CoreCluster(3, leader=1)
         for number in range(30):
-            c.sleep(0.05)
-            c[1].input("tick")
-            c[1].input("read", number)
-            c[1].input("heartbeat")
+            cluster.sleep(0.05)
+            cluster[1].input("tick")
+            cluster[1].input("read", number)
+            cluster[1].input("heartbeat")
             for peer in (2, 3):
-                self.assertLessEqual(len(c.sent(HeartbeatRequest, target=peer)), 2)
+                self.assertLessEqual(len(cluster.sent(HeartbeatRequest, target=peer)), 2)
 
     def test_at_most_two_vote_requests_per_peer_are_in_flight(self) -> None:
         """A candidate must not pile up requests at a voter that hangs."""
-        c = CoreCluster(3)
+        cluster = CoreCluster(3)
         for _ in range(12):
-            c.sleep(1.0)
-            wake = c[1].core.next_wake
-            if wake is not None and wake <= c.now:
-                c[1].input("tick")
-            self.assertLessEqual(len(c.sent(VoteRequest, target=3)), 2)
-            for envelope in c.sent(VoteRequest):
-                c.drop(envelope)
-                c.time_out(VoteRequest, 1, envelope.target)
+            cluster.sleep(1.0)
+            wake = cluster[1].core.next_wake
+            if wake is not None and wake <= cluster.now:
+                cluster[1].input("tick")
+            self.assertLessEqual(len(cluster.sent(VoteRequest, target=3)), 2)
+            for envelope in cluster.sent(VoteRequest):
+                cluster.drop(envelope)
+                cluster.time_out(VoteRequest, 1, envelope.target)
 
     def test_heartbeat_is_sent_although_the_append_window_is_full(self) -> None:
         """Heartbeats have slots of their own (J-34)."""
-        c = CoreCluster(3, _max_inflight_appends=1, leader=1)
-        c[1].propose(*numbers(10))
-        c[1].propose(*numbers(10))
-        c[1].input("heartbeat")
-        c.deliver(*c.sent(HeartbeatRequest, target=3))
-        self.assertEqual(len(c.sent(HeartbeatReply, source=3)), 1)
+        cluster = CoreCluster(3, _max_inflight_appends=1, leader=1)
+        cluster[1].propose(*numbers(10))
+        cluster[1].propose(*numbers(10))
+        cluster[1].input("heartbeat")
+        cluster.deliver(*cluster.sent(HeartbeatRequest, target=3))
+        self.assertEqual(len(cluster.sent(HeartbeatReply, source=3)), 1)
 
     def test_a_lost_heartbeat_frees_its_slot(self) -> None:
         """The next heartbeat is sent when the lost one times out."""
-        c = CoreCluster(3, leader=1)
-        c.isolate(3)
-        c.advance(10.0)
-        c.heal()
-        c.advance(1.0)
-        self.assertLess(c.now - c[1].core.progress()[3].last_contact, 0.5)
+        cluster = CoreCluster(3, leader=1)
+        cluster.isolate(3)
+        cluster.advance(10.0)
+        cluster.heal()
+        cluster.advance(1.0)
+        self.assertLess(cluster.now - cluster[1].core.progress()[3].last_contact, 0.5)
 
     def test_commit_index_in_a_heartbeat_does_not_exceed_the_match_index(self) -> None:
         """The peer may commit only entries that it has acknowledged (§5.3)."""
-        c = CoreCluster(3, leader=1)
-        c.cut({1, 2}, {3})
-        c[1].write(*numbers(5))
-        c[1].input("heartbeat")
-        beat = c.sent(HeartbeatRequest, target=3)[-1].message
-        self.assertEqual(beat.commit, c[1].core.progress()[3].match_index)
+        cluster = CoreCluster(3, leader=1)
+        cluster.cut({1, 2}, {3})
+        cluster[1].write(*numbers(5))
+        cluster[1].input("heartbeat")
+        beat = cluster.sent(HeartbeatRequest, target=3)[-1].message
+        self.assertEqual(beat.commit, cluster[1].core.progress()[3].match_index)
 
 
 class ReplyTests(TestCase):
     """Late, duplicated and invalid replies (H-23, H-26, H-29, J-25, J-26)."""
 
     def leader_with_window(self) -> tuple[CoreCluster, Node]:
-        c = CoreCluster(3, max_payload_entries=1)
-        leader = c.elect(1)
-        c.advance(0.1)
-        c.cut({1, 2}, {3})
-        c.cut_links = set()
+        cluster = CoreCluster(3, max_payload_entries=1)
+        leader = cluster.elect(1)
+        cluster.advance(0.1)
+        cluster.cut({1, 2}, {3})
+        cluster.cut_links = set()
         leader.input("propose", [NewEntry(number) for number in numbers(6)], 0)
-        return c, leader
+        return cluster, leader
 
     def test_match_index_never_decreases_when_replies_are_reordered(self) -> None:
         """The replies arrive in reverse order, so the first one already has the last index (H-23)."""
-        c, leader = self.leader_with_window()
-        for envelope in c.sent(AppendRequest, target=3):
-            c.deliver(envelope)
-        c[3].sync()
+        cluster, leader = self.leader_with_window()
+        for envelope in cluster.sent(AppendRequest, target=3):
+            cluster.deliver(envelope)
+        cluster[3].sync()
         seen = []
-        for reply in reversed(c.sent(AppendReply, source=3)):
-            c.deliver(reply)
+        for reply in reversed(cluster.sent(AppendReply, source=3)):
+            cluster.deliver(reply)
             seen.append(leader.core.progress()[3].match_index)
         self.assertEqual(seen, [leader.core.last.index] * len(seen))
         self.assertGreater(len(seen), 3)
 
     def test_rejection_that_arrives_after_a_success_is_ignored(self) -> None:
         """It changes neither the match index nor the next index (H-23, J-26)."""
-        c, leader = self.leader_with_window()
-        request = c.sent(AppendRequest, target=3)[0].message
-        c.settle()
+        cluster, leader = self.leader_with_window()
+        request = cluster.sent(AppendRequest, target=3)[0].message
+        cluster.settle()
         before = leader.core.progress()[3]
         refusal = AppendReply(1, request.stream, request.seq, False, 0, LogId(0, 0), 0)
         leader.input("response", 3, request, refusal)
-        c.settle()
+        cluster.settle()
         after = leader.core.progress()[3]
         self.assertEqual(
             (after.match_index, after.next_index, after.alarmed), (before.match_index, before.next_index, False)
@@ -200,31 +200,31 @@ class ReplyTests(TestCase):
 
     def test_only_acknowledgements_count_from_an_abandoned_stream(self) -> None:
         """An old acknowledgement still shows which entries the peer has, but an old refusal shows nothing (J-25)."""
-        c, leader = self.leader_with_window()
-        requests = c.sent(AppendRequest, target=3)
-        c.drop(requests[0])
-        c.time_out(AppendRequest, 1, 3)
+        cluster, leader = self.leader_with_window()
+        requests = cluster.sent(AppendRequest, target=3)
+        cluster.drop(requests[0])
+        cluster.time_out(AppendRequest, 1, 3)
         stream = requests[1].message
         before = leader.core.progress()[3]
         leader.input("response", 3, stream, AppendReply(1, stream.stream, stream.seq, False, 0, LogId(0, 0), 0))
         self.assertEqual(leader.core.progress()[3].match_index, before.match_index)
-        probes = len(c.sent(AppendRequest, target=3))
+        probes = len(cluster.sent(AppendRequest, target=3))
         late = requests[2].message
         leader.input("response", 3, late, AppendReply(1, late.stream, late.seq, False, 0, LogId(0, 0), 0))
-        self.assertEqual(len(c.sent(AppendRequest, target=3)), probes, "the probe in flight was abandoned")
+        self.assertEqual(len(cluster.sent(AppendRequest, target=3)), probes, "the probe in flight was abandoned")
         match = stream.prev.index + 1
-        c.deliver(requests[1])
+        cluster.deliver(requests[1])
         leader.input("response", 3, stream, AppendReply(1, stream.stream, stream.seq, True, match, LogId(0, 0), match))
         self.assertEqual(leader.core.progress()[3].match_index, match)
 
     def test_replies_from_an_earlier_term_are_ignored(self) -> None:
         """This holds even if the same node was the leader then (H-23)."""
-        c, leader = self.leader_with_window()
-        request = c.sent(AppendRequest, target=3)[0].message
+        cluster, leader = self.leader_with_window()
+        request = cluster.sent(AppendRequest, target=3)[0].message
         beat = HeartbeatRequest(1, 0, 999)
-        c.wire.clear()
-        c.elect(2)
-        c.elect(1)
+        cluster.wire.clear()
+        cluster.elect(2)
+        cluster.elect(1)
         before = leader.core.progress()[3]
         leader.input("response", 3, request, AppendReply(1, request.stream, request.seq, True, 2, LogId(0, 0), 2))
         leader.input("response", 3, beat, HeartbeatReply(1, 999, 0, 0))
@@ -240,24 +240,24 @@ class ReplyTests(TestCase):
             LogId(0, MAX_INDEX),
             LogId(MAX_TERM, 0),
         ):
-            c = CoreCluster(3, logs={1: [1, 2, 3], 2: [1, 2, 3], 3: [1]}, terms={3: 3})
-            c.cut({1, 2}, {3})
-            leader = c.elect(1)
-            request = next(item[1].message for item in c._lost if isinstance(item[1].message, AppendRequest))
+            cluster = CoreCluster(3, logs={1: [1, 2, 3], 2: [1, 2, 3], 3: [1]}, terms={3: 3})
+            cluster.cut({1, 2}, {3})
+            leader = cluster.elect(1)
+            request = next(item[1].message for item in cluster._lost if isinstance(item[1].message, AppendRequest))
             leader.input("response", 3, request, AppendReply(4, request.stream, request.seq, False, 0, conflict, 0))
             progress = leader.core.progress()[3]
             self.assertTrue(0 < progress.next_index <= request.prev.index, conflict)
-            c.heal()
-            c.advance(6.0)
-            self.assertEqual(c[3].disk.written.entries, c[1].disk.written.entries)
+            cluster.heal()
+            cluster.advance(6.0)
+            self.assertEqual(cluster[3].disk.written.entries, cluster[1].disk.written.entries)
 
     def test_acknowledgement_of_unsent_entries_is_not_counted(self) -> None:
         """Counting it could commit entries that no node has.
 
         The peer is at fault, so the leader continues without it.
         """
-        c, leader = self.leader_with_window()
-        request = c.sent(AppendRequest, target=3)[0].message
+        cluster, leader = self.leader_with_window()
+        request = cluster.sent(AppendRequest, target=3)[0].message
         commit = leader.core.commit_index
         leader.input("response", 3, request, AppendReply(1, request.stream, request.seq, True, 99, LogId(0, 0), 99))
         self.assertTrue(leader.core.progress()[3].alarmed)
@@ -265,8 +265,8 @@ class ReplyTests(TestCase):
         self.assertEqual(leader.core.role, Role.LEADER)
 
     def test_reply_of_the_wrong_type_is_treated_as_lost(self) -> None:
-        c, leader = self.leader_with_window()
-        request = c.sent(AppendRequest, target=3)[0].message
+        cluster, leader = self.leader_with_window()
+        request = cluster.sent(AppendRequest, target=3)[0].message
         leader.input("response", 3, request, HeartbeatReply(1, 1, 0, 0))
         self.assertEqual(leader.core.progress()[3].state, "probe")
 
@@ -278,61 +278,63 @@ class DataLossTests(TestCase):
     """
 
     def wiped(self) -> CoreCluster:
-        c = CoreCluster(3)
-        c.elect(1).write(*numbers(5), seconds=0.5)
-        c.check_durability = False
-        c[3].crash()
-        c[3].disk = Disk()
-        c[3].start()
-        return c
+        cluster = CoreCluster(3)
+        cluster.elect(1).write(*numbers(5), seconds=0.5)
+        cluster.check_durability = False
+        cluster[3].crash()
+        cluster[3].disk = Disk()
+        cluster[3].start()
+        return cluster
 
     def test_voter_that_lost_its_log_is_reported_and_not_counted(self) -> None:
         """It still receives entries, but counts towards neither commits nor reads (H-29)."""
-        c = self.wiped()
-        c.advance(0.5)
-        (alarm,) = c[1].alarms
+        cluster = self.wiped()
+        cluster.advance(0.5)
+        (alarm,) = cluster[1].alarms
         self.assertEqual((alarm.peer, alarm.match_index, alarm.last_index), (3, 7, 0))
-        self.assertTrue(c[1].core.progress()[3].alarmed)
+        self.assertTrue(cluster[1].core.progress()[3].alarmed)
         self.assertEqual(
-            [each.core.distrusted for each in (c[1], c[2], c[3])], [False, False, True], "node 3 is notified"
+            [each.core.distrusted for each in (cluster[1], cluster[2], cluster[3])],
+            [False, False, True],
+            "node 3 is notified",
         )
-        c[2].crash()
-        commit = c[1].core.commit_index
-        c[1].propose(b"x")
-        c[1].input("read", "r")
-        c.advance(1.0)
-        self.assertEqual((c[1].core.commit_index, c[1].reads), (commit, {}))
-        self.assertEqual(c[3].commands[:5], numbers(5), "node 3 still gets entries")
-        c.advance(2.5)
-        self.assertNotEqual(c[1].role, Role.LEADER)
-        self.assertIn("r", c[1].refused)
+        cluster[2].crash()
+        commit = cluster[1].core.commit_index
+        cluster[1].propose(b"x")
+        cluster[1].input("read", "r")
+        cluster.advance(1.0)
+        self.assertEqual((cluster[1].core.commit_index, cluster[1].reads), (commit, {}))
+        self.assertEqual(cluster[3].commands[:5], numbers(5), "node 3 still gets entries")
+        cluster.advance(2.5)
+        self.assertNotEqual(cluster[1].role, Role.LEADER)
+        self.assertIn("r", cluster[1].refused)
 
     def test_leader_does_not_retry_in_a_loop_when_a_wiped_voter_refuses(self) -> None:
         """An append that is refused at a known match index is not repeated until a heartbeat shows the cause (H-29)."""
-        c = self.wiped()
-        c[1].propose(b"a")
-        c.deliver(*c.sent(AppendRequest, target=3))
-        c.sleep(0.2)
-        c[3].input("tick")
-        c.sync()
-        before = c.delivered[AppendRequest]
-        c.settle()
-        self.assertLess(c.delivered[AppendRequest] - before, 5)
-        c.advance(0.5)
-        self.assertEqual((len(c[1].alarms), c[3].commands), (1, [*numbers(5), b"a"]))
+        cluster = self.wiped()
+        cluster[1].propose(b"a")
+        cluster.deliver(*cluster.sent(AppendRequest, target=3))
+        cluster.sleep(0.2)
+        cluster[3].input("tick")
+        cluster.sync()
+        before = cluster.delivered[AppendRequest]
+        cluster.settle()
+        self.assertLess(cluster.delivered[AppendRequest] - before, 5)
+        cluster.advance(0.5)
+        self.assertEqual((len(cluster[1].alarms), cluster[3].commands), (1, [*numbers(5), b"a"]))
 
     def test_late_heartbeat_reply_is_not_mistaken_for_data_loss(self) -> None:
         """Only the reply to a heartbeat that was sent after the acknowledgement can show a loss (J-26)."""
-        c = CoreCluster(3)
-        leader = c.elect(1)
-        c.advance(0.1)
+        cluster = CoreCluster(3)
+        leader = cluster.elect(1)
+        cluster.advance(0.1)
         leader.input("heartbeat")
-        early = c.sent(HeartbeatRequest, target=3)[0]
-        c.deliver(early)
+        early = cluster.sent(HeartbeatRequest, target=3)[0]
+        cluster.deliver(early)
         leader.propose(b"a")
-        held = c.sent(HeartbeatReply, source=3)[0]
-        c.wire.remove(held)
-        c.settle()
-        c.wire.append(held)
-        c.settle()
+        held = cluster.sent(HeartbeatReply, source=3)[0]
+        cluster.wire.remove(held)
+        cluster.settle()
+        cluster.wire.append(held)
+        cluster.settle()
         self.assertEqual((leader.alarms, leader.core.progress()[3].alarmed), ([], False))

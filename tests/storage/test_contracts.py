@@ -61,9 +61,7 @@ class OwnLogStoreContract(LogStoreContract):
 
     @contract_test
     async def test_invalid_write_or_purge_stops_the_store_and_changes_nothing(self) -> None:
-        """The cases are gaps, decreasing terms, a second vote in a term, and removing missing or committed entries
-        (H-25).
-        """
+        """The cases include gaps, decreasing terms, a second vote, and removing committed entries (H-25)."""
         for broken in (
             LogWrite(entries=entries(8, 2, 2)),
             LogWrite(entries=entries(6, 2, 2)),

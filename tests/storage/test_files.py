@@ -399,7 +399,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual(counts[-1], self.disk.changes)
 
     def test_injected_fault_fails_the_chosen_sync_and_loses_its_data(self) -> None:
-        """The data of a failed sync never becomes durable, even though the next sync succeeds (§3.1)."""
+        """The data of a failed sync never becomes durable, even though the next sync succeeds."""
         file = self.synced()
         self.disk.fail("sync", 2)
         file.write(0, b"2")

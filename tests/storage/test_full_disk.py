@@ -102,7 +102,7 @@ class RealFullDiskTests(SynchronousTestCase):
         disk = RealDisk.make(mount_point)
         self.addCleanup(disk.die)
         # Removing this file later frees some space.
-        with open(f"{place}/ballast", "wb") as ballast:
+        with open(f"{mount_point}/ballast", "wb") as ballast:
             ballast.write(bytes(64 * KIB))
         return disk
 

@@ -59,13 +59,13 @@ class KillTests(SynchronousTestCase):
         found = subject.recover(disk)
         disk.die()
         stores = StoreKiller(self.place, 1)
-        stores._judge(subject, disk, [LogContent(), found], "nothing was written")
+        stores._check(subject, disk, [LogContent(), found], "nothing was written")
         with self.assertRaises(CrashViolation):
-            stores._judge(subject, disk, [LogContent()], "one entry was written by the earlier recovery")
+            stores._check(subject, disk, [LogContent()], "one entry was written by the earlier recovery")
         node = NodeKiller(self.place, 1)
-        node._judge({"count": 0, "hash": ""})
-        node._told = 1
+        node._check({"count": 0, "hash": ""})
+        node._last_acknowledged = 1
         with self.assertRaises(CrashViolation):
-            node._judge({"count": 0, "hash": ""})
+            node._check({"count": 0, "hash": ""})
         with self.assertRaises(CrashViolation):
-            node._judge({"count": 1, "hash": "00"})
+            node._check({"count": 1, "hash": "00"})

@@ -15,7 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.storage.test_state_machines import describe, ignore, restored, states
+from tests.kits.snapshots import ignore
+from tests.storage._helpers import describe, restored, states
 from tests.test_shapes import record
 from tests.test_types import KINDS_AND_VALUES, holder
 from zlayer_consensus._encoding import _cbor
@@ -46,7 +47,7 @@ class Team:
 
 @dataclasses.dataclass
 class Indexed:
-    """Its constructor makes an index, which is not saved."""
+    """A state whose constructor builds an index, which is not saved."""
 
     jobs: list[Job]
     by_name: dict[str, Job] = dataclasses.field(init=False)

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 from hypothesis import given
-from hypothesis import strategies as st
 from twisted.internet.defer import CancelledError
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from tests.kits.executor import HeldExecutor
-from tests.kits.snapshots import save
+from tests.kits.snapshots import ignore, save
+from tests.storage._helpers import describe, restored, states
 from zlayer_consensus.errors import ConfigError, ConversionError, StorageFull
 from zlayer_consensus.raft import LogId, Membership, SnapshotPoint
 from zlayer_consensus.storage import (
@@ -26,8 +25,7 @@ from zlayer_consensus.storage import (
     IStateMachine,
     MemStateMachine,
 )
-from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
-from zlayer_consensus.testing.crashes._logs import outcome
+from zlayer_consensus.testing import SimulatedFileSystem
 
 POINT = SnapshotPoint(LogId(1, 5), Membership())
 
@@ -50,36 +48,10 @@ def put(state: dict[str, Any], command: dict[str, Any]) -> int:
     return len(state)
 
 
-def ignore(state: Any, command: Any) -> None:
-    pass
-
-
 def round_trip(machine: FunctionStateMachine) -> FunctionStateMachine:
     """Return a new machine that is restored from this machine's snapshot."""
     other = FunctionStateMachine([], ignore)
     return restored(other, machine.snapshot())
-
-
-def restored(machine: FunctionStateMachine, chunks: Iterator[bytes]) -> FunctionStateMachine:
-    outcome(restore_snapshot(machine, chunks))
-    return machine
-
-
-hashable = st.recursive(
-    st.none()
-    | st.booleans()
-    | st.integers()
-    | st.floats(allow_nan=False)
-    | st.text(st.characters(exclude_categories=["Cs"]))
-    | st.binary(),
-    lambda inner: st.lists(inner, max_size=3).map(tuple) | st.frozensets(inner, max_size=3),
-    max_leaves=5,
-)
-states = st.recursive(
-    hashable,
-    lambda inner: st.lists(inner) | st.dictionaries(hashable, inner) | st.sets(hashable) | st.lists(inner).map(tuple),
-    max_leaves=15,
-)
 
 
 class FunctionTests(SynchronousTestCase):
@@ -197,18 +169,6 @@ class FunctionTests(SynchronousTestCase):
             error = self.assertRaises(TypeError, FunctionStateMachine, initial, apply)
             self.assertIn(text, str(error))
         self.assertRaises(ConversionError, FunctionStateMachine, {"x": object()}, put)
-
-
-def describe(value: Any) -> Any:
-    """Return something that is equal only for values of equal types and order."""
-    kind = type(value).__name__
-    if isinstance(value, list | tuple):
-        return kind, [describe(item) for item in value]
-    if isinstance(value, set | frozenset):
-        return kind, sorted(repr(describe(item)) for item in value)
-    if isinstance(value, dict):
-        return kind, [(describe(key), describe(item)) for key, item in value.items()]
-    return kind, repr(value) if isinstance(value, float) and not math.isnan(value) else value
 
 
 @implementer(IStateMachine)

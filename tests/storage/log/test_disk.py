@@ -78,7 +78,7 @@ class FailingDiskTests(SynchronousTestCase):
         self.assertEqual(["write"], [operation for operation, _ in self.disk.operations])
 
     def test_recovery_rewrites_a_record_whose_sync_failed(self) -> None:
-        """The page cache still shows the record, but another sync would not write it to the disk (§3.1)."""
+        """The page cache still shows the record, but another sync would not write it to the disk."""
         self.fail_two_groups("sync")
         killed = self.disk.crash(process_only=True)
         _, start = opened(killed)
@@ -86,7 +86,7 @@ class FailingDiskTests(SynchronousTestCase):
         self.assertEqual(4, opened(killed.crash("none"))[1].last.index)
 
     def test_recovery_rewrites_an_empty_record_whose_sync_failed(self) -> None:
-        """Otherwise the next record would imply that it was durable, although it never was (§3.1)."""
+        """Otherwise the next record would imply that it was durable, although it never was."""
         self.executor.release_all()
         self.disk.fail("sync")
         stopping = self.log.close()  # writes the empty record

@@ -101,7 +101,7 @@ class RecordTests(SynchronousTestCase):
                 self.assertGreater(bits, 1, f"{len(payload)} bytes, sector at {at}")
 
     def test_damage_to_any_byte_of_a_record_is_detected(self) -> None:
-        """Three different bits are flipped in each byte of the header, the payload and the padding (S-02, S-03, S-04)."""
+        """Bits are flipped in each byte of the header, the payload and the padding (S-02, S-03, S-04)."""
         for payload in (b"", b"some payload", bytes(1200)):
             record, _ = encoded(payload)
             for at in range(len(record)):

@@ -94,9 +94,7 @@ class RecoveryTests(DamageTestCase):
             disk.corrupt(self.path, self.last.position + sector * SECTOR, bytes(SECTOR))
 
     def test_torn_last_record_is_moved_to_quarantine(self) -> None:
-        """Whichever sectors are missing, the remains are kept, a warning is logged, and the log can be appended to
-        (S-01).
-        """
+        """Whichever sectors are missing, the store saves the remains, logs a warning, and continues (S-01)."""
         count = self.last.size // SECTOR
         self.assertGreater(count, 3)
         for missing in ((0,), (1,), (count - 1,), (0, count - 1), (1, 2), tuple(range(1, count))):
@@ -129,9 +127,7 @@ class RecoveryTests(DamageTestCase):
             self.assertEqual((self.path, self.last.position, first), (error.path, error.offset, error.first_index))
 
     def test_error_names_the_entries_that_a_damaged_record_may_have_replaced(self) -> None:
-        """The range starts at the record's first entry or, if its header is damaged, after the last known commit
-        (S-05).
-        """
+        """If the record's header is damaged, the range starts after the last known commit (S-05)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk)
         append(log, 1, 10)
@@ -234,7 +230,7 @@ class RecoveryTests(DamageTestCase):
         self.assertIn("would remove committed entries", error.reason)
 
     def test_inconsistent_entries_are_refused_during_recovery(self) -> None:
-        """The cases are a gap in the indexes, a term that decreases, and a wrong count of entries (H-35, S-08, J-100)."""
+        """The cases are a gap, a decreasing term, and a wrong count of entries (H-35, S-08, J-100)."""
         for made, count in ((entries(62, 63, term=2), 2), (entries(61, 62, term=1), 2), (entries(61, 62, term=2), 3)):
             payload = b"".join(encode_batch(made)[1])
             self.assert_refused(self.craft(payload, made[0].index, made[-1].index, count))
@@ -402,7 +398,7 @@ class RealRecoveryTests(OnRealFiles, RecoveryTests):
 
 
 class RealSegmentFileTests(OnRealFiles, SegmentFileTests):
-    """The same tests on the real file system (S-02, S-05, S-06, S-07, S-08, S-09, S-13, S-18, S-19, S-25, S-26, J-100)."""
+    """The same tests on real files (S-02, S-05, S-06, S-07, S-08, S-09, S-13, S-18, S-19, S-25, S-26, J-100)."""
 
 
 class ConcurrentlyWrittenFileSystem(ReadOnlyFileSystem):

@@ -276,7 +276,7 @@ class PurgeTests(SynchronousTestCase):
         result(self.log.write(LogWrite(hard_state=HardState(4, 2, 300))))
 
     def test_purge_deletes_oldest_segments_after_its_position_is_durable(self) -> None:
-        """The record is written and synced, then the files are removed, and then the directory is synced (S-26, J-96)."""
+        """The store syncs the record, removes the files, and then syncs the directory (S-26, J-96)."""
         before = self.disk.list(WAL)
         self.disk.operations.clear()
         result(self.log.purge(LogId(1, 250)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from itertools import chain
 
-from tests.kits.snapshots import Case
+from tests.kits.snapshots import SnapshotTestCase
 from zlayer_consensus.kv import KeyValueMachine, Put, encode
 from zlayer_consensus.node.state._sessions import SessionLoader, SessionSettings, SessionTable
 from zlayer_consensus.raft import LogId, Member, Membership, SnapshotPoint
@@ -19,7 +19,7 @@ PAGE = DOCS / "internals" / "snapshot-format.rst"
 HEX = re.compile(r"^ +((?:(?:[0-9a-f]{2})+ ?)+)", re.MULTILINE)
 
 
-class ExampleTests(Case):
+class ExampleTests(SnapshotTestCase):
     """A node with one session, which has put one key."""
 
     def setUp(self) -> None:

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.crashes import PowerFailure
 from tests.kits.real_disk import OnRealFiles
-from tests.kits.snapshots import MEMBERSHIP, NEW, OLD, ROOT, Case, ignore, point
+from tests.kits.snapshots import MEMBERSHIP, NEW, OLD, ROOT, SnapshotTestCase, ignore, point
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import ConfigError, StorageCorrupt, StorageFailed, StorageLocked
 from zlayer_consensus.raft import LogId, SnapshotPoint
@@ -27,7 +27,7 @@ from zlayer_consensus.storage import (
 from zlayer_consensus.testing import SimulatedFileSystem
 
 
-class LayoutTests(Case):
+class LayoutTests(SnapshotTestCase):
     def test_snapshot_is_a_directory_of_numbered_parts_and_a_manifest(self) -> None:
         """This is the documented layout."""
         files = self.make_disk()
@@ -163,7 +163,7 @@ class LayoutTests(Case):
         self.assertEqual(files.list(ROOT), ["3-2", "4-2", "LOCK"])
 
 
-class RemovalTests(Case):
+class RemovalTests(SnapshotTestCase):
     def test_opening_removes_a_plain_file_with_a_temporary_name(self) -> None:
         """The store only creates directories with such names, but a stray file must not prevent a start."""
         files = self.make_disk()
@@ -199,7 +199,7 @@ class RemovalTests(Case):
             self.assertEqual((content[0].point, content[1]), (point(9), NEW))
 
 
-class FaultTests(Case):
+class FaultTests(SnapshotTestCase):
     """Any file operation can fail. The failure is reported, and the old snapshot remains."""
 
     def test_failure_of_any_operation_keeps_the_previous_snapshot(self) -> None:
@@ -251,7 +251,7 @@ class FaultTests(Case):
         self.assertEqual(content[1], NEW)
 
 
-class DamageTests(Case):
+class DamageTests(SnapshotTestCase):
     """Damage is reported with its file.
 
     The store never falls back to no snapshot or an older one (J-89, J-90, S-16).

@@ -6,13 +6,13 @@ from zlayer_consensus.errors import StorageFailed
 from zlayer_consensus.storage import FileStateMachine, ISnapshotReceiver
 from zlayer_consensus.testing import SimulatedFileSystem
 
-from ...kits.snapshots import ROOT, Case, point
+from ...kits.snapshots import ROOT, SnapshotTestCase, point
 
 CHUNKS = tuple(bytes([n]) * 300 for n in range(10))
 WRITE_SIZE = 130
 
 
-class InterruptedTransferTests(Case):
+class InterruptedTransferTests(SnapshotTestCase):
     def setUp(self) -> None:
         self.source = self.opened(SimulatedFileSystem())
         self.manifest = self.save(self.source, point(9), CHUNKS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.kits.snapshots import ROOT, Case, point
+from tests.kits.snapshots import ROOT, SnapshotTestCase, point
 from zlayer_consensus.storage import FileStateMachine, MemStateMachine
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -12,7 +12,7 @@ RESERVE = f"{ROOT}/reserve"
 KIB = 1024
 
 
-class ReserveTests(Case):
+class ReserveTests(SnapshotTestCase):
     """A store reserves space in a file, and uses it when the disk is full (S-10)."""
 
     def setUp(self) -> None:
