@@ -183,7 +183,7 @@ class RestoreTests(SynchronousTestCase):
                     self.assertEqual(FIRST, self.start(left, each.node_id)[0].last, what)
             self.close()
 
-    def test_an_interrupted_restore_leaves_nothing(self) -> None:
+    def test_interrupted_restore_leaves_nothing(self) -> None:
         """Otherwise a node could start from the first directory, and wait for members that were never created."""
         del self.members[2:]
         for failure in (KeyboardInterrupt(), StorageFailed("write", "/new", "the disk is broken")):

@@ -126,7 +126,7 @@ class MatchTests(TestCase):
         self.assertEqual(cluster.send_request(1, 2, append(5, (4, 5), stream=1)).conflict, LogId(3, 5))
         self.assertEqual(cluster.send_request(1, 2, append(5, (2, 5), stream=2)).conflict, LogId(1, 3))
 
-    def test_a_conflict_hint_is_never_before_the_commit_index(self) -> None:
+    def test_conflict_hint_is_never_before_the_commit_index(self) -> None:
         cluster = CoreCluster(3, logs={1: [2, 2, 2, 2]})
         cluster.send_request(1, 2, append(4, (2, 4), commit=4))
         self.assertEqual(cluster.send_request(1, 2, append(4, (1, 5), stream=1)).conflict, LogId(2, 4))

@@ -19,7 +19,7 @@ from zlayer_consensus.raft import (
 class ElectionTests(TestCase):
     """How a leader is elected (§5.2)."""
 
-    def test_a_follower_without_a_leader_campaigns_and_wins(self) -> None:
+    def test_follower_without_a_leader_campaigns_and_wins(self) -> None:
         cluster = CoreCluster(3)
         cluster.advance(4.0)
         self.assertEqual(
@@ -34,7 +34,7 @@ class ElectionTests(TestCase):
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
         self.assertEqual(cluster[1].machine[0].term, 0)
 
-    def test_a_learner_forgets_a_silent_leader(self) -> None:
+    def test_learner_forgets_a_silent_leader(self) -> None:
         """A learner does not campaign, but it must not send clients to a leader that is gone."""
         cluster, leader = elected_cluster(3)
         add_learners(cluster, 4)

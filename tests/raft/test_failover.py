@@ -58,7 +58,7 @@ class FailoverTests(TestCase):
         cluster.deliver(*cluster.sent(VoteRequest, 2, 3), *cluster.sent(VoteRequest, 3, 2))
         self.assert_elected(cluster, term)
 
-    def test_a_refused_pre_vote_is_repeated(self) -> None:
+    def test_refused_pre_vote_is_repeated(self) -> None:
         """The requests of node 3 are lost, so only a repetition by node 2 elects a leader."""
         cluster, leader = elected_cluster()
         term = leader.core.term
@@ -85,7 +85,7 @@ class FailoverTests(TestCase):
                     cluster.advance(0.1)
                     self.assertEqual(cluster.leader().core.term, term + 1)
 
-    def test_a_split_vote_is_repeated_soon(self) -> None:
+    def test_split_vote_is_repeated_soon(self) -> None:
         """Nodes 4 and 5 grant both pre-votes before the two candidates hear of each other."""
         cluster, leader = elected_cluster(5)
         term = leader.core.term
@@ -103,7 +103,7 @@ class FailoverTests(TestCase):
         self.assertEqual([cluster[each].core.voted_for for each in (2, 3, 4, 5)], [2, 3, 2, 3])
         self.assert_elected(cluster, term + 1)
 
-    def test_a_minority_cannot_depose_a_leader_that_the_others_hear(self) -> None:
+    def test_minority_cannot_depose_a_leader_that_the_others_hear(self) -> None:
         cluster, leader = elected_cluster(5)
         cluster.cut_link(1, 2)
         cluster.cut_link(1, 3)

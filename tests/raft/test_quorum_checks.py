@@ -239,7 +239,7 @@ class StalledDiskTests(TestCase):
         cluster.advance(0.0)
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
 
-    def test_a_follower_with_a_stalled_disk_does_not_campaign(self) -> None:
+    def test_follower_with_a_stalled_disk_does_not_campaign(self) -> None:
         """It could not make its own vote durable."""
         cluster = CoreCluster(3, leader=1)
         cluster[2].hold_disk = True

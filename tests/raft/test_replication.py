@@ -79,7 +79,7 @@ class CommitTests(TestCase):
         self.assertEqual(cluster.leader().commands[:done], numbers(done))
         self.assertEqual(done, 30)
 
-    def test_a_follower_that_restarts_within_a_term_learns_the_commit_index(self) -> None:
+    def test_follower_that_restarts_within_a_term_learns_the_commit_index(self) -> None:
         """The follower has to verify its log again. Its heartbeat replies show the leader that it needs an append."""
         cluster = CoreCluster(3, leader=1)
         cluster[1].write(b"a")

@@ -116,7 +116,7 @@ class SendingTests(TestCase):
         leader.input("snapshot_sent", old.request, old.point.last)
         self.assertLess(leader.core.progress()[3].match_index, old.point.last.index)
 
-    def test_an_installed_position_that_is_not_in_the_log_stops_the_leader(self) -> None:
+    def test_installed_position_that_is_not_in_the_log_stops_the_leader(self) -> None:
         """A peer cannot have installed a snapshot of entries that were never committed."""
         cluster, leader = with_lagging_follower()
         cluster.hold_transfers = True

@@ -184,7 +184,7 @@ class TransferTests(TestCase):
         assert isinstance(error, TransferInProgress)
         self.assertEqual((error.target, leader.core.last), (3, last))
 
-    def test_a_lost_timeout_now_is_sent_again(self) -> None:
+    def test_lost_timeout_now_is_sent_again(self) -> None:
         cluster, leader = elected_cluster(3)
         leader.input("transfer", "t", 3)
         cluster.drop(*cluster.sent(TimeoutNowRequest))

@@ -31,7 +31,7 @@ class TermTests(TestCase):
         refused = cluster.send_request(1, 3, AppendRequest(4, 0, 0, CONFIG, (), 0))
         self.assertEqual((refused.term, refused.success), (5, False))
 
-    def test_a_reply_with_a_newer_term_deposes_a_leader(self) -> None:
+    def test_reply_with_a_newer_term_deposes_a_leader(self) -> None:
         cluster = CoreCluster(3)
         cluster.elect(1).input("heartbeat")
         request = cluster.sent(HeartbeatRequest, target=2)[0].message

@@ -140,7 +140,7 @@ class HeartbeatTests(TestCase):
         cluster.deliver(*cluster.sent(HeartbeatRequest, target=3))
         self.assertEqual(len(cluster.sent(HeartbeatReply, source=3)), 1)
 
-    def test_a_lost_heartbeat_frees_its_slot(self) -> None:
+    def test_lost_heartbeat_frees_its_slot(self) -> None:
         """The next heartbeat is sent when the lost one times out."""
         cluster = CoreCluster(3, leader=1)
         cluster.isolate(3)

@@ -149,7 +149,7 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         for call in (self.files.open, self.files.lock, lambda path: self.files.read(path, 0, 1)):
             self.assertRaises(StorageFailed, call, self.path("link"))
 
-    def test_a_link_to_a_directory_is_not_listed(self) -> None:
+    def test_link_to_a_directory_is_not_listed(self) -> None:
         self.files.mkdir(self.path("d"))
         os.symlink("d", self.path("link"))
         self.assertIn("symbolic link", str(self.assertRaises(StorageFailed, self.files.list, self.path("link"))))
@@ -278,7 +278,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         seen = {self.disk.crash(random.Random(seed)).read("/a", 0, 9999)[::512] for seed in range(200)}
         self.assertEqual(16, len(seen))
 
-    def test_a_lost_sector_of_a_grown_file_holds_zeros(self) -> None:
+    def test_lost_sector_of_a_grown_file_holds_zeros(self) -> None:
         self.synced().write(2048, b"2" * 1024)
         seen = {self.disk.crash(random.Random(seed)).read("/a", 2048, 9999) for seed in range(100)}
         self.assertIn(bytes(512) + b"2" * 512, seen)

@@ -270,7 +270,7 @@ class VersionTests(SynchronousTestCase):
         machine.cluster_shape = machine_with(None, Job | other).state_shape
         self.assertIn("state[0] (Team) is too new", str(self.assertRaises(ConversionError, machine.snapshot)))
 
-    def test_a_machine_starts_from_the_initial_state_of_another(self) -> None:
+    def test_machine_starts_from_the_initial_state_of_another(self) -> None:
         first = FunctionStateMachine(Job("first", ["a"]), lambda state, tag: state.tags.append(tag))
         first.apply("b", ApplyContext(1, 0, 0))
         second = FunctionStateMachine(NewJob("second", tries=3), ignore)

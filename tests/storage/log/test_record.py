@@ -151,7 +151,7 @@ class RecordTests(SynchronousTestCase):
 
 
 class OperationTests(SynchronousTestCase):
-    def test_a_batch_describes_its_entries(self) -> None:
+    def test_batch_describes_its_entries(self) -> None:
         mixed = (entry(5, 1), entry(6, 1, kind=EntryKind.CONFIG), entry(7, 3), entry(8, 3, b""), entry(9, 4))
         batch, chunks = encode_batch(mixed)
         self.assertEqual(Batch(5, 9, ((5, 1), (7, 3), (9, 4)), (6,)), batch)

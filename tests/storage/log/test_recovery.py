@@ -387,7 +387,7 @@ class SegmentFileTests(DamageTestCase):
         opened(disk)
         self.assertEqual(["README", "reserve"], [name for name in disk.list(WAL) if not name.endswith(".seg")])
 
-    def test_a_damaged_identity_is_refused(self) -> None:
+    def test_damaged_identity_is_refused(self) -> None:
         disk = copied(self.disk)
         disk.truncate(f"{DIRECTORY}/identity", 10)
         self.assertEqual(f"{DIRECTORY}/identity", self.assert_refused(disk).path)
