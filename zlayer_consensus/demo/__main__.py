@@ -12,9 +12,10 @@ import subprocess
 import sys
 import sysconfig
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
+from contextlib import closing
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import TypeVar
 
@@ -49,7 +50,7 @@ def _standard_library() -> list[Path]:
     return sorted(path for path in found if not path.is_symlink() and path.stat().st_size <= limit)
 
 
-def _for_each(call: Callable[[Path], _T], files: list[Path], label: str) -> Iterator[_T]:
+def _for_each(call: Callable[[Path], _T], files: list[Path], label: str) -> Generator[_T, None, None]:
     """Call a function with each file, in several threads and with a progress bar, and yield the results."""
     with ThreadPoolExecutor(_THREADS) as pool:
         try:
@@ -69,13 +70,12 @@ def _store(nodes: list[Node], files: list[Path]) -> None:
             client.put(bytes(path), path.read_bytes())
             return time.monotonic()
 
-        acknowledged = []
-        for moment in _for_each(put, files, "storing"):
-            acknowledged.append(moment)
-            if len(acknowledged) == len(files) // 2:
-                killed = leader_of(nodes)
-                killed.process.kill()
-                killed.process.wait()
+        with closing(_for_each(put, files, "storing")) as moments:
+            acknowledged = list(islice(moments, len(files) // 2))
+            killed = leader_of(nodes)
+            killed.process.kill()
+            killed.process.wait()
+            acknowledged += moments
     pause = max(later - earlier for earlier, later in pairwise(sorted(acknowledged)))
     print(f"  killed node {killed.id} with SIGKILL; the longest pause of the writes was {pause:.2f} s")
     killed.start()
