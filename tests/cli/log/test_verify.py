@@ -386,7 +386,7 @@ class RunningTests(CliTestCase):
         reads: list[int] = []
 
         @implementer(IFileSystem)
-        class Purging(ReadOnlyFileSystem):
+        class Purging(RealFileSystem):
             def read(self, path: str, offset: int, size: int) -> bytes:
                 if path == oldest:
                     reads.append(offset)
@@ -394,7 +394,7 @@ class RunningTests(CliTestCase):
                         result(log.purge(LogId(1, 30)))
                 return super().read(path, offset, size)
 
-        return DataDirectory(str(self.data), files=Purging(RealFileSystem()), sleep=lambda _seconds: None)
+        return DataDirectory(str(self.data), files=Purging(), sleep=lambda _seconds: None)
 
     def test_a_segment_that_is_purged_while_it_is_looked_at_is_no_damage(self) -> None:
         other = DataDirectory(str(self.data))

@@ -17,7 +17,6 @@ from zlayer_consensus.cli._output import Output
 from zlayer_consensus.cli.log._directory import DataDirectory
 from zlayer_consensus.cli.log._verify import verify
 from zlayer_consensus.errors import ExitCode
-from zlayer_consensus.offline.inspect_log import ReadOnlyFileSystem
 from zlayer_consensus.raft import LogId, SnapshotPoint
 from zlayer_consensus.storage import FileStateMachine, InlineExecutor, RealFileSystem
 from zlayer_consensus.storage.log.segment import SEGMENT_HEADER
@@ -66,11 +65,11 @@ class Node:
         result(self._snapshots.close())
 
 
-class Interleaved(ReadOnlyFileSystem):
+class Interleaved(RealFileSystem):
     """Calls ``before(path, offset)`` before each operation. The offset is 0 except for reads."""
 
     def __init__(self, before: Callable[[str, int], object]) -> None:
-        super().__init__(RealFileSystem())
+        super().__init__()
         self._before = before
 
     def read(self, path: str, offset: int, size: int) -> bytes:

@@ -411,7 +411,8 @@ class ConcurrentlyWrittenFileSystem(ReadOnlyFileSystem):
 
     def read(self, path: str, offset: int, size: int) -> bytes:
         self._reads -= 1
-        return (self._before if self._reads >= 0 else self._files).read(path, offset, size)
+        files: IFileSystem = self._before if self._reads >= 0 else self.original
+        return files.read(path, offset, size)
 
 
 class ConcurrentWriteTests(SynchronousTestCase):
