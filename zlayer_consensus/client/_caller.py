@@ -24,16 +24,7 @@ from .._encoding._calls import CallKind
 from ..errors import ClientClosed, PeerUnreachable
 from ..tls import ClientTls
 from ..tls._connection import refuses_certificate
-from ..web import (
-    NO_COOKIES,
-    BytesProducer,
-    Endpoints,
-    ReadyUrl,
-    cause_of,
-    make_client,
-    make_pool,
-    reason_of,
-)
+from ..web import NO_COOKIES, BytesProducer, Endpoints, ReadyUrl, cause_of, make_client, make_pool, reason_of
 from ._responses import Response
 from ._waiting import Slots
 

@@ -19,15 +19,7 @@ from ...raft import name_rule
 from ..config._clients import Clients
 from ._access import Policy, principal_of
 from ._components import Components
-from ._http import (
-    MAX_JSON_BYTES,
-    ApiError,
-    Options,
-    bad,
-    invalid_field,
-    read_json,
-    reply_json,
-)
+from ._http import MAX_JSON_BYTES, ApiError, Options, bad, invalid_field, read_json, reply_json
 from ._routes import ADMINISTER, HEALTH, STATUS, route
 from ._status import full_status
 

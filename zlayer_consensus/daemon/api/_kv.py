@@ -27,16 +27,7 @@ from ...kv import (
 from ...node import Applied
 from ...web import Head, HttpResponse, header_lines
 from ._access import Policy, Principal, principal_of
-from ._http import (
-    NO_STORE,
-    ApiError,
-    Options,
-    bad,
-    has_broken_escape,
-    reply,
-    to_json,
-    write_options,
-)
+from ._http import NO_STORE, ApiError, Options, bad, has_broken_escape, reply, to_json, write_options
 from ._routes import direct, route
 
 _NO_KEY: Final = to_json({"code": "key_not_found", "message": "there is no such key", "attributes": {}})

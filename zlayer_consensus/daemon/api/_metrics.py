@@ -243,11 +243,7 @@ def _log(m: Status) -> Iterator[Metric]:
         "The index of the last entry in the newest snapshot.",
         0 if m.snapshot is None else m.snapshot.index,
     )
-    yield _gauge(
-        "zconsensus_purged_index",
-        "The log has no entries up to this index: a snapshot has them.",
-        m.purged,
-    )
+    yield _gauge("zconsensus_purged_index", "The log has no entries up to this index: a snapshot has them.", m.purged)
     yield _gauge(
         "etcd_server_snapshot_apply_in_progress_total", "1 while a leader's snapshot replaces the state.", m.replacing
     )
@@ -378,9 +374,7 @@ def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:
 
 def _quota(machine: KeyValueMachine, limit: int) -> Iterator[Metric]:
     yield _gauge(
-        "zconsensus_store_memory_bytes",
-        "Approximate memory of the store's keys and values.",
-        machine.memory_bytes,
+        "zconsensus_store_memory_bytes", "Approximate memory of the store's keys and values.", machine.memory_bytes
     )
     yield _gauge("zconsensus_store_quota_bytes", "The memory use at which this node, as leader, refuses puts.", limit)
 
