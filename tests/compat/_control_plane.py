@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import select
 import shutil
 import ssl
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import contextmanager, suppress
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from pathlib import Path
 from typing import Any, Self
@@ -70,6 +71,7 @@ class ControlPlane:
         self._directory = directory
         self._store_options = store_options
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._idle: list[HTTPSConnection] = []
         self._token = secrets.token_hex(16)
         [self._port] = free_ports(1)
         [folder] = CertificateAuthority(str(directory / "certificates")).issue({"api": [HOST]})
@@ -142,21 +144,31 @@ class ControlPlane:
             process.kill()
             process.wait()
         self._processes.clear()
+        while self._idle:
+            self._idle.pop().close()
 
-    def _send(self, method: str, path: str, body: Object | None, query: Object) -> HTTPResponse:
+    @contextmanager
+    def _send(self, method: str, path: str, body: Object | None, query: Object) -> Iterator[HTTPResponse]:
+        """Yield a response. Its connection is used again if the block has read it all: a handshake is expensive."""
+        try:
+            connection = self._idle.pop()
+            if connection.sock and select.select([connection.sock], [], [], 0)[0]:
+                connection.close()  # the server has closed it; the request opens it again
+        except IndexError:
+            connection = HTTPSConnection(HOST, self._port, timeout=120, context=self._context)
         media_type = "merge-patch+json" if method == "PATCH" else "json"
-        headers = {
-            "Authorization": f"Bearer {self._token}",
-            "Content-Type": f"application/{media_type}",
-            "Connection": "close",  # so the response owns the socket
-        }
-        connection = HTTPSConnection(HOST, self._port, timeout=120, context=self._context)
-        connection.request(method, f"{path}?{urlencode(query)}", None if body is None else json.dumps(body), headers)
-        response = connection.getresponse()
-        if response.status >= 300:
-            with closing(response):
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": f"application/{media_type}"}
+        content = None if body is None else json.dumps(body).encode()
+        try:
+            connection.request(method, f"{path}?{urlencode(query)}", content, headers)
+            response = connection.getresponse()
+            if response.status >= 300:
                 raise Refused(f"{method} {path}", response.status, response.read().decode())
-        return response
+            yield response
+        except BaseException:
+            connection.close()
+            raise
+        self._idle.append(connection)
 
     def text(self, method: str, path: str, body: Object | None = None, **query: object) -> str:
         """Send a request, and return the body of the response.

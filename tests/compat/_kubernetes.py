@@ -289,7 +289,7 @@ def fill(api: ControlPlane) -> dict[str, list[str]]:
     def create(path: str, name: str) -> None:
         api.create(path, name, data={"value": b64encode(os.urandom(sizes[path][name] * 3 // 4)).decode()})
 
-    with ThreadPoolExecutor(8) as threads:
+    with ThreadPoolExecutor(16) as threads:
         for path in paths:
             list(threads.map(create, itertools.repeat(path), sizes[path]))
     return {path: list(sizes[path]) for path in paths}
