@@ -1,6 +1,4 @@
-"""
-The wire codec: what goes in comes out, and nothing but what the schema allows comes in.
-"""
+"""The wire codec: valid messages survive a round trip, and everything else is refused."""
 
 import dataclasses
 import re
@@ -82,8 +80,8 @@ from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
 
 from .. import DOCS
 
-LIFE = RunId(3, b"3" * 8 + b"2" * 8 + b"1" * 8)
-ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, LIFE, RunId(5, b"5" * 8))
+RUN_ID = RunId(3, b"3" * 8 + b"2" * 8 + b"1" * 8)
+ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RUN_ID, RunId(5, b"5" * 8))
 MAX_U64 = (1 << 64) - 1
 AFTER_10 = LogId(4, 10)
 
@@ -96,7 +94,7 @@ log_ids = st.one_of(st.just(NO_LOG), st.builds(LogId, st.integers(1, MAX_TERM), 
 
 @st.composite
 def appends(draw: st.DrawFn) -> AppendRequest:
-    """A legal append request."""
+    """Generate a valid append request."""
     term = draw(st.integers(1, MAX_TERM))
     prev = draw(st.one_of(st.just(NO_LOG), st.builds(LogId, st.integers(1, term), st.integers(1, MAX_INDEX - 10))))
     steps = sorted(draw(st.lists(st.integers(max(prev.term, 1), term), max_size=6)))
@@ -111,7 +109,7 @@ def appends(draw: st.DrawFn) -> AppendRequest:
 
 @st.composite
 def of_one_term(draw: st.DrawFn, build: Callable[[int, LogId], Any]) -> Any:
-    """A message whose log position is of no later term than itself."""
+    """Generate a message whose log position has no later term than the message itself."""
     last = draw(log_ids)
     return build(draw(st.integers(max(last.term, 1), MAX_TERM)), last)
 
@@ -162,7 +160,7 @@ BODY = ("protocol", "envelope", "rpc", "type", "fields")
 ENDS = ("cluster_id", "sender_id", "sender_incarnation", "target_id", "target_incarnation")
 RUN_IDS = ("sender_run_id", "target_run_id")
 EXAMPLES = [(name, False) for name in REQUESTS] + [(name, True) for name in REPLIES]
-"""The name of each RPC, and whether its reply is meant."""
+"""The name of each RPC, and whether the example is its reply."""
 
 
 def plain_body(name: str, reply: bool = False) -> dict[str, Any]:
@@ -186,17 +184,17 @@ def encode_plain(plain: dict[str, Any]) -> bytes:
 
 
 def put(key: str, value: Any, part: str = "fields") -> Callable[[dict[str, Any]], object]:
-    """Return a change of a message's fields, or of its envelope."""
+    """Return a function that sets one of a message's fields, or one of its envelope's."""
     return lambda plain: plain[part].update({key: value})
 
 
 def put_outside(key: str, value: Any) -> Callable[[dict[str, Any]], object]:
-    """Return a change of the body around the fields."""
+    """Return a function that sets a top-level value of the body."""
     return lambda plain: plain.update({key: value})
 
 
 class RoundTripTests(SynchronousTestCase):
-    def test_examples(self) -> None:
+    def test_example_messages_round_trip(self) -> None:
         for name, request in REQUESTS.items():
             endpoint, body = encode_request(ENVELOPE, request, 7)
             self.assertEqual(endpoint, name)
@@ -211,7 +209,7 @@ class RoundTripTests(SynchronousTestCase):
 
     @quick
     @given(messages, u64)
-    def test_whatever_is_legal(self, request: Any, rpc: int) -> None:
+    def test_any_valid_request_round_trips(self, request: Any, rpc: int) -> None:
         name, body = encode_request(ENVELOPE, request, rpc)
         frame = decode_request(name, body)
         self.assertEqual(frame.message, request)
@@ -225,7 +223,7 @@ class RoundTripTests(SynchronousTestCase):
         self.assertTrue(all(type(each) is Entry and type(each.raw) is bytes for each in frame.message.entries))
 
     def test_largest_messages_fit_their_limits(self) -> None:
-        """What any legal configuration allows a sender to send is what every receiver reads (A-28)."""
+        """Every receiver must accept the largest message that any valid configuration lets a sender send (A-28)."""
         config = ConsensusConfig(max_proposal_bytes=16 << 20, _max_payload_bytes=16 << 20, max_payload_entries=5000)
         limits = request_limits()
         size = config.max_payload_bytes // config.max_payload_entries - ENTRY_OVERHEAD
@@ -260,31 +258,31 @@ class RoundTripTests(SynchronousTestCase):
 
 
 class StrictTests(SynchronousTestCase):
-    """A-18 to A-24: everything else is one error, which names what is wrong."""
+    """Every malformed message raises ``InvalidMessage``, which names what is wrong (A-18, A-24)."""
 
-    def assert_invalid(self, name: str, body: bytes, said: str = "", reply: bool = False) -> None:
+    def assert_invalid(self, name: str, body: bytes, expected: str = "", reply: bool = False) -> None:
         decode = decode_reply if reply else decode_request
         error = self.assertRaises(InvalidMessage, decode, name, body)
-        self.assertIn(said, error.detail)
+        self.assertIn(expected, error.detail)
         self.assertTrue(error.detail.isprintable() and len(error.detail) < 300, error.detail)
 
     def assert_refuses(
-        self, name: str, said: str, change: Callable[[dict[str, Any]], object], reply: bool = False
+        self, name: str, expected: str, change: Callable[[dict[str, Any]], object], reply: bool = False
     ) -> None:
         plain = plain_body(name, reply)
         change(plain)
-        self.assert_invalid(name, encode_plain(plain), said, reply)
+        self.assert_invalid(name, encode_plain(plain), expected, reply)
 
-    def test_not_one_item(self) -> None:
-        """A-18: empty, cut off at every byte, followed by a byte, followed by an item."""
+    def test_truncated_or_extended_body_is_refused(self) -> None:
+        """The body is cut off at every byte, or followed by another byte or item (A-18)."""
         body = encode_request(ENVELOPE, REQUESTS["append"], 1)[1]
         for end in range(len(body)):
             self.assert_invalid("append", body[:end], "append_request")
         self.assert_invalid("append", body + b"\x00")
         self.assert_invalid("append", body + body)
 
-    def test_dangerous_cbor(self) -> None:
-        """A-19: depth, lengths, indefinite lengths, tags, NaN, undefined, simple values, bad UTF-8."""
+    def test_dangerous_cbor_is_refused(self) -> None:
+        """The cases are deep nesting, huge or indefinite lengths, tags, NaN, simple values and invalid UTF-8 (A-19)."""
         tags = [
             b"\xc0\x60",
             b"\xc2\x41\x01",
@@ -311,14 +309,14 @@ class StrictTests(SynchronousTestCase):
         ]:
             self.assert_invalid("vote", bad, "vote_request")
 
-    def test_dangerous_values_inside_of_a_good_frame(self) -> None:
-        """A-19 where a field is: the body's decoder sees them before the schema does."""
+    def test_dangerous_cbor_in_a_field_is_refused(self) -> None:
+        """The CBOR decoder sees these values before the schema is checked (A-19)."""
         good = encode_request(ENVELOPE, TimeoutNowRequest(5), 1)[1]
         self.assertEqual(good[-2:], b"\x81\x05")
         for bad in (b"\xf9\x7e\x00", b"\xf7", b"\xe0", b"\xc1\x05", b"\xc2\x41\x05", b"\xfa\x40\xa0\x00\x00", b"\xf5"):
             self.assert_invalid("timeout-now", good[:-1] + bad, "timeout_now_request")
 
-    def test_damage_between_the_fields_of_a_good_frame(self) -> None:
+    def test_corrupt_bytes_between_fields_are_refused(self) -> None:
         good = encode_request(ENVELOPE, TimeoutNowRequest(5), 1)[1]
         for old, new in (
             (b"\x01stimeout", b"\xf5stimeout"),
@@ -331,8 +329,8 @@ class StrictTests(SynchronousTestCase):
             self.assertIn(old, good)
             self.assert_invalid("timeout-now", good.replace(old, new), "timeout_now_request")
 
-    def test_bombs(self) -> None:
-        """A-20: nested shared references, and 20 000 keys with one hash."""
+    def test_reference_bombs_and_hash_collisions_are_refused(self) -> None:
+        """Nested shared references would exhaust memory, and colliding keys would exhaust the CPU (A-20)."""
         bomb = b"\xd8\x1c\x80"
         for _ in range(26):
             bomb = b"\xd8\x1c\x82" + bomb + b"\xd8\x1d\x00"
@@ -343,8 +341,8 @@ class StrictTests(SynchronousTestCase):
         colliding = b"".join(b"\x1b" + struct.pack(">Q", n) + b"\x00" for n in range(20_000))
         self.assert_invalid("vote", b"\xb9\x4e\x20" + colliding)
 
-    def test_many_small_items(self) -> None:
-        """An empty list takes one byte here and 56 in memory. They are counted before any of them is made."""
+    def test_too_many_items_are_refused_before_they_are_allocated(self) -> None:
+        """An empty list takes one byte on the wire, but 56 in memory."""
         body = b"\x9a" + struct.pack(">I", 17 << 20) + b"\x80" * (17 << 20)
         tracemalloc.start()
         try:
@@ -359,13 +357,13 @@ class StrictTests(SynchronousTestCase):
             for part in ("body", "envelope", "fields"):
                 plain = plain_body(name, reply)
                 values = plain.get(part, plain)
-                said = f".{part}: must be a list of {len(values)} values"
+                expected = f".{part}: must be a list of {len(values)} values"
                 values["path"] = "../../etc/passwd"
-                self.assert_invalid(name, encode_plain(plain), said, reply)
+                self.assert_invalid(name, encode_plain(plain), expected, reply)
                 del values["path"]
                 if values:
                     values.popitem()
-                    self.assert_invalid(name, encode_plain(plain), said, reply)
+                    self.assert_invalid(name, encode_plain(plain), expected, reply)
 
     def test_maps_are_refused_in_place_of_lists(self) -> None:
         plain = plain_body("timeout-now")
@@ -374,8 +372,8 @@ class StrictTests(SynchronousTestCase):
         *head, _ = cbor2.loads(encode_plain(plain))
         self.assert_invalid("timeout-now", cbor2.dumps([*head, plain["fields"]]), ".fields")
 
-    def test_types_are_exact(self) -> None:
-        """No field accepts a value of another type: neither True as an integer, nor base64 text as bytes."""
+    def test_fields_accept_only_their_exact_type(self) -> None:
+        """For example, ``True`` is not an integer, and base64 text is not bytes."""
         samples: list[Any] = [True, False, None, -1, 1.0, "text", b"bytes", [], [1], [True, True], {}, MAX_U64, 1 << 63]
         for name, reply in EXAMPLES:
             for field, legal in plain_body(name, reply)["fields"].items():
@@ -391,8 +389,8 @@ class StrictTests(SynchronousTestCase):
                         self.assertIs(type(sample), type(legal), f"{name}.{field} = {sample!r}")
                         self.assertEqual(cbor2.dumps(getattr(decoded, field)), cbor2.dumps(sample))
 
-    def test_ranges(self) -> None:
-        """A-21, A-24: terms and indexes end at 2^62-1, and a term of a request is not 0."""
+    def test_out_of_range_request_fields_are_refused(self) -> None:
+        """Terms and indexes end at 2^62-1, and a request's term is never 0 (A-21, A-24)."""
         for name in ("vote", "heartbeat", "append", "timeout-now", "snapshot"):
             for term in (0, MAX_TERM + 1, MAX_U64):
                 self.assert_refuses(name, ".term", put("term", term))
@@ -416,7 +414,7 @@ class StrictTests(SynchronousTestCase):
         for rows in ([], [good] * (MAX_FORWARDED + 1), [good[:-1]], [[*good, 1]], [None], [late], [boolean]):
             self.assert_refuses("propose", ".proposals", put("proposals", rows))
 
-    def test_ranges_in_replies(self) -> None:
+    def test_out_of_range_reply_fields_are_refused(self) -> None:
         for name, field, value in (
             ("append", "conflict", [1, 0]),
             ("heartbeat", "levels", [0, 1]),
@@ -445,7 +443,7 @@ class StrictTests(SynchronousTestCase):
                 self.assertIn(f"_reply.{field}", error.detail)
                 self.assertNotIn(ascii(text)[1:-1], ascii(error.detail))
 
-    def test_rules_between_fields(self) -> None:
+    def test_inconsistent_fields_are_refused(self) -> None:
         self.assert_refuses("vote", ".last", put("last", [6, 10]))
         probe = AppendRequest(5, 2, 3, LogId(6, 10), (), 11)
         self.assert_invalid("append", encode_request(ENVELOPE, probe, 1)[1], ".prev")
@@ -458,8 +456,8 @@ class StrictTests(SynchronousTestCase):
         success = structs.replace(REPLIES["append"], match=9)
         self.assert_invalid("append", encode_reply(ENVELOPE, success, 1)[1], ".match", reply=True)
 
-    def test_frame(self) -> None:
-        """The body names protocol, type and both ends, and may leave out none of it (A-08)."""
+    def test_wrong_protocol_type_call_number_or_envelope_is_refused(self) -> None:
+        """The body must name its protocol version, its type, and both sender and target (A-08)."""
         self.assert_refuses("vote", ".protocol", put_outside("protocol", 2))
         self.assert_refuses("vote", ".protocol", put_outside("protocol", True))
         self.assert_refuses("vote", ".type", put_outside("type", "heartbeat_request"))
@@ -488,7 +486,7 @@ class StrictTests(SynchronousTestCase):
         decode_request(*encode_request(envelope, REQUESTS["identify"]))
         self.assert_invalid(*encode_request(envelope, REQUESTS["vote"]), ".envelope.cluster_id")
 
-    def test_request_is_no_reply_and_of_one_rpc(self) -> None:
+    def test_request_is_refused_as_a_reply_or_as_another_rpc(self) -> None:
         for name, request in REQUESTS.items():
             self.assert_invalid(name, encode_request(ENVELOPE, request, 1)[1], ".type", reply=True)
             self.assert_invalid(
@@ -541,8 +539,7 @@ class ItemTests(SynchronousTestCase):
         | st.text(max_size=300) | st.binary(max_size=300),
         lambda inner: st.lists(inner, max_size=30) | st.dictionaries(st.text(max_size=30), inner, max_size=30),
     ))  # fmt: skip
-    def test_items_are_counted(self, value: Any) -> None:
-        """Whatever their sizes are, keys included."""
+    def test_item_limit_counts_every_value_and_key(self, value: Any) -> None:
         data = _cbor.dumps(value)
         items = count_items(value)
         self.assertEqual(_cbor.loads(data, max_items=items), value)
@@ -557,34 +554,34 @@ def count_items(value: Any) -> int:
 
 
 class EntriesTests(SynchronousTestCase):
-    """A-22: the entries of an append message."""
+    """Validation of the entries in an append request (A-22)."""
 
-    def assert_invalid(self, entries: bytes, said: str, prev: LogId = AFTER_10, term: int = 5) -> None:
+    def assert_invalid(self, entries: bytes, expected: str, prev: LogId = AFTER_10, term: int = 5) -> None:
         plain = plain_body("append")
         plain["fields"].update(entries=entries, prev=list(prev), term=term)
         error = self.assertRaises(InvalidMessage, decode_request, "append", encode_plain(plain))
         self.assertIn("append_request.entries", error.detail)
-        self.assertIn(said, error.detail)
+        self.assertIn(expected, error.detail)
 
     def pack(self, *entries: Entry) -> bytes:
         raws = [entry.raw for entry in entries]
         return struct.pack(f"<I{len(raws)}I", len(raws), *map(len, raws)) + b"".join(raws)
 
-    def test_gap_overlap_and_doubles(self) -> None:
+    def test_gaps_overlaps_and_duplicates_in_indexes_are_refused(self) -> None:
         self.assert_invalid(self.pack(Entry.make(12, 5, 1)), "index 12 where 11")
         self.assert_invalid(self.pack(Entry.make(10, 5, 1)), "index 10 where 11")
         self.assert_invalid(self.pack(Entry.make(11, 5, 1), Entry.make(11, 5, 1)), "index 11 where 12")
         self.assert_invalid(self.pack(Entry.make(0, 5, 1)), "index 0 where 1", NO_LOG)
 
-    def test_terms(self) -> None:
+    def test_decreasing_future_or_zero_terms_are_refused(self) -> None:
         self.assert_invalid(self.pack(Entry.make(11, 3, 1)), "term 3 after 4")
         self.assert_invalid(self.pack(Entry.make(11, 5, 1), Entry.make(12, 4, 1)), "term 4 after 5")
         self.assert_invalid(self.pack(Entry.make(11, 6, 1)), "term 6 exceeds")
         self.assert_invalid(self.pack(Entry.make(1, 0, 1)), "term 0", NO_LOG)
         self.assert_invalid(self.pack(Entry.make(1, 5, 1), Entry.make(2, 0, 1)), "term 0", NO_LOG)
 
-    def test_initial_configuration_alone_has_term_0(self) -> None:
-        """No leader wrote it; who joins later gets it over the wire like every entry."""
+    def test_only_initial_configuration_may_have_term_0(self) -> None:
+        """No leader wrote that entry, but it is replicated to new members like any other."""
         first = Entry.make(1, 0, EntryKind.CONFIG, b"members")
         request = AppendRequest(5, 2, 3, NO_LOG, (first, Entry.make(2, 5, 0)), 2)
         self.assertEqual(decode_request(*encode_request(ENVELOPE, request, 1)).message, request)
@@ -592,12 +589,12 @@ class EntriesTests(SynchronousTestCase):
         after = AppendRequest(5, 2, 4, LogId(0, 1), (Entry.make(2, 5, 0),), 2)
         self.assertEqual(decode_request(*encode_request(ENVELOPE, after, 1)).message, after)
 
-    def test_kind_and_range(self) -> None:
+    def test_unknown_kind_and_too_large_index_are_refused(self) -> None:
         unknown = max(EntryKind) + 1
         self.assert_invalid(self.pack(Entry.make(11, 5, unknown)), f"kind {unknown}")
         self.assert_invalid(self.pack(Entry.make(MAX_INDEX + 1, 5, 1)), "too large", LogId(4, MAX_INDEX))
 
-    def test_packing(self) -> None:
+    def test_malformed_entry_packing_is_refused(self) -> None:
         one = self.pack(Entry.make(11, 5, 1, b"payload"))
         self.assert_invalid(b"", "count")
         self.assert_invalid(b"\x01\x00\x00", "count")
@@ -611,19 +608,19 @@ class EntriesTests(SynchronousTestCase):
         self.assert_invalid(struct.pack("<I", 100_001) + b"\0" * 400_004, "too many")
 
     def test_commit_may_be_ahead_of_the_entries(self) -> None:
-        """The leader's commit index is beyond what a follower that catches up gets in one message."""
+        """A follower that is catching up gets only some of the committed entries in each request."""
         request = structs.replace(REQUESTS["append"], commit=MAX_INDEX)
         self.assertEqual(decode_request(*encode_request(ENVELOPE, request, 1)).message, request)
 
 
 class ReplyTests(SynchronousTestCase):
-    def test_answer_to_another_question(self) -> None:
-        """J-41: crossed wires are noticed."""
+    def test_reply_to_another_call_or_node_is_refused(self) -> None:
+        """A reply must match the call number and the envelope of its request (J-41)."""
         _, body = encode_reply(ENVELOPE, REPLIES["propose"], 7)
         decode_reply("propose", body, 1, ENVELOPE, 7)
         self.assertRaises(InvalidMessage, decode_reply, "propose", body, 1, ENVELOPE, 8)
-        answer = {"address": "a:1", "envelope": ENVELOPE, "rpc": 8}
-        self.assertRaises(PeerUnreachable, decode_response, "propose", 200, body, **answer)
+        expected_call = {"address": "a:1", "envelope": ENVELOPE, "rpc": 8}
+        self.assertRaises(PeerUnreachable, decode_response, "propose", 200, body, **expected_call)
         for change in (
             {"cluster_id": b"x" * 16},
             {"sender_id": 3},
@@ -636,40 +633,40 @@ class ReplyTests(SynchronousTestCase):
 
 
 class ErrorTests(SynchronousTestCase):
-    def back(self, error: BaseException) -> ConsensusError:
+    def round_trip(self, error: BaseException) -> ConsensusError:
         return decode_error(*encode_error(error), "peer:1", ENVELOPE)
 
-    def test_subclass_of_a_refusal_that_has_no_form(self) -> None:
+    def test_unknown_subclass_of_peer_refused_keeps_its_attributes(self) -> None:
         class Odd(PeerRefused):
             code = "odd"
 
-        found = self.back(Odd("detail", "odd"))
+        found = self.round_trip(Odd("detail", "odd"))
         self.assertEqual(found.attributes(), {"detail": "detail", "refusal": "odd"})
 
-    def test_other_errors_are_not_told(self) -> None:
+    def test_other_errors_become_status_500_without_details(self) -> None:
         for error in (NotLeader(3, "a:1"), ValueError("secret")):
             status, body = encode_error(error)
             self.assertEqual(status, 500)
             self.assertNotIn(b"secret", body)
-            found = self.back(error)
+            found = self.round_trip(error)
             assert isinstance(found, PeerUnreachable)
             self.assertTrue(found.sent)
 
-    def test_text_cannot_write_lines_into_a_log(self) -> None:
-        """A-34: neither ours, when we tell, nor a peer's, when it lies."""
-        found = self.back(InvalidMessage("first\nsecond\x1b[31m" + "x" * 5000))
+    def test_error_text_cannot_inject_lines_into_log(self) -> None:
+        """This holds for errors that we send and for those from a malicious peer (A-34)."""
+        found = self.round_trip(InvalidMessage("first\nsecond\x1b[31m" + "x" * 5000))
         assert isinstance(found, InvalidMessage)
         self.assertTrue(found.detail.isprintable())
         self.assertLess(len(found.detail), 1025)
         lie = cbor2.dumps({"code": "invalid_message", "message": "m", "attributes": {"detail": "a\nb"}})
         self.assertNotIn("\n", str(decode_error(400, lie, "peer:1", ENVELOPE)))
 
-    def test_removal_of_another_node_is_not_ours(self) -> None:
+    def test_removal_of_another_node_is_not_taken_as_own_removal(self) -> None:
         """A forged or misdirected 410 does not take this node out of service."""
-        self.assertIsInstance(self.back(NodeRemoved(2)), PeerUnreachable)
+        self.assertIsInstance(self.round_trip(NodeRemoved(2)), PeerUnreachable)
         self.assertIsInstance(decode_error(410, b"gone", "peer:1", ENVELOPE), PeerUnreachable)
 
-    def test_status_without_a_body_of_ours(self) -> None:
+    def test_foreign_error_body_is_classified_by_status(self) -> None:
         for body in (b"", b"<html>", error_body("", "text"), cbor2.dumps({"code": 1, "message": "", "attributes": {}})):
             for status, kind in (
                 (404, InvalidMessage),
@@ -683,7 +680,7 @@ class ErrorTests(SynchronousTestCase):
                 assert isinstance(error, PeerUnreachable)
                 self.assertTrue(error.sent)
 
-    def test_form_must_be_exact(self) -> None:
+    def test_error_with_wrong_attributes_or_status_is_not_trusted(self) -> None:
         attributes: Any
         for attributes in ({}, {"detail": 1}, {"detail": "x", "more": 1}, [], {"detail": "x" * 2000}):
             body = cbor2.dumps({"code": "cluster_mismatch", "message": "m", "attributes": attributes})
@@ -693,9 +690,9 @@ class ErrorTests(SynchronousTestCase):
 
 
 class ForwardedErrorTests(SynchronousTestCase):
-    """The error of a forwarded operation, as the node that forwarded it gets it."""
+    """Errors of forwarded operations, as the forwarding node receives them."""
 
-    def test_comes_back_as_it_was(self) -> None:
+    def test_error_keeps_its_type_and_attributes(self) -> None:
         for error in (
             NotLeader(3, "a:1", "a:2"),
             OutOfSpace((1, 2), 4096),
@@ -707,7 +704,7 @@ class ForwardedErrorTests(SynchronousTestCase):
             self.assertIs(type(found), type(error))
             self.assertEqual(found.attributes(), error.attributes())
 
-    def test_subclass_comes_back_as_its_base(self) -> None:
+    def test_unknown_subclass_is_decoded_as_its_base_class(self) -> None:
         class Odd(PeerRefused):
             code = "odd"
 
@@ -715,7 +712,7 @@ class ForwardedErrorTests(SynchronousTestCase):
         self.assertIs(type(found), PeerRefused)
         self.assertEqual(found.attributes(), {"detail": "detail", "refusal": "odd"})
 
-    def test_what_cannot_be_read_is_an_unknown_outcome(self) -> None:
+    def test_undecodable_error_is_an_unknown_outcome(self) -> None:
         for code, payload in (
             ("later_version", cbor2.dumps({})),
             ("storage_failed", cbor2.dumps({"operation": "read", "path": "p", "cause": "c"})),
@@ -770,7 +767,7 @@ def field_tables(kind: type) -> str:
 
 
 class DocumentationTests(SynchronousTestCase):
-    """The page on the wire protocol describes what is here, not what was."""
+    """The documentation of the wire protocol matches the code."""
 
     def setUp(self) -> None:
         self.page = (DOCS / "internals" / "wire-protocol.rst").read_text(encoding="utf-8")
@@ -787,11 +784,11 @@ class DocumentationTests(SynchronousTestCase):
             self.assertIn(field_tables(endpoint.request), self.page)
             self.assertIn(field_tables(endpoint.reply), self.page)
 
-    def test_rpcs_have_their_numbers_in_a_stream(self) -> None:
+    def test_rpcs_are_listed_in_order_of_their_stream_numbers(self) -> None:
         rows = [self.page.index(f"``/raft/{name}``") for name in RPCS[1:]]
         self.assertEqual(rows, sorted(rows))
 
-    def test_example(self) -> None:
+    def test_documented_example_matches_real_encoding(self) -> None:
         node_1, node_2 = bytes.fromhex("00112233445566778899aabbccddeeff"), bytes(range(0xFF, -1, -0x11))
         run_ids = (
             RunId(2, bytes.fromhex("5d0f93a1c2b4e687a9140be8d37c6f25")),

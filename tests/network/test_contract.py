@@ -1,4 +1,4 @@
-"""Our own transports under the public contract suite."""
+"""Runs the public ``NetworkContract`` suite against the built-in transports."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ reactor: Any = _reactor
 
 
 class HttpNetworkTests(NetworkContract, TestCase):
-    """Over sockets of this machine."""
+    """Uses loopback sockets."""
 
     def setUp(self) -> None:
         self.servers: dict[str, tuple[IListeningPort, LimitedSite]] = {}
@@ -60,14 +60,14 @@ class HttpNetworkTests(NetworkContract, TestCase):
 
 
 class FallbackTests(HttpNetworkTests):
-    """Each test makes new connections, so that most of its calls are single requests while streams begin."""
+    """Each test makes new connections, so most calls are single HTTP requests while streams are being opened."""
 
     def make_network(self) -> INetwork:
         return StreamNetwork(reactor)
 
 
 class _OnlyStreams(StreamNetwork):
-    """Makes each call wait until there is a stream, or certainly none."""
+    """Makes each call wait until a stream is open or has failed to open."""
 
     def call(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Any = None
@@ -92,7 +92,7 @@ class StreamNetworkTests(HttpNetworkTests):
 
 
 class TlsStreamNetworkTests(StreamNetworkTests):
-    """The same with TLS."""
+    """Every call goes over a stream with TLS."""
 
     def test_cluster(self) -> None:
         raise SkipTest("each node needs a certificate; see tests/cluster/test_tls.py")
@@ -115,17 +115,17 @@ class TlsStreamNetworkTests(StreamNetworkTests):
 class MemoryNetworkTests(NetworkContract, TestCase):
     def setUp(self) -> None:
         self.memory = MemoryNetwork(reactor, Random(1))
-        self.places = 0
+        self.count = 0
 
-    def _place(self) -> str:
-        self.places += 1
-        return f"place {self.places}"
+    def _new_address(self) -> str:
+        self.count += 1
+        return f"address {self.count}"
 
     def make_network(self) -> INetwork:
-        return self.memory.endpoint(self._place())
+        return self.memory.endpoint(self._new_address())
 
     async def serve(self, service: IRaftService, address: str = "") -> str:
-        address = address or self._place()
+        address = address or self._new_address()
         self.memory.attach(address, service)
         return address
 

@@ -1,4 +1,4 @@
-"""An exception in periodic work neither ends it in silence, nor stays hidden."""
+"""Exceptions in a node's background tasks are reported, and the task is retried or the node stops."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def defect(*_: object) -> Any:
 
 class BackgroundTests(NodeTestCase):
     def test_repeated_task_survives_exceptions(self) -> None:
-        """It is logged once, and the other members hear of it, for the web page."""
+        """The exception is logged once, and other members can see the problem in the node's status."""
         lines, node = log_lines(self), self.follower
         outcomes: list[Any] = [defect, defect, lambda: "the file is empty", lambda: None]
         call = node.repeat("counting", lambda: outcomes.pop(0)(), 1.0)
@@ -31,14 +31,14 @@ class BackgroundTests(NodeTestCase):
         self.assertEqual(failing_tasks(node), {})
         self.assertIn(f"info node {node.node_id} succeeds at counting again", lines)
 
-    def test_repeated_task_ends_with_the_node(self) -> None:
+    def test_repeated_task_is_cancelled_when_node_stops(self) -> None:
         node = self.follower
         node.repeat("counting", defect, 1.0)
         self.cluster.result(node.shutdown())
         self.cluster.run(3.0)
         self.assertRaises(NodeStopped, node.repeat, "counting", defect, 1.0)
 
-    def test_coroutine_is_begun_again(self) -> None:
+    def test_failed_background_coroutine_is_restarted(self) -> None:
         node = self.follower
         broken = self.patch(parts(node).self_check, "_check", defect)
         parts(node).self_check.start()
@@ -47,15 +47,15 @@ class BackgroundTests(NodeTestCase):
         broken.restore()
         self.cluster.until(lambda: not failing_tasks(node))
 
-    def test_timer_of_a_part_stops_the_node(self) -> None:
-        """Without its timer, the node would run on, and never be ready again."""
+    def test_exception_in_internal_timer_stops_node(self) -> None:
+        """Without that timer, the node would keep running but never become ready again."""
         node = self.follower
         self.patch(parts(node).event_log, "check_quorum", defect)
         self.assertIsInstance(self.cluster.result(node.when_stopped()), InvariantBroken)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
-    def test_check_of_the_disk_stops_the_node(self) -> None:
-        """Without it, the node would not notice a full disk."""
+    def test_exception_in_disk_space_check_stops_node(self) -> None:
+        """Without the check, the node would not notice a full disk."""
         node = self.follower
         self.patch(parts(node).space, "_is_short", defect)
         self.assertIsInstance(self.cluster.result(node.when_stopped()), KeyError)

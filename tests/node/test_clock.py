@@ -30,7 +30,7 @@ class TimerTests(SynchronousTestCase):
         self.host.advance(1)
         self.assertEqual(self.fired, [2, 6])
 
-    def test_a_cancelled_timer_can_be_cancelled_or_started_again(self) -> None:
+    def test_cancelled_timer_can_be_cancelled_or_started_again(self) -> None:
         self.timer.start(1)
         self.timer.cancel()
         self.timer.cancel()
@@ -45,7 +45,7 @@ class TimerTests(SynchronousTestCase):
         self.timer.start(0)
         self.assertEqual((self.host.getDelayedCalls(), self.timer.active()), ([], False))
 
-    def test_an_exception_in_a_timer_is_reported(self) -> None:
+    def test_exception_in_timer_is_reported(self) -> None:
         self.clock.callLater(1, divmod, 1, 0)
         self.host.advance(1)
         self.assertEqual([type(error) for error in self.errors], [ZeroDivisionError])

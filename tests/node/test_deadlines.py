@@ -1,4 +1,4 @@
-"""Waiting calls end at their deadlines."""
+"""Pending calls expire at their deadlines."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class Call:
 
 
 class DeadlinesTests(SynchronousTestCase):
-    def test_a_call_that_is_watched_late_does_not_wait_for_later_ones(self) -> None:
-        """A batch of proposals is watched only once it is appended. Reads that have come since are ahead of it."""
+    def test_call_added_late_expires_before_calls_with_later_deadlines(self) -> None:
+        """A batch of proposals is added only once it is appended, which may be after newer reads were added."""
         clock = Clock()
         deadlines = Deadlines(NodeClock(clock, lambda _what, error: self.fail(error)))
         read, batch = Call(2.0), Call(1.0)

@@ -42,7 +42,7 @@ def numbered(first: int, last: int) -> list[str]:
 
 
 class ChainCluster(DiskCluster):
-    """Nodes that run a chain of hashes, and read their logs from the disk."""
+    """Nodes that run a hash chain and read their logs from disk."""
 
     def __init__(self, test: SynchronousTestCase, *ids: int, **settings: Any) -> None:
         super().__init__(test, application=lambda: ({}, chain), **settings)
@@ -55,8 +55,8 @@ class ChainCluster(DiskCluster):
 
 
 class PowerFailureTests(SynchronousTestCase):
-    def test_a_power_failure_at_every_operation_of_both_stores(self) -> None:
-        """J-82, J-91: log and snapshots of a node agree, whichever of their writes, renames and removals was last."""
+    def test_node_recovers_from_power_failure_at_every_disk_operation(self) -> None:
+        """The log and the snapshots must agree, whichever write, rename or removal came last (J-82, J-91)."""
         cluster = ChainCluster(self, 1, snapshot_logs_since_last=6, max_in_snapshot_log_to_keep=2)
         disk, node = cluster.disks[1], cluster.nodes[1]
         commands = numbered(1, 30)
@@ -87,8 +87,8 @@ class PowerFailureTests(SynchronousTestCase):
             self.assertEqual(again.machine.state, chained(commands[:count]), what)
             cluster.stop(1)
 
-    def test_fail_over_again_and_again(self) -> None:
-        """J-80: each leader loses its power in turn and comes back; every next one has the whole chain."""
+    def test_repeated_failovers_lose_no_commands(self) -> None:
+        """Each leader in turn loses power and restarts, and the next leader must have every command (J-80)."""
         cluster = ChainCluster(self, *IDS, snapshot_logs_since_last=8, max_in_snapshot_log_to_keep=0)
         commands: list[str] = []
         led = set()
@@ -109,8 +109,8 @@ class PowerFailureTests(SynchronousTestCase):
         self.assertGreater(len(led), 1)
         self.assertGreater(cluster.leader().metrics().purged, 60)
 
-    def test_three_nodes_restart_at_once(self) -> None:
-        """J-01: with term and vote as they were; J-80: and all of the data."""
+    def test_cluster_keeps_terms_and_data_when_all_nodes_lose_power(self) -> None:
+        """No node may forget its term or an acknowledged command (J-01, J-80)."""
         cluster = DiskCluster(self, snapshot_logs_since_last=50, max_in_snapshot_log_to_keep=5)
         cluster.begin(*IDS)
         for _ in range(3):
@@ -123,26 +123,26 @@ class PowerFailureTests(SynchronousTestCase):
 
 
 class DamageTests(SynchronousTestCase):
-    def test_a_leader_that_cannot_read_an_old_entry_stops(self) -> None:
-        """J-27, S-13: nothing is sent that was made from a failed read; the others go on, and have everything."""
+    def test_leader_stops_if_it_cannot_read_an_old_entry(self) -> None:
+        """It sends nothing based on the failed read, and the other nodes continue with all data (J-27, S-13)."""
         cluster = ChainCluster(self, *IDS, _log_cache_bytes=0, snapshot_policy="never")
         lead = cluster.leader()
         behind = cluster.followers()[0]
         cluster.isolate(behind)
         cluster.propose(numbered(1, 40))
         known = behind.metrics().last
-        told = lead.when_stopped()
+        stopped = lead.when_stopped()
         cluster.disks[lead.node_id].fail("read")
         cluster.network.heal()
-        self.assertIsInstance(cluster.result(told), StorageFailed)
+        self.assertIsInstance(cluster.result(stopped), StorageFailed)
         self.assertEqual(behind.metrics().last, known)
         del cluster.nodes[lead.node_id]
         cluster.propose(["one more"])
         cluster.settle()
         self.assertEqual(cluster.states(), [chained([*numbered(1, 40), "one more"])] * 2)
 
-    def test_a_damaged_node_takes_no_part(self) -> None:
-        """J-98: one flipped bit in one node's log: it does not start, changes nothing, and costs nobody anything."""
+    def test_node_with_corrupt_log_refuses_to_start_and_to_vote(self) -> None:
+        """After one flipped bit, the node leaves its files unchanged and does not disturb the cluster (J-98)."""
         cluster = ChainCluster(self, *IDS)
         cluster.propose(numbered(1, 40))
         victim = cluster.followers()[0].node_id
@@ -171,7 +171,7 @@ class DamageTests(SynchronousTestCase):
         self.assertEqual(cluster.states(), [chained(numbered(1, 50))] * 2)
 
     def without_newest_snapshot(self, kept: int) -> ChainCluster:
-        """Return a stopped node whose newer snapshot was damaged, refused (J-89), and moved away by an operator."""
+        """Return a stopped cluster of one whose newest snapshot was corrupted, refused and removed (J-89)."""
         cluster = ChainCluster(self, 1, snapshot_policy="never", max_in_snapshot_log_to_keep=kept)
         for first in (1, 21):
             cluster.propose(numbered(first, first + 19))
@@ -195,24 +195,24 @@ class DamageTests(SynchronousTestCase):
         disk.sync_dir("/data/snap")
         return cluster
 
-    def test_an_older_snapshot_with_the_log_behind_it(self) -> None:
-        """S-16: the damaged one is moved away, and the log reaches back to the one before: nothing is missing."""
+    def test_node_starts_from_older_snapshot_if_log_reaches_back_to_it(self) -> None:
+        """The corrupt snapshot was moved away, and the log has all entries after the previous one (S-16)."""
         cluster = self.without_newest_snapshot(kept=1000)
         node = cluster.make(1)
         cluster.leader()
         cluster.settle()
         self.assertEqual(node.machine.state, chained(numbered(1, 45)))
 
-    def test_an_older_snapshot_without_the_log_behind_it(self) -> None:
-        """S-16, J-81: the log begins after the older snapshot, so the node refuses to start."""
+    def test_node_refuses_to_start_if_log_begins_after_older_snapshot(self) -> None:
+        """The entries between the snapshot and the log are lost (S-16, J-81)."""
         cluster = self.without_newest_snapshot(kept=0)
         with self.assertRaises(StorageCorrupt):
             cluster.make(1)
 
 
 class RestoredBackupTests(SynchronousTestCase):
-    def test_a_node_on_an_old_copy_of_its_disk(self) -> None:
-        """S-23: the leader sees that it lacks what it had acknowledged, tells of it, and does not count it."""
+    def test_node_restored_from_old_disk_copy_does_not_count_towards_quorum(self) -> None:
+        """The leader notices that the node lacks entries that it had acknowledged, and reports that (S-23)."""
         cluster = ChainCluster(self, *IDS)
         cluster.propose(numbered(1, 10))
         lead = cluster.leader()
@@ -240,7 +240,7 @@ class RestoredBackupTests(SynchronousTestCase):
 
 @implementer(IExecutor)
 class SlowExecutor:
-    """Whatever is handed over takes a fifth of a second."""
+    """Runs every call after a delay of 0.2 seconds."""
 
     def __init__(self, cluster: NodeCluster) -> None:
         self.cluster = cluster
@@ -253,22 +253,22 @@ class SlowExecutor:
 
 
 class SnapshotPositionTests(SynchronousTestCase):
-    def test_what_is_applied_while_a_snapshot_is_written_is_not_in_it(self) -> None:
-        """J-83, H-67: else the log behind it would count that a second time after a restart."""
+    def test_snapshot_excludes_commands_applied_while_it_is_written(self) -> None:
+        """Otherwise those commands would be applied a second time after a restart (J-83, H-67)."""
         cluster = NodeCluster(self, snapshot_policy="never", max_in_snapshot_log_to_keep=0)
         files = SimulatedFileSystem()
-        pieces = Pieces()
+        application = Pieces()
 
         def machine(application: Pieces) -> FileStateMachine:
             executor = SlowExecutor(cluster)
             return FileStateMachine("/data", application, executor=executor, file_system=files, part_bytes=1)
 
-        node = cluster.make(1, machine=machine(pieces))
+        node = cluster.make(1, machine=machine(application))
         cluster.result(node.bootstrap())
         cluster.leader()
         keys = [str(n) for n in range(40)]
         session = cluster.result(node.register_session())
-        for n in range(1, 9):  # their replies are kept, and come before the counters in the snapshot
+        for n in range(1, 9):  # The cached results precede the counters in the snapshot.
             cluster.result(node.propose(["set", "big", "x" * 60_000], session=session, sequence=n))
         cluster.result(node.propose_many([["add", key, 1] for key in keys]))
         began = node.metrics().last_applied
@@ -277,7 +277,7 @@ class SnapshotPositionTests(SynchronousTestCase):
             cluster.result(node.propose_many([["add", key, 1] for key in keys]))
         self.assertNoResult(taking)
         cluster.result(taking)
-        self.assertEqual(pieces.closed, 1)
+        self.assertEqual(application.closed, 1)
         snapshot = node.metrics().snapshot
         assert snapshot is not None
         self.assertEqual((snapshot.index, node.metrics().last_applied), (began, began + 5 * len(keys)))
@@ -291,7 +291,7 @@ class SnapshotPositionTests(SynchronousTestCase):
 
 
 class SlowDiskTests(SynchronousTestCase):
-    def test_bootstrap_ends_when_the_first_configuration_is_durable(self) -> None:
+    def test_bootstrap_returns_only_when_first_configuration_is_durable(self) -> None:
         cluster = DiskCluster(self)
         files = SimulatedFileSystem()
         log = FileLogStore("/log", 1, executor=SlowExecutor(cluster), file_system=files, reactor=cluster.clock)
@@ -305,14 +305,14 @@ class RestartTests(SynchronousTestCase):
             self, snapshot_logs_since_last=50, max_in_snapshot_log_to_keep=5, _snapshot_chunk_bytes=2000
         )
 
-    def stopped(self) -> None:
-        """Let node 1 take a snapshot by its policy, and stop."""
+    def run_and_stop_node(self) -> None:
+        """Run node 1 until its policy has triggered a snapshot, and stop it."""
         node = self.cluster.begin(1)
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(60)]))
         self.cluster.stop(1)
 
-    def test_everything_is_there_again(self) -> None:
-        """H-68, J-91: state, sessions, identity; newest snapshot and the log behind it."""
+    def test_restart_restores_state_sessions_and_identity(self) -> None:
+        """They are rebuilt from the newest snapshot and the log entries after it (H-68, J-91)."""
         node = self.cluster.begin(1)
         session = self.cluster.result(node.register_session())
         self.cluster.result(node.propose(["add", "n", 1], session=session, sequence=1))
@@ -328,8 +328,8 @@ class RestartTests(SynchronousTestCase):
         self.assertEqual(node.machine.state, state)
         self.assertEqual(self.cluster.result(node.propose(["add", "n", 1], session=session, sequence=1)), 1)
 
-    def test_follower_with_files_installs_a_snapshot_and_restarts(self) -> None:
-        """H-66: snapshot and log agree afterwards."""
+    def test_follower_recovers_installed_snapshot_after_power_failure(self) -> None:
+        """The snapshot and the log must agree after the restart (H-66)."""
         lead = self.cluster.begin(*IDS)
         node = self.cluster.followers()[0]
         self.cluster.isolate(node)
@@ -341,9 +341,9 @@ class RestartTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual(again.machine.state, self.cluster.leader().machine.state)
 
-    def test_directory_of_another_node(self) -> None:
+    def test_data_directory_of_another_node_is_refused(self) -> None:
         self.cluster.names = {1: "a", 2: "b"}
-        self.stopped()
+        self.run_and_stop_node()
         with self.assertRaises(WrongIdentity) as caught:
             self.cluster.make(2, self.cluster.log_store(1), self.cluster.state_machine(1))
         self.assertIn("b, found a (id 1)", str(caught.exception))
@@ -353,31 +353,33 @@ class RestartTests(SynchronousTestCase):
         self.failureResultOf(node.start(), WrongIdentity)
         self.failureResultOf(node.propose(["time"]), NodeStopped)
 
-    def test_lost_snapshot_is_refused(self) -> None:
-        """J-81, J-90, S-19: a log that begins after a snapshot which is not there."""
-        self.stopped()
+    def test_node_refuses_to_start_without_its_snapshot(self) -> None:
+        """The log begins after a snapshot that is missing (J-81, J-90, S-19)."""
+        self.run_and_stop_node()
         with self.assertRaises(StorageCorrupt):
             self.cluster.make(1, machine=MemStateMachine({}, chain))
 
-    def test_lost_log_is_refused(self) -> None:
-        """S-17, J-81: the node's own snapshot reaches further than its log."""
-        self.stopped()
+    def test_node_refuses_to_start_without_its_log(self) -> None:
+        """The node's own snapshot is ahead of its log (S-17, J-81)."""
+        self.run_and_stop_node()
         with self.assertRaises(StorageCorrupt) as caught:
             self.cluster.make(1, log=MemLogStore(1))
         self.assertIn("before the node's own snapshot", str(caught.exception))
 
-    def test_a_snapshot_of_another_cluster_is_refused(self) -> None:
-        """S-09: a snapshot that was copied in, though it fits the log by its position."""
-        self.stopped()
+    def test_snapshot_of_another_cluster_is_refused(self) -> None:
+        """The copied snapshot is refused even though its position fits the log (S-09)."""
+        self.run_and_stop_node()
         self.cluster.disks[2] = self.cluster.disks.pop(1)
-        self.stopped()
+        self.run_and_stop_node()
         with self.assertRaises(WrongIdentity) as caught:
             self.cluster.make(1, machine=self.cluster.state_machine(2))
         self.assertRegex(caught.exception.path, r"\Asnap/\d+-\d+\Z")
         self.assertEqual(caught.exception.field, "incarnation")
 
-    def test_installed_snapshot_resets_the_log(self) -> None:
-        """S-17, H-66: a crash came between receiving it and resetting the log; term and vote stay safe."""
+    def test_start_resets_log_that_is_behind_an_installed_snapshot(self) -> None:
+        """The node crashed after receiving the snapshot but before resetting the log. Term and vote stay safe (S-17,
+        H-66).
+        """
         node = self.cluster.begin(1)
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(20)]))
         membership = node.membership
@@ -406,18 +408,18 @@ class RestartTests(SynchronousTestCase):
         self.cluster.leader()
         self.assertEqual(node.machine.state["a"], 1)
 
-    def test_disk_that_fails_while_taking_a_snapshot(self) -> None:
-        """S-12: fatal, and told."""
+    def test_disk_failure_during_snapshot_stops_node(self) -> None:
+        """``when_stopped`` reports the storage error as the cause (S-12)."""
         node = self.cluster.begin(1)
-        told = node.when_stopped()
+        stopped = node.when_stopped()
         self.cluster.result(node.propose(["time"]))
         self.cluster.disks[1].fail("rename")
         self.cluster.error(node.trigger("snapshot"), ConsensusError)
-        self.assertIsInstance(self.cluster.result(told), StorageFailed)
+        self.assertIsInstance(self.cluster.result(stopped), StorageFailed)
         self.flushLoggedErrors()
 
-    def test_full_disk_costs_the_snapshot_only(self) -> None:
-        """S-11: it is given up and told, what was written goes, the node goes on; later there is room again."""
+    def test_full_disk_fails_snapshot_but_does_not_stop_node(self) -> None:
+        """The snapshot is abandoned with an error, and succeeds once there is space again (S-11)."""
         node = self.cluster.begin(1)
         self.cluster.result(node.propose(["set", "a", 1]))
         for full in ("create", "write", "sync", "rename"):

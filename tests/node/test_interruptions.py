@@ -41,7 +41,7 @@ class InterruptionTests(SynchronousTestCase):
         self.assertIsInstance(self.successResultOf(node.when_stopped()), ApplyFailed)
         self.assertEqual(node.machine.state, {"n": 1})
 
-    def test_apply_stops_the_node_and_is_not_called_again(self) -> None:
+    def test_base_exception_in_apply_stops_node_without_retry(self) -> None:
         def apply(state: dict[str, int], command: object) -> None:
             count(state, command)
             interrupt()
@@ -49,16 +49,16 @@ class InterruptionTests(SynchronousTestCase):
         for exceptions_are_results in (False, True):
             self.assert_stops(self.start(apply, exceptions_are_results=exceptions_are_results))
 
-    def test_on_timer_stops_the_node(self) -> None:
+    def test_base_exception_in_on_timer_stops_node(self) -> None:
         self.assert_stops(self.start(next_timer=lambda state: state["n"] or None, on_timer=interrupt))
 
-    def test_next_timer_is_reported(self) -> None:
+    def test_base_exception_in_next_timer_is_reported_as_failed_task(self) -> None:
         cluster = self.start(next_timer=lambda state: interrupt() if state["n"] else None, on_timer=count)
         cluster.propose(1)
         self.assertRaises(Interrupt, cluster.advance, 1)
         self.assertIn("running timers", failing_tasks(cluster.node()))
 
-    def test_a_read_or_a_condition_fails_alone(self) -> None:
+    def test_base_exception_in_read_or_condition_fails_only_that_call(self) -> None:
         cluster = self.start()
         node = cluster.node()
         faulty = [node.read_state(interrupt), node.wait_until(lambda state: state["n"] and interrupt())]
@@ -69,11 +69,11 @@ class InterruptionTests(SynchronousTestCase):
             self.failureResultOf(each, Interrupt)
         self.assertEqual([self.successResultOf(each) for each in others], [1, 1])
 
-    def test_the_test_cluster_raises_what_main_raises(self) -> None:
+    def test_testing_cluster_reraises_base_exception_from_main(self) -> None:
         """``pytest.fail`` raises such an exception."""
         self.assertRaises(Interrupt, self.start, main=interrupt)
 
-    def test_work_for_the_leader_starts_again(self) -> None:
+    def test_leader_work_restarts_after_base_exception(self) -> None:
         attempts: list[int] = []
 
         async def work(node: ConsensusNode, leadership: Leadership) -> None:
@@ -86,7 +86,7 @@ class InterruptionTests(SynchronousTestCase):
         cluster.advance(2)
         self.assertEqual(len(attempts), 2)
 
-    def test_work_that_waits_for_asyncio_is_cancelled_without_an_error(self) -> None:
+    def test_leader_work_awaiting_asyncio_is_cancelled_without_error(self) -> None:
         loop = asyncio.new_event_loop()
         self.addCleanup(loop.close)
         cluster = self.start(size=3, while_leader=lambda node, leadership: Deferred.fromFuture(loop.create_future()))

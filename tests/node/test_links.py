@@ -1,4 +1,4 @@
-"""Links over which heartbeats pass, and other requests do not, or only slowly."""
+"""Network links that deliver heartbeats but drop or delay other requests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LARGE = ["set", "k", "x" * 3000]
 
 
 def drop_large(cluster: NodeCluster, node: ConsensusNode, max_bytes: int = 1400) -> None:
-    """Let the links of a node lose all requests that need more than one packet."""
+    """Make the links of a node drop all requests larger than ``max_bytes``."""
     for other in cluster.nodes.values():
         if other is not node:
             for ends in ((node.address, other.address), (other.address, node.address)):
@@ -23,7 +23,7 @@ def drop_large(cluster: NodeCluster, node: ConsensusNode, max_bytes: int = 1400)
 
 
 class LargeRequestTests(NodeTestCase):
-    def test_leader_whose_entries_do_not_arrive_says_so_and_steps_down(self) -> None:
+    def test_leader_that_cannot_replicate_logs_error_and_steps_down(self) -> None:
         cluster, lines = self.cluster, log_lines(self)
         drop_large(cluster, self.lead)
         cluster.error(self.lead.propose(LARGE), OutcomeUnknown)
@@ -35,7 +35,7 @@ class LargeRequestTests(NodeTestCase):
         self.assertIsNot(other, self.lead)
         cluster.result(other.propose(LARGE))
 
-    def test_problems_of_a_link_name_quic_if_it_is_used(self) -> None:
+    def test_link_problems_mention_quic_only_if_it_is_used(self) -> None:
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
         drop_large(cluster, self.lead)
@@ -46,7 +46,7 @@ class LargeRequestTests(NodeTestCase):
             named = {each.kind: "QUIC" in each.text for each in self.lead.metrics().problems}
             self.assertEqual([named["no_commits"], named["link_failing"]], [transport == "quic"] * 2)
 
-    def test_leader_stays_if_the_others_are_no_majority(self) -> None:
+    def test_leader_with_failing_links_stays_if_others_lack_a_majority(self) -> None:
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
         drop_large(cluster, self.lead)
@@ -61,12 +61,12 @@ class LargeRequestTests(NodeTestCase):
         drop_large(cluster, self.lead, 0)
         cluster.until(lambda: self.lead.metrics().ready and not problems_of(self.lead, "link_failing"))
 
-    def test_batches_shrink_until_they_pass(self) -> None:
+    def test_batches_shrink_until_they_fit_through_the_link(self) -> None:
         drop_large(self.cluster, self.lead, 20_000)
         results = self.cluster.result(self.lead.propose_many([LARGE] * 10, timeout=60))
         self.assertEqual(results, [None] + [LARGE[2]] * 9)
 
-    def test_follower_that_cannot_forward_says_so(self) -> None:
+    def test_follower_reports_that_it_cannot_forward_writes(self) -> None:
         cluster, node, lines = self.cluster, self.follower, log_lines(self)
         drop_large(cluster, node)
         for _ in range(2):
@@ -79,14 +79,14 @@ class LargeRequestTests(NodeTestCase):
         cluster.result(node.propose(["add", "n", 1]))
         self.assertEqual(problems_of(node, "link_failing"), {})
 
-    def test_member_that_is_down_is_no_failing_link(self) -> None:
+    def test_unreachable_member_is_not_reported_as_failing_link(self) -> None:
         self.cluster.isolate(self.follower)
         for _ in range(30):
             self.cluster.result(self.lead.propose(LARGE))
             self.cluster.run(1.0, step=0.05)
         self.assertEqual(problems_of(self.lead, "link_failing"), {})
 
-    def test_check_of_writes_finds_the_member_that_large_entries_do_not_reach(self) -> None:
+    def test_check_writes_fails_on_member_that_large_entries_do_not_reach(self) -> None:
         cluster = self.cluster
         broken, other = cluster.followers()
         checks: list[Deferred[Any]] = [node.check_writes() for node in cluster.nodes.values()]
@@ -98,7 +98,7 @@ class LargeRequestTests(NodeTestCase):
 
 
 class LongLinkTests(SynchronousTestCase):
-    def test_round_trips_that_are_too_long_for_the_timeouts(self) -> None:
+    def test_long_round_trips_cause_warning_unless_profile_is_wan(self) -> None:
         for profile, warnings in (("lan", 2), ("wan", 0)):
             cluster, lines = NodeCluster(self, profile=profile), log_lines(self)
             cluster.network.default.delay = (0.15, 0.15)
@@ -107,7 +107,7 @@ class LongLinkTests(SynchronousTestCase):
             self.assertEqual(len([line for line in lines if 'set profile = "wan"' in line]), warnings)
             self.assertEqual(len(problems_of(leader, "link_slow")), warnings)
 
-    def test_wan_multiplies_the_timeout_of_proposals(self) -> None:
+    def test_wan_profile_lengthens_proposal_timeout(self) -> None:
         cluster = NodeCluster(self, profile="wan")
         leader = cluster.begin(1, 2, 3)
         cluster.isolate(leader)

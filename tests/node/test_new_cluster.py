@@ -34,8 +34,8 @@ class NewClusterTests(SynchronousTestCase):
     def state(self, node: ConsensusNode, linearizable: bool = True) -> Any:
         return self.cluster.result(node.read_state(lambda machine: dict(machine.state), linearizable=linearizable))
 
-    def test_restore(self) -> None:
-        """Each node is notified before its first stale read, even without a leader, and once in spite of restarts."""
+    def test_each_node_is_notified_once_after_restore(self) -> None:
+        """The notification precedes the first stale read, needs no leader, and is not repeated after a restart."""
         restore(self.cluster, back_up(self.cluster, self.begin(1, 2, 3)), 1, 2, 3, time_ms=77)
         expected = {"a": 1, "starts": [77]}
         for node_id in (1, 2, 3):
@@ -45,7 +45,7 @@ class NewClusterTests(SynchronousTestCase):
         for node in [self.cluster.make(node_id) for node_id in (1, 2, 3)]:
             self.assertEqual(self.state(node), expected)
 
-    def test_survivors_restored_twice(self) -> None:
+    def test_each_restore_from_survivors_notifies_again(self) -> None:
         self.begin(1, 2, 3, 4, 5)
         restore_survivors(self.cluster, 1, 2, time_ms=77)
         for node in [self.cluster.make(node_id) for node_id in (1, 2)]:
@@ -68,12 +68,12 @@ class NewClusterTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual(changes[-1], SnapshotRestored(index + 1))
 
-    def test_other_no_ops_do_not_notify(self) -> None:
+    def test_ordinary_no_op_entry_does_not_notify(self) -> None:
         leader = self.begin(1, 2, 3)
         self.cluster.result(leader.check_writes())
         self.assertEqual(self.state(leader), {"a": 1})
 
-    def test_an_older_toolkit_does_not_start(self) -> None:
+    def test_node_with_older_toolkit_refuses_to_start_after_restore(self) -> None:
         """It would ignore the entry, and its state would differ from that of newer members."""
         self.patch(_upgrades, "TOOLKIT_LEVEL", 1)
         backup = back_up(self.cluster, self.begin(1, 2, 3))
@@ -83,7 +83,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertRaises(VersionTooOld, self.cluster.make, 1)
         self.flushLoggedErrors(VersionTooOld)
 
-    def test_an_exception_stops_the_node(self) -> None:
+    def test_exception_in_on_new_cluster_stops_node(self) -> None:
         class Broken(Pieces):
             def on_new_cluster(self, context: ApplyContext) -> None:
                 raise KeyError("a bug")
@@ -95,7 +95,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertIn("the start of a new cluster", str(error))
         self.flushLoggedErrors(KeyError, ApplyFailed)
 
-    def test_a_wrong_signature_is_refused_before_any_disaster(self) -> None:
+    def test_on_new_cluster_with_wrong_signature_is_refused_early(self) -> None:
         class Wrong(Pieces):
             def on_new_cluster(self) -> None:
                 pass

@@ -62,7 +62,7 @@ class RegistryTests(NodeTestCase):
             self.cluster.run(2.0)
             self.assertEqual(self.lines, expected)
 
-    def test_first_exception_of_a_series_is_logged_even_if_the_problem_is_known(self) -> None:
+    def test_first_exception_is_logged_even_if_task_already_has_a_problem(self) -> None:
         tasks = self.lead._lifecycle.background_tasks
         tasks.report("counting", "the file is empty")
         for _ in range(2):

@@ -1,4 +1,4 @@
-"""Whole nodes on real files, with a reactor and threads: a sync that fails, and one that takes its time."""
+"""Nodes on real files, with a reactor and threads, whose syncs fail or are slow."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from zlayer_consensus.storage import IFile, RealFileSystem
 
 
 class FailingSync(RealFileSystem):
-    """The real file system, of whose syncs one fails: the one that makes ``left`` 0."""
+    """The real file system, except that the sync that decrements ``left`` to 0 fails."""
 
     left = 0
 
@@ -48,13 +48,13 @@ class FailingFile:
 class FailingNodeTests(TestCase):
     timeout = 120
 
-    async def test_a_node_whose_sync_fails_stops_and_has_lost_nothing(self) -> None:
-        """S-12: on real files, with a reactor, threads and groups of writes; whichever sync it is that fails."""
-        place = tempfile.mkdtemp()
-        self.addCleanup(shutil.rmtree, place)
+    async def test_failed_sync_stops_node_and_loses_no_acknowledged_write(self) -> None:
+        """This holds whichever sync fails, with real files, threads and group commit (S-12)."""
+        root = tempfile.mkdtemp()
+        self.addCleanup(shutil.rmtree, root)
         for fails in (1, 2, 3, 4, 5, 20, 60):
-            directory = f"{place}/{fails}"
-            acknowledged = await self.until_it_fails(directory, fails)
+            directory = f"{root}/{fails}"
+            acknowledged = await self.propose_until_failure(directory, fails)
             node = make_node(directory, reactor)
             self.addCleanup(node.shutdown)
             await node.start()
@@ -68,8 +68,8 @@ class FailingNodeTests(TestCase):
             self.assertEqual(count + 1, await node.propose("one more"))
             await node.shutdown()
 
-    async def until_it_fails(self, directory: str, fails: int) -> int:
-        """Proposes until the node has stopped; returns how many commands were acknowledged."""
+    async def propose_until_failure(self, directory: str, fails: int) -> int:
+        """Propose until the node has stopped, and return how many commands were acknowledged."""
         files = FailingSync()
         node = make_node(directory, reactor, files)
         self.addCleanup(node.shutdown)
@@ -96,14 +96,14 @@ class FailingNodeTests(TestCase):
 
 
 class SlowSync(RealFileSystem):
-    """The real file system, whose syncs wait until they may go on."""
+    """The real file system, except that syncs block until ``gate`` is set."""
 
     def __init__(self) -> None:
         super().__init__()
         self.gate = threading.Event()
         self.gate.set()
         self.held: list[str] = []
-        """The files whose syncs wait."""
+        """The files whose syncs are blocked."""
 
     def create(self, path: str) -> IFile:
         return self._gated(super().create(path))
@@ -127,12 +127,12 @@ class SlowSync(RealFileSystem):
 class SlowDiskTests(TestCase):
     timeout = 120
 
-    async def test_the_loop_goes_on_while_a_sync_takes_its_time(self) -> None:
-        """S-21: the disk stalls, and a thread with it; what the node does on its loop, reads for example, goes on."""
-        place = tempfile.mkdtemp()
-        self.addCleanup(shutil.rmtree, place)
+    async def test_reads_are_served_while_a_sync_blocks(self) -> None:
+        """A stalled disk blocks only a worker thread, not the event loop (S-21)."""
+        root = tempfile.mkdtemp()
+        self.addCleanup(shutil.rmtree, root)
         files = SlowSync()
-        node = make_node(f"{place}/node", reactor, files)
+        node = make_node(f"{root}/node", reactor, files)
         self.addCleanup(node.shutdown)
         self.addCleanup(files.gate.set)
         await node.start()

@@ -1,4 +1,4 @@
-"""Much work at once is done in slices, between which the reactor goes on: timers, and so heartbeats, are not late."""
+"""Long work is done in time slices, so that timers and heartbeats are not delayed."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from ..kits.turns import turn
 
 
 class Turns:
-    """Counts how much of some work is done in each turn of the reactor.
+    """Counts how many units of work are done in each turn of the reactor.
 
-    :param seconds: how long each piece of it takes.
+    :param seconds: how long each unit takes.
     """
 
     def __init__(self, clock: Clock, seconds: float, total: int) -> None:
@@ -38,7 +38,7 @@ class Turns:
 
 class SliceTests(SynchronousTestCase):
     def test_entries_are_applied_in_slices(self) -> None:
-        """A slice is over after its time, however many entries that is, and however few come with a fetch."""
+        """A slice is limited by time, regardless of how many entries one read of the log returns."""
         for count, size, seconds, most in ((500, 0, 0.001, 16), (100, 60_000, 0.003, 4), (20, 250_000, 0.006, 2)):
             with self.subTest(count):
                 cluster = NodeCluster(self)
@@ -50,8 +50,8 @@ class SliceTests(SynchronousTestCase):
                 self.assertEqual(turns.done.total(), count)
                 self.assertLessEqual(max(turns.done.values()), most)
 
-    def test_entries_are_read_once_for_many_slices(self) -> None:
-        """A start may find more of them than stay in memory. Slow commands must not cost a read for each slice."""
+    def test_log_is_read_once_for_many_slices(self) -> None:
+        """At startup the entries may not be cached. Slow commands must not cause a read for each slice."""
         cluster = NodeCluster(self, _log_cache_bytes=0, digest_interval=0)
         cluster.result(cluster.begin(1).propose_many([None] * 100))
         cluster.crash(1)
@@ -67,7 +67,7 @@ class SliceTests(SynchronousTestCase):
         cluster.until(lambda: turns.done.total() == 100)
         self.assertEqual(len(reads), 1)
 
-    def test_many_reads_let_the_reactor_go_on(self) -> None:
+    def test_many_reads_do_not_block_reactor(self) -> None:
         cluster = NodeCluster(self)
         lead = cluster.begin(1)
         turns = Turns(cluster.clock, 0.004, 50)
@@ -78,7 +78,7 @@ class SliceTests(SynchronousTestCase):
         self.assertLessEqual(max(turns.done.values()), 3)
 
     def test_rpcs_that_arrive_together_share_a_slice(self) -> None:
-        """Each brings entries that may be applied; all of them hold up the reactor no longer than one would."""
+        """Each RPC commits entries, but together they block the reactor no longer than one would."""
         cluster = NodeCluster(self)
         cluster.network.default.delay = (0.01, 0.01)
         applied: list[list[str]] = []

@@ -29,7 +29,7 @@ class SlowFunctionTests(SynchronousTestCase):
         self.cluster.run(70.0)
         self.assertEqual(self.node.metrics().problems, ())
 
-    def test_slow_read_is_reported_with_its_place_and_the_time_for_the_copy(self) -> None:
+    def test_slow_read_is_reported_with_source_location_and_copy_time(self) -> None:
         block = self.block
 
         class Large:

@@ -1,4 +1,4 @@
-"""However and whenever a node stops, nobody waits for it in vain."""
+"""Every pending operation completes, however and whenever the node stops."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from .commands.test_limits import OPERATIONS as WITH_TIMEOUT
 BROKEN = StorageFailed("write", "the log", "input/output error")
 
 
-def in_time(operation: Callable[[ConsensusNode, Any], Deferred[Any]]) -> Callable[[ConsensusNode], Deferred[Any]]:
-    """Return an operation with a time limit."""
+def with_timeout(operation: Callable[[ConsensusNode, Any], Deferred[Any]]) -> Callable[[ConsensusNode], Deferred[Any]]:
+    """Return the operation with a timeout of 100 seconds."""
     return lambda node: operation(node, 100.0)
 
 
 OPERATIONS: dict[str, Callable[[ConsensusNode], Deferred[Any]]] = {
-    **{name: in_time(operation) for name, operation in WITH_TIMEOUT.items()},
+    **{name: with_timeout(operation) for name, operation in WITH_TIMEOUT.items()},
     "wait without a deadline": lambda node: node.wait.metrics(lambda metrics: False),
     "trigger elect": lambda node: node.trigger("elect"),
     "trigger heartbeat": lambda node: node.trigger("heartbeat"),
@@ -49,7 +49,7 @@ OPERATIONS: dict[str, Callable[[ConsensusNode], Deferred[Any]]] = {
 
 
 class HeldLogStore(MemLogStore):
-    """A log store whose writes complete when the test wants."""
+    """A log store whose writes complete only when the test releases them."""
 
     held: list[Deferred[None]] | None = None
     broken: Exception | None = None
@@ -101,7 +101,7 @@ STOPS = {"error": fail, "broken step": break_a_step, "shutdown": shut_down, "bro
 
 @pytest.mark.slow
 class EveryOperationEndsTests(SynchronousTestCase):
-    """Each public operation, at a leader, a follower and a node on its own, against each way to stop."""
+    """Runs each public operation on a leader, a follower or a single node that then stops."""
 
     def cluster_of(self, *ids: int) -> NodeCluster:
         cluster = NodeCluster(self)
@@ -124,10 +124,10 @@ class EveryOperationEndsTests(SynchronousTestCase):
         cluster.run(8.0, step=0.2)
         if stop != "broken disk":
             self.assertTrue(node.metrics().stopped)
-        elif not node.metrics().stopped:  # what failed was never needed
+        elif not node.metrics().stopped:  # the operation never wrote to the disk
             fail(node)
             cluster.run(1.0)
-        self.assertEqual(len(seen), 1, "nobody was told")
+        self.assertEqual(len(seen), 1, "the operation did not complete")
         if isinstance(seen[0], Failure):
             self.assertIsInstance(seen[0].value, ConsensusError, seen[0].getTraceback())
         self.assertEqual((node.metrics().pending_proposals, node.metrics().pending_reads), (0, 0))
@@ -141,36 +141,36 @@ class EveryOperationEndsTests(SynchronousTestCase):
                     node = cluster.leader() if leads else cluster.followers()[0]
                     self.expect_end(cluster, node, name, stop, later)
 
-    def test_error(self) -> None:
-        """H-87: proposals and reads of the very turn in which the node stops are told."""
+    def test_operations_on_leader_complete_after_fatal_error(self) -> None:
+        """This includes proposals and reads from the reactor turn in which the node stops (H-87)."""
         self.expect_ends((1, 2, 3), True, "error")
 
-    def test_error_at_a_follower(self) -> None:
-        """H-87."""
+    def test_operations_on_follower_complete_after_fatal_error(self) -> None:
+        """Forwarded operations must not keep waiting for the leader (H-87)."""
         self.expect_ends((1, 2, 3), False, "error")
 
-    def test_error_alone(self) -> None:
-        """H-87."""
+    def test_operations_on_single_node_complete_after_fatal_error(self) -> None:
+        """No caller may wait forever for a node that has stopped (H-87)."""
         self.expect_ends((1,), True, "error")
 
-    def test_broken_step(self) -> None:
-        """H-87."""
+    def test_operations_complete_after_exception_in_core(self) -> None:
+        """No caller may wait forever after a bug has stopped the node (H-87)."""
         self.expect_ends((1, 2, 3), True, "broken step")
 
-    def test_shutdown(self) -> None:
-        """H-87."""
+    def test_operations_on_leader_complete_after_shutdown(self) -> None:
+        """No caller may wait forever for a node that has stopped (H-87)."""
         self.expect_ends((1, 2, 3), True, "shutdown")
 
-    def test_shutdown_at_a_follower(self) -> None:
-        """H-87."""
+    def test_operations_on_follower_complete_after_shutdown(self) -> None:
+        """Forwarded operations must not keep waiting for the leader (H-87)."""
         self.expect_ends((1, 2, 3), False, "shutdown")
 
-    def test_broken_disk(self) -> None:
-        """H-87."""
+    def test_operations_on_leader_complete_after_disk_failure(self) -> None:
+        """Operations that wait for a write must fail when the write does (H-87)."""
         self.expect_ends((1, 2, 3), True, "broken disk")
 
-    def test_broken_disk_alone(self) -> None:
-        """H-87."""
+    def test_operations_on_single_node_complete_after_disk_failure(self) -> None:
+        """Operations that wait for a write must fail when the write does (H-87)."""
         self.expect_ends((1,), True, "broken disk")
 
 
@@ -178,13 +178,13 @@ def raises(*_: Any) -> Any:
     raise RuntimeError("a bug")
 
 
-class HalfwayTests(SynchronousTestCase):
+class InterruptedOperationTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
         self.node = self.cluster.begin(1, 2, 3)
 
-    def test_bug_while_something_is_handed_over(self) -> None:
-        """H-87: who asked for that, and all behind it, are told."""
+    def test_exception_while_submitting_an_operation_fails_all_queued_ones(self) -> None:
+        """The operation that hit the bug and all those queued after it must complete (H-87)."""
         cases: dict[str, Callable[[ConsensusNode], list[Deferred[Any]]]] = {
             "propose": lambda node: [node.propose(["set", "key", n]) for n in range(5000)],
             "read": lambda node: [node.read_state(lambda machine: 1) for _ in range(3)],
@@ -209,8 +209,8 @@ class HalfwayTests(SynchronousTestCase):
                 self.assertIsInstance(self.cluster.result(node.when_stopped()), InvariantBroken)
                 self.flushLoggedErrors()
 
-    def test_snapshot_chunk_in_the_turn_of_the_stop(self) -> None:
-        """H-87: a peer that sends a chunk is answered, too."""
+    def test_snapshot_chunk_that_arrives_while_node_stops_gets_a_response(self) -> None:
+        """A peer must not wait forever either (H-87)."""
         node = self.cluster.followers()[0]
         envelope = envelope_from(self.node, node)
         chunk = SnapshotChunk(self.node.metrics().term, LogId(1, 1000), bytes(32), b"", 0, 0, b"", False)
@@ -225,18 +225,18 @@ class HalfwayTests(SynchronousTestCase):
         self.assertEqual(len(seen), 1)
         self.flushLoggedErrors()
 
-    def test_stop_from_a_callback(self) -> None:
-        """H-87: a caller who shuts the node down when it hears of a refusal does not hide the others'."""
+    def test_shutdown_from_an_errback_does_not_leave_other_proposals_pending(self) -> None:
+        """One caller shuts the node down when its proposal is refused. The other callers still get their errors (H-87)."""
         follower = self.cluster.followers()[0]
         seen: list[Any] = []
 
-        def hear(failure: Failure) -> Failure:
+        def shut_down_on_error(failure: Failure) -> Failure:
             shut_down(follower)
             return failure
 
         for number in range(3):
             waiting = follower.propose(["set", "key", number], forward=False)
-            _ = waiting.addErrback(hear).addBoth(seen.append)
+            _ = waiting.addErrback(shut_down_on_error).addBoth(seen.append)
         self.cluster.run(2.0)
         self.assertEqual(len(seen), 3)
         self.assertEqual(follower.metrics().pending_proposals, 0)
@@ -272,13 +272,13 @@ class CoincidentStopTests(SynchronousTestCase):
 
         self.cluster.error(node._lifecycle.task(work()), NodeStopped)
 
-    def test_a_sleep_outside_a_task_fails_when_the_node_stops(self) -> None:
+    def test_sleep_outside_a_task_fails_when_node_stops(self) -> None:
         node = self.cluster.begin(1)
         sleep = node._lifecycle.sleep(3600)
         self.cluster.result(node.shutdown())
         self.failureResultOf(sleep, NodeStopped)
 
-    def test_tasks_end_in_the_order_of_their_start(self) -> None:
+    def test_tasks_are_cancelled_in_the_order_they_started(self) -> None:
         """One seed has to reproduce a run, so the order must not depend on addresses in memory."""
         node = self.cluster.begin(1)
         ended: list[int] = []
@@ -293,7 +293,7 @@ class CoincidentStopTests(SynchronousTestCase):
 
 
 class HangingLogStore(MemLogStore):
-    """A log store whose disk does not answer any more from a certain moment."""
+    """A log store whose writes never complete once ``hangs`` is set."""
 
     hangs = False
 
@@ -305,8 +305,8 @@ class HangingLogStore(MemLogStore):
 
 
 class HangingDiskTests(SynchronousTestCase):
-    def test_shutdown_does_not_wait_for_ever(self) -> None:
-        """A disk that hangs does not keep a process from ending, and the end is not called an orderly one."""
+    def test_shutdown_times_out_if_disk_hangs(self) -> None:
+        """A hanging disk must not keep the process from exiting, and the stop is reported as a failure."""
         cluster = NodeCluster(self)
         cluster.make_log = HangingLogStore
         node = cluster.begin(1)
@@ -316,8 +316,7 @@ class HangingDiskTests(SynchronousTestCase):
         self.assertIsInstance(cluster.result(stopped), StorageFailed)
         self.assertIn("log", str(cluster.result(node.when_stopped())))
 
-    def test_the_first_cause_stays(self) -> None:
-        """What stopped the node is told, not that its disk hung then."""
+    def test_when_stopped_reports_first_cause_even_if_disk_then_hangs(self) -> None:
         cluster = NodeCluster(self)
         log = HangingLogStore(1, random_bytes=cluster.random.randbytes)
         node = cluster.make(1, log=log)
@@ -332,14 +331,14 @@ class StopTests(SynchronousTestCase):
         self.cluster = NodeCluster(self)
 
     def held_leader(self) -> ConsensusNode:
-        """A sole voter whose disk never answers."""
+        """Return a single voter whose log writes are held back."""
         self.cluster.make_log = HeldLogStore
         node = self.cluster.begin(1)
         self.cluster.logs[1].held = []
         return node
 
-    def test_acknowledged_only_after_the_own_disk(self) -> None:
-        """J-21, H-34: a sole voter answers when its own write is durable, not before."""
+    def test_single_voter_acknowledges_only_after_write_is_durable(self) -> None:
+        """The command is neither applied nor acknowledged before that (J-21, H-34)."""
         node = self.held_leader()
         waiting = node.propose(["set", "a", 1])
         self.cluster.run(1.0)
@@ -349,8 +348,8 @@ class StopTests(SynchronousTestCase):
         self.cluster.result(waiting)
         self.assertEqual(node.machine.state, {"a": 1})
 
-    def test_everything_that_waits_ends_at_a_stop(self) -> None:
-        """J-45: what was appended may have happened, what was not did not."""
+    def test_pending_operations_fail_at_shutdown(self) -> None:
+        """An appended proposal has an unknown outcome, and one that was not appended has definitely failed (J-45)."""
         node = self.held_leader()
         appended = node.propose(["set", "a", 1], timeout=600.0)
         self.cluster.clock.advance(0)
@@ -364,8 +363,8 @@ class StopTests(SynchronousTestCase):
         self.assertEqual([type(each) for each in self.successResultOf(many)], [NodeStopped, NodeStopped])
         self.assertIsNone(self.successResultOf(node.when_stopped()))
 
-    def test_forwarded_operations_are_unknown_after_a_stop(self) -> None:
-        """J-44: what was sent to the leader may have happened, whether or not this node lives to hear of it."""
+    def test_forwarded_operations_have_unknown_outcome_after_shutdown(self) -> None:
+        """The leader may have executed them, whether or not this node gets the response (J-44)."""
         cluster = NodeCluster(self)
         lead = cluster.begin(1, 2, 3)
         node, other = cluster.followers()
@@ -377,7 +376,7 @@ class StopTests(SynchronousTestCase):
         self.failureResultOf(removing, OutcomeUnknown)
         self.failureResultOf(adding, OutcomeUnknown)
 
-    def test_a_stopped_node_refuses_everything(self) -> None:
+    def test_stopped_node_refuses_every_operation(self) -> None:
         node = self.cluster.begin(1)
         self.cluster.result(node.shutdown())
         self.failureResultOf(node.read_state(lambda machine: None, linearizable=False), NodeStopped)
@@ -388,7 +387,7 @@ class StopTests(SynchronousTestCase):
                 else:
                     self.failureResultOf(operation(node), NodeStopped)
 
-    def test_a_node_that_was_not_started_refuses_everything(self) -> None:
+    def test_unstarted_node_refuses_operations(self) -> None:
         node = self.cluster.begin(1)
         other = ConsensusNode(
             node_id=2,
@@ -407,38 +406,38 @@ class StopTests(SynchronousTestCase):
         self.assertTrue(node.is_leader)
 
     def test_storage_failure_stops_the_node(self) -> None:
-        """S-12: the cause is told, what waits ends, nothing ends the process."""
+        """The cause is reported and pending proposals fail, but the process keeps running (S-12)."""
         self.cluster.make_log = HeldLogStore
         node = self.cluster.begin(1)
-        told = node.when_stopped()
+        stopping = node.when_stopped()
         also = node.when_stopped()
         self.cluster.logs[1].broken = StorageFailed("write", "wal", "Input/output error")
         waiting = node.propose(["set", "a", 1])
         error = self.cluster.error(waiting, OutcomeUnknown)
         self.assertNotIsInstance(error, NodeStopped)
         self.cluster.run(0.1)
-        self.assertIsInstance(self.successResultOf(told), StorageFailed)
+        self.assertIsInstance(self.successResultOf(stopping), StorageFailed)
         self.assertIsInstance(self.successResultOf(also), StorageFailed)
         refused = self.failureResultOf(node.propose(["set", "a", 1]), NodeStopped).value
         self.assertIsInstance(refused.cause, StorageFailed)
 
-    def test_failing_apply_stops_before_the_applied_index_moves(self) -> None:
-        """H-81, J-102: every replica stops alike, and the error names the entry."""
+    def test_exception_in_apply_stops_node_before_last_applied_advances(self) -> None:
+        """Every replica stops in the same way, and the error names the entry (H-81, J-102)."""
         cluster = NodeCluster(self)
         lead = cluster.begin(1, 2, 3)
         cluster.settle()
         applied = lead.metrics().last_applied
-        told = {node_id: node.when_stopped() for node_id, node in cluster.nodes.items()}
+        stopping = {node_id: node.when_stopped() for node_id, node in cluster.nodes.items()}
         waiting = lead.propose(["raise", "a bug"])
         cluster.error(waiting, OutcomeUnknown)
         cluster.run(3.0)
         # The third can only learn that the entry is committed from one of those that have stopped.
-        stopped = [node_id for node_id, each in told.items() if each.called]
+        stopped = [node_id for node_id, each in stopping.items() if each.called]
         self.assertGreaterEqual(len(stopped), 2)
         for node_id in stopped:
-            cause: Any = self.successResultOf(told[node_id])
+            cause: Any = self.successResultOf(stopping[node_id])
             self.assertIsInstance(cause, ApplyFailed)
-            # Neither a broken invariant nor a defect to report: the application's to mend.
+            # The bug is the application's, so it must not be reported as a bug in the toolkit.
             self.assertNotIsInstance(cause, InvariantBroken)
             self.assertEqual((cause.index, cause.problem), (applied + 1, "RuntimeError: a bug"))
             for part in (f"entry {applied + 1} of term", "a command of type list (13 bytes)", "start the node again"):
@@ -446,8 +445,8 @@ class StopTests(SynchronousTestCase):
             self.assertEqual(cluster.nodes[node_id].metrics().last_applied, applied)
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), len(stopped))
 
-    def test_apply_has_no_path_to_propose(self) -> None:
-        """J-40: an application that proposes from apply is stopped, not looped."""
+    def test_proposing_from_apply_stops_node(self) -> None:
+        """Otherwise the application could loop forever (J-40)."""
         nodes: list[ConsensusNode] = []
 
         def apply(state: dict[str, Any], command: Any) -> None:
@@ -464,8 +463,8 @@ class StopTests(SynchronousTestCase):
         self.assertIn("InvariantBroken: ", cause.problem)
         self.assertEqual(len(self.flushLoggedErrors(InvariantBroken)), 1)
 
-    def test_shutdown_hands_leadership_over_first(self) -> None:
-        """And what was proposed before is answered."""
+    def test_leader_transfers_leadership_before_shutdown(self) -> None:
+        """Proposals made before the shutdown still get their results."""
         cluster = NodeCluster(self)
         lead = cluster.begin(1, 2, 3)
         waiting = lead.propose(["set", "a", 1])
@@ -479,7 +478,7 @@ class StopTests(SynchronousTestCase):
         self.assertEqual(new.machine.state, {"a": 1})
 
     def test_shutdown_does_not_wait_for_members_that_stop_too(self) -> None:
-        """As when all nodes get SIGTERM: the target stops before it hears of the transfer, or at any time after."""
+        """When all nodes get SIGTERM, the transfer target may stop before or at any time during the transfer."""
         for steps in range(12):
             cluster = NodeCluster(self)
             lead = cluster.begin(1, 2, 3)
@@ -492,7 +491,7 @@ class StopTests(SynchronousTestCase):
             cluster.result(stopped, seconds=7.0)
             self.assertLess(cluster.clock.seconds() - began, lead._node.config.election_timeout_max / 2, steps)
 
-    def test_shutdown_ends_although_nobody_takes_over(self) -> None:
+    def test_shutdown_completes_even_if_no_member_can_take_over(self) -> None:
         cluster = NodeCluster(self)
         lead = cluster.begin(1, 2, 3)
         for node_id in (1, 2, 3):

@@ -30,7 +30,7 @@ def changes_at(node: ConsensusNode) -> list[Change]:
 class ReactingTestCase(NodeTestCase):
     settings = {"max_in_snapshot_log_to_keep": 0, "snapshot_policy": "never"}  # noqa: RUF012
 
-    def overtake(self, node: ConsensusNode) -> int:
+    def write_and_snapshot_without(self, node: ConsensusNode) -> int:
         """Set ``n`` to 3 while a node is cut off, so that it needs a snapshot; return the snapshot's index."""
         self.cluster.isolate(node)
         self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 3))
@@ -75,7 +75,7 @@ class SubscriptionTests(ReactingTestCase):
         self.cluster.result(self.lead.check_writes())
         self.assertEqual(changes, [CommandApplied(session + 1, ["add", "n", 1], 1)])
 
-    def test_the_state_is_that_of_the_change_and_the_proposer_comes_later(self) -> None:
+    def test_subscriber_sees_state_of_its_change_and_runs_before_proposer(self) -> None:
         order: list[Any] = []
 
         def read(change: Change) -> None:
@@ -88,17 +88,17 @@ class SubscriptionTests(ReactingTestCase):
         self.cluster.until(lambda: len(order) == 4)
         self.assertEqual(order, [{"n": 1}, 1, {"n": 2}, 2])
 
-    def test_a_snapshot_is_reported_between_the_changes(self) -> None:
+    def test_installed_snapshot_is_reported_in_order_with_commands(self) -> None:
         node = self.follower
         changes, states = changes_at(node), list[Any]()
         node.on_state_change(lambda _: states.append(self.successResultOf(node.read_state(dict, linearizable=False))))
-        index = self.overtake(node)
+        index = self.write_and_snapshot_without(node)
         after, _ = self.cluster.result(self.lead.propose_with_index(["add", "n", 1]))
         self.cluster.settle()
         self.assertEqual(changes, [SnapshotRestored(index), CommandApplied(after, ["add", "n", 1], 4)])
         self.assertEqual(states, [{"n": 3}, {"n": 4}])
 
-    def test_a_subscriber_from_before_the_start_gets_everything(self) -> None:
+    def test_subscriber_added_before_start_gets_snapshot_and_replayed_commands(self) -> None:
         node, changes = self.follower, list[Change]()
         index, _ = self.cluster.result(self.lead.propose_with_index(["add", "n", 1]))
         self.cluster.settle()
@@ -109,7 +109,7 @@ class SubscriptionTests(ReactingTestCase):
         self.cluster.settle()
         self.assertEqual(changes, [SnapshotRestored(index), CommandApplied(index + 1, ["add", "n", 1], 2)])
 
-    def test_a_subscriber_may_propose(self) -> None:
+    def test_subscriber_may_propose(self) -> None:
         def count_on(change: Any) -> None:
             if change.result < 5:
                 _ = node.propose(["add", "n", 1])
@@ -123,7 +123,7 @@ class SubscriptionTests(ReactingTestCase):
             self.assertEqual(self.cluster.states(), [{"n": 5}] * 3)
             unsubscribe()
 
-    def test_a_subscriber_that_raises_is_shown_and_harms_nobody(self) -> None:
+    def test_failing_subscriber_is_reported_and_does_not_affect_others(self) -> None:
         def faulty(change: Any) -> None:
             if change.result % 2:
                 sys.exit("odd")
@@ -137,14 +137,14 @@ class SubscriptionTests(ReactingTestCase):
         self.cluster.run(61.0, step=0.1)
         self.assertEqual(failing_tasks(self.lead), {})
 
-    def test_nobody_is_called_after_unsubscribing(self) -> None:
+    def test_subscriber_is_not_called_after_unsubscribing(self) -> None:
         changes: list[Change] = []
         self.lead.on_state_change(lambda _: unsubscribe())
         unsubscribe = self.lead.on_state_change(changes.append)
         self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 2))
         self.assertEqual(changes, [])
 
-    def test_a_subscriber_stops_the_node(self) -> None:
+    def test_subscriber_may_shut_node_down(self) -> None:
         cluster = NodeCluster(self)
         node = cluster.begin(1)
         changes = changes_at(node)
@@ -152,7 +152,7 @@ class SubscriptionTests(ReactingTestCase):
         cluster.result(node.propose_many([["add", "n", 1]] * 3))
         self.assertEqual((len(changes), cluster.result(node.when_stopped())), (1, None))
 
-    def test_a_subscriber_stops_the_node_during_its_start(self) -> None:
+    def test_subscriber_may_shut_node_down_during_start(self) -> None:
         """The cluster's cleanup checks that no timer is left."""
         self.cluster = NodeCluster(self)
         node = self.cluster.begin(1)
@@ -160,7 +160,7 @@ class SubscriptionTests(ReactingTestCase):
         node = self.restart(node, lambda new: new.on_state_change(lambda _: new.shutdown()))
         self.assertIsNone(self.cluster.result(node.when_stopped()))
 
-    def test_a_coroutine_function_is_refused(self) -> None:
+    def test_coroutine_function_is_refused_as_subscriber(self) -> None:
         async def never_awaited(_change: Change) -> None:
             pass
 
@@ -168,7 +168,7 @@ class SubscriptionTests(ReactingTestCase):
 
 
 class WaitTests(ReactingTestCase):
-    def test_it_fires_with_a_copy_of_the_true_value(self) -> None:
+    def test_wait_until_fires_with_copy_of_first_truthy_value(self) -> None:
         node = self.follower
         waiting = node.wait_until(lambda state: state.get("jobs"))
         self.cluster.result(self.lead.propose(["set", "jobs", []]))
@@ -178,7 +178,7 @@ class WaitTests(ReactingTestCase):
         self.cluster.result(waiting).clear()
         self.assertEqual(self.successResultOf(node.wait_until(lambda state: state["jobs"])), ["sweep"])
 
-    def test_it_is_checked_only_when_entries_were_applied(self) -> None:
+    def test_condition_is_checked_only_after_entries_are_applied(self) -> None:
         self.cluster.settle()
         calls: list[object] = []
         waiting = self.lead.wait_until(calls.append, timeout=5.0)
@@ -186,12 +186,12 @@ class WaitTests(ReactingTestCase):
         self.cluster.result(self.lead.propose(["add", "n", 1]))
         self.assertEqual(len(calls), 1)
 
-    def test_a_snapshot_ends_it(self) -> None:
+    def test_wait_until_fires_after_snapshot_is_installed(self) -> None:
         waiting = self.follower.wait_until(lambda state: state.get("n"))
-        self.overtake(self.follower)
+        self.write_and_snapshot_without(self.follower)
         self.assertEqual(self.cluster.result(waiting), 3)
 
-    def test_it_never_sees_a_state_that_is_being_replaced(self) -> None:
+    def test_condition_never_sees_partly_restored_state(self) -> None:
         gate: Deferred[None] = Deferred()
 
         class InPlace(Pieces):
@@ -206,13 +206,13 @@ class WaitTests(ReactingTestCase):
         self.cluster.make_machine = lambda: MemStateMachine(InPlace())
         self.lead = self.cluster.begin(1, 2, 3)
         node = self.follower
-        self.overtake(node)
+        self.write_and_snapshot_without(node)
         self.cluster.until(lambda: node.metrics().replacing)
         waiting = node.wait_until(lambda machine: machine.state.get("n"))
         gate.callback(None)
         self.assertEqual(self.cluster.result(waiting), 3)
 
-    def test_before_the_start(self) -> None:
+    def test_wait_until_can_be_called_before_start(self) -> None:
         waits: list[Deferred[Any]] = []
         self.cluster.result(self.lead.propose(["add", "n", 1]))
         self.cluster.settle()
@@ -220,7 +220,7 @@ class WaitTests(ReactingTestCase):
         self.restart(self.follower, lambda new: waits.append(new.wait_until(lambda state: state["n"])))
         self.assertEqual(self.successResultOf(waits[0]), 1)
 
-    def test_mistakes_fail_only_the_wait(self) -> None:
+    def test_faulty_condition_fails_only_its_own_wait(self) -> None:
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(Pieces())
         node = cluster.begin(1)
@@ -231,7 +231,7 @@ class WaitTests(ReactingTestCase):
         self.failureResultOf(waits, TypeError)
         self.failureResultOf(node.wait_until(bool, timeout=-1), ValueError)
 
-    def test_it_ends_with_the_node(self) -> None:
+    def test_wait_until_fails_when_node_stops(self) -> None:
         node = self.follower
         waiting = node.wait_until(bool)
         self.cluster.stop(node.node_id)

@@ -18,7 +18,7 @@ from zlayer_consensus import ConsensusNode
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 
 LOOKUPS = {"member", "leader_member"}
-"""Like the properties, they only return a value that never changes."""
+"""Like the properties, these methods only return an immutable value, so any thread may call them."""
 ARGUMENTS = {"what": "snapshot", "requests": [1], "voters": [1]}
 IN_BACKGROUND = """
 import threading
@@ -44,7 +44,7 @@ class WrongThreadTests(NodeTestCase):
         self.assertIsInstance(error, RuntimeError, call)
         self.assertIn("blockingCallFromThread", str(error))
 
-    def test_every_method_raises_and_does_nothing(self) -> None:
+    def test_every_method_raises_in_wrong_thread_and_has_no_effect(self) -> None:
         node: Any = self.lead
         before = node.metrics().last
         for name, function in vars(ConsensusNode).items():
@@ -57,14 +57,14 @@ class WrongThreadTests(NodeTestCase):
         self.cluster.run(1)
         self.assertEqual((node.metrics().last, node.metrics().stopped, node.running), (before, False, Service.running))
 
-    def test_ending_the_work_for_the_leader_raises(self) -> None:
+    def test_stopping_leader_work_raises_in_wrong_thread(self) -> None:
         self.assert_refused(self.lead.while_leader(lambda node, leadership: Deferred()))
 
-    def test_a_stopped_node_raises_too(self) -> None:
+    def test_stopped_node_also_raises_in_wrong_thread(self) -> None:
         self.cluster.result(self.lead.shutdown())
         self.assert_refused(self.lead.propose, 1)
 
-    def test_a_node_can_be_created_in_one_thread_and_run_in_another(self) -> None:
+    def test_node_can_be_created_in_one_thread_and_run_in_another(self) -> None:
         text = IN_BACKGROUND.replace("7001", str(*free_ports(1)))
         with tempfile.TemporaryDirectory() as directory:
             command, environment = [sys.executable, "-c", text], child_environment()

@@ -1,4 +1,4 @@
-"""Snapshot transfers between whole nodes with files that break off: by the network, by a restart, by another leader."""
+"""Snapshot transfers that are interrupted by the network, by a restart or by a change of leader."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VALUE = "x" * 200
 
 
 class Sent(NamedTuple):
-    """A chunk that was sent: where it belongs, counted over the whole snapshot."""
+    """A chunk that was sent, with its byte range in the whole snapshot."""
 
     sender: int
     begin: int
@@ -31,7 +31,7 @@ class Sent(NamedTuple):
 
 
 class TransferCase(SynchronousTestCase):
-    """One node was away, and needs a snapshot of some tens of parts."""
+    """One node was isolated and needs a snapshot of several dozen parts."""
 
     def setUp(self) -> None:
         self.cluster = DiskCluster(
@@ -46,16 +46,16 @@ class TransferCase(SynchronousTestCase):
         self.sent: list[Sent] = []
         self.confirmed = 0
         """How many bytes the receiver has confirmed to the first leader."""
-        self.cluster.network.watch = self.see
+        self.cluster.network.watch = self.record_message
         behind, self.other = self.cluster.followers()
         self.behind = behind.node_id
         self.isolate()
         self.fill()
         for node in (self.lead, self.other):
-            self.take(node)
+            self.snapshot_and_purge(node)
         self.lead_id = self.lead.node_id
 
-    def see(self, kind: str, source: str, target: str, message: Any) -> None:
+    def record_message(self, kind: str, source: str, target: str, message: Any) -> None:
         if kind == "request" and isinstance(message, SnapshotChunk) and message.data:
             sender = int(source[4:].partition(":")[0])
             sizes = [size for size, _ in self.manifest(sender).parts]
@@ -75,8 +75,8 @@ class TransferCase(SynchronousTestCase):
             requests = [["set", str(number), VALUE] for number in range(first, first + 50)]
             self.cluster.result(self.cluster.leader([1, 2, 3]).propose_many(requests))
 
-    def take(self, node: ConsensusNode) -> None:
-        """Take a snapshot, and let go of the log before it."""
+    def snapshot_and_purge(self, node: ConsensusNode) -> None:
+        """Take a snapshot, and purge the log before it."""
         applied = self.lead.metrics().last_applied
         self.cluster.until(lambda: node.metrics().last_applied >= applied)
         self.cluster.result(node.trigger("snapshot"))
@@ -84,7 +84,7 @@ class TransferCase(SynchronousTestCase):
         self.assertGreater(node.metrics().purged, self.cluster.nodes[self.behind].metrics().last.index)
 
     def until_sent(self, share: float) -> int:
-        """Let the transfer get so far; return how many bytes have arrived."""
+        """Run until this share of the snapshot is confirmed, and return how many bytes that is."""
         size = self.manifest(self.lead_id).size
         self.assertGreater(size, 20 * PART)
         self.cluster.until(lambda: self.confirmed >= share * size)
@@ -104,7 +104,7 @@ class TransferCase(SynchronousTestCase):
         return [name for name in self.cluster.disks[self.behind].list("/data/snap") if name.endswith(".tmp")]
 
     def restart(self, *, orderly: bool) -> None:
-        """Let the receiving process end, and start again."""
+        """Stop or kill the receiving node, and start it again."""
         if orderly:
             self.cluster.stop(self.behind)
         else:
@@ -114,9 +114,9 @@ class TransferCase(SynchronousTestCase):
         self.cluster.make(self.behind)
 
 
-class BreakTests(TransferCase):
-    def goes_on_after(self, interruption: Callable[[], None]) -> None:
-        """Let a transfer break off at 60 %; it goes on there."""
+class InterruptionTests(TransferCase):
+    def assert_resumes_after(self, interruption: Callable[[], None]) -> None:
+        """Interrupt a transfer at 60%, and check that it resumes there."""
         self.cluster.network.heal()
         arrived = self.until_sent(0.6)
         interruption()
@@ -130,12 +130,11 @@ class BreakTests(TransferCase):
         self.isolate()
         self.cluster.run(seconds, step=0.1)
 
-    def test_connection_that_is_lost(self) -> None:
-        self.goes_on_after(lambda: self.lose_connection(20.0))
+    def test_transfer_resumes_after_lost_connection(self) -> None:
+        self.assert_resumes_after(lambda: self.lose_connection(20.0))
 
-    def test_connection_that_is_lost_for_long(self) -> None:
-        """The leader has given the transfer up; the next one goes on where it was."""
-        self.goes_on_after(lambda: self.lose_connection(self.lead._node.config.snapshot_timeout + 30.0))
+    def test_transfer_resumes_after_leader_has_timed_it_out(self) -> None:
+        self.assert_resumes_after(lambda: self.lose_connection(self.lead._node.config.snapshot_timeout + 30.0))
 
     def starts_over_after_restart(self, *, orderly: bool) -> None:
         self.cluster.network.heal()
@@ -166,14 +165,14 @@ class BreakTests(TransferCase):
         self.until_installed(2.0)
         self.assertEqual(min(sent.begin for sent in self.sent), sum(sizes[:part]))
 
-    def test_a_later_snapshot_of_the_same_leader(self) -> None:
-        """What was received of the earlier one is of no use any more, and goes."""
+    def test_newer_snapshot_replaces_partial_transfer(self) -> None:
+        """The parts of the older snapshot are useless, so the receiver deletes them."""
         self.cluster.network.heal()
         self.until_sent(0.6)
         self.isolate()
         self.cluster.run(self.lead._node.config.snapshot_timeout + 30.0, step=0.1)
         self.fill()
-        self.take(self.lead)
+        self.snapshot_and_purge(self.lead)
         self.sent.clear()
         self.cluster.network.heal()
         self.until_installed()
@@ -205,12 +204,12 @@ class PipelineTests(TransferCase):
         chunks = [each for each in self.sent if each.end < self.size]
         return len(chunks) - len(set(chunks))
 
-    def test_long_link_is_filled_within_the_limit(self) -> None:
+    def test_high_latency_link_is_pipelined_within_window(self) -> None:
         seconds = self.transfer((0.08, 0.08))
         self.assertLess(seconds, len(self.sent) * 0.08 / 5)
         self.assertLessEqual(self.most, WINDOW * CHUNK)
 
-    def test_chunks_that_overtake_each_other_are_sent_once(self) -> None:
+    def test_reordered_chunks_are_not_sent_again(self) -> None:
         self.transfer((0.001, 0.1))
         self.assertEqual(self.repeated(), 0)
 
@@ -220,13 +219,13 @@ class PipelineTests(TransferCase):
         self.transfer((0.65, 0.65))
         self.assertEqual(self.most, CHUNK)
 
-    def test_receiver_that_takes_one_chunk_at_a_time(self) -> None:
-        """As an older version does. The sender stops wasting chunks."""
+    def test_sender_falls_back_if_receiver_takes_one_chunk_at_a_time(self) -> None:
+        """An older receiver rejects early chunks, so sending them wastes bandwidth."""
         self.patch(parts(self.cluster.nodes[self.behind]).snapshot_receiver, "_is_early", lambda _chunk: False)
         self.transfer((0.001, 0.1))
         self.assertIn(self.repeated(), range(1, 16))
 
-    def test_chunks_behind_a_gap_wait_within_limits(self) -> None:
+    def test_receiver_holds_out_of_order_chunks_for_limited_number_and_time(self) -> None:
         self.cluster.network.heal()
         self.until_sent(0.2)
         self.isolate()
@@ -246,19 +245,18 @@ class PipelineTests(TransferCase):
 
 
 class LeaderChangeTests(TransferCase):
-    """J-85, H-64: another leader begins anew, and of the first transfer nothing is left."""
+    """A new leader starts the transfer again, and nothing of the first transfer remains (J-85, H-64)."""
 
     def setUp(self) -> None:
         super().setUp()
         self.fill(50)
-        self.take(self.other)
+        self.snapshot_and_purge(self.other)
         self.assertNotEqual(self.manifest(self.lead_id), self.manifest(self.other.node_id))
         self.cluster.network.heal()
         self.until_sent(0.6)
         [self.first] = self.unfinished()
 
-    def check(self) -> None:
-        """The other node leads now."""
+    def assert_new_leader_sent_snapshot(self) -> None:
         new = self.other.node_id
         self.until_installed()
         self.assertTrue(self.other.is_leader)
@@ -269,23 +267,23 @@ class LeaderChangeTests(TransferCase):
         self.assertEqual(installed, LogPosition(*self.manifest(new).point.last))
         self.assertEqual(parts(self.cluster.nodes[self.behind]).snapshot_senders._tasks, {})
 
-    def test_leadership_that_is_transferred(self) -> None:
+    def test_transfer_starts_over_after_leadership_transfer(self) -> None:
         self.cluster.result(self.lead.transfer_leadership(self.other.node_id))
-        self.check()
+        self.assert_new_leader_sent_snapshot()
         self.assertEqual(parts(self.lead).snapshot_senders._tasks, {})
 
-    def test_leader_that_dies(self) -> None:
+    def test_transfer_starts_over_after_leader_crash(self) -> None:
         self.cluster.crash(self.lead_id)
         self.cluster.until(lambda: self.other.is_leader)
-        self.check()
+        self.assert_new_leader_sent_snapshot()
 
-    def test_leader_that_dies_and_receiver_that_restarts(self) -> None:
+    def test_transfer_starts_over_after_leader_crash_and_receiver_restart(self) -> None:
         """The parts from the dead leader are deleted at the start, and the new leader sends its own snapshot."""
         self.cluster.crash(self.lead_id)
         self.restart(orderly=False)
         self.assertEqual(self.unfinished(), [])
         self.cluster.until(lambda: self.other.is_leader)
-        self.check()
+        self.assert_new_leader_sent_snapshot()
 
     def test_first_transfer_is_removed_as_soon_as_the_second_begins(self) -> None:
         self.cluster.result(self.lead.transfer_leadership(self.other.node_id))

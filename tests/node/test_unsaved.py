@@ -1,4 +1,4 @@
-"""States that cannot be saved: no outage, but told wherever somebody looks."""
+"""A state that cannot be serialized is reported as a problem, but does not stop the node."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ EVERY = 50
 
 
 def keep(state: dict[str, Any], command: Any, context: Any) -> Any:
-    """As the common one, and ``["spoil"]`` puts in what cannot be saved, ``["mend"]`` takes it out."""
+    """Extend the shared ``apply``: ``["spoil"]`` adds a value that cannot be serialized, ``["fix"]`` removes it."""
     match command:
         case ["spoil"]:
             state["jobs"] = [{"tags": defaultdict(int)}]
             return None
-        case ["mend"]:
+        case ["fix"]:
             return state.pop("jobs") and None
     return apply(state, command, context)
 
@@ -31,7 +31,7 @@ def keep(state: dict[str, Any], command: Any, context: Any) -> Any:
 class UnsavedTests(SynchronousTestCase):
     """Three nodes with a ``defaultdict`` in their state, which take a snapshot every 50 entries."""
 
-    PLACE = "state['jobs'][0]['tags']: a value of type defaultdict"
+    PATH = "state['jobs'][0]['tags']: a value of type defaultdict"
 
     def setUp(self) -> None:
         self.cluster = NodeCluster(self, snapshot_logs_since_last=EVERY, max_in_snapshot_log_to_keep=0)
@@ -44,24 +44,24 @@ class UnsavedTests(SynchronousTestCase):
         self.cluster.result(self.cluster.leader().propose_many([["set", "a", n] for n in range(count)]))
         self.cluster.settle()
 
-    def test_no_node_stops_and_each_says_why_it_has_no_snapshot(self) -> None:
+    def test_nodes_keep_running_and_report_why_snapshot_failed(self) -> None:
         self.write(2 * EVERY)
         for node in self.cluster.nodes.values():
             self.cluster.until(lambda node=node: node.metrics().ready)  # type: ignore[misc]
             metrics = node.metrics()
             self.assertEqual((metrics.stopped, metrics.snapshot, metrics.purged), (False, None, 0))
-            self.assertIn(self.PLACE, problems_of(node, "snapshot_failed")[""])
+            self.assertIn(self.PATH, problems_of(node, "snapshot_failed")[""])
 
     @pytest.mark.slow
-    def test_it_is_tried_again_after_twice_as_many_entries(self) -> None:
+    def test_failed_snapshot_is_retried_after_twice_as_many_entries(self) -> None:
         tried: list[int] = []
         machine: Any = self.lead.machine
         encode = machine.snapshot_steps
 
         def snapshot() -> Iterator[bytes]:
             tried.append(self.lead.metrics().last_applied)
-            pieces: Iterator[bytes] = encode()
-            return pieces
+            chunks: Iterator[bytes] = encode()
+            return chunks
 
         self.patch(machine, "snapshot_steps", snapshot)
         for _ in range(16 * EVERY):
@@ -69,31 +69,31 @@ class UnsavedTests(SynchronousTestCase):
         gaps = [after - before for before, after in zip([0, *tried], tried, strict=False)]
         self.assertEqual(gaps, [EVERY, 2 * EVERY, 4 * EVERY, 8 * EVERY])
 
-    def test_what_asks_for_a_snapshot_is_told_where_the_value_is(self) -> None:
+    def test_snapshot_and_backup_errors_name_path_of_bad_value(self) -> None:
         for node in self.cluster.nodes.values():
             for waiting in (node.trigger("snapshot"), node.backup()):
-                self.assertIn(self.PLACE, str(self.cluster.error(waiting, SnapshotFailed)))
+                self.assertIn(self.PATH, str(self.cluster.error(waiting, SnapshotFailed)))
         self.assertFalse(self.lead.metrics().stopped)
 
-    def test_what_is_asked_for_by_hand_does_not_postpone_the_policy(self) -> None:
+    def test_failed_manual_snapshot_does_not_postpone_automatic_one(self) -> None:
         for _ in range(3):
             self.cluster.error(self.lead.trigger("snapshot"), SnapshotFailed)
-        self.cluster.result(self.lead.propose(["mend"]))
+        self.cluster.result(self.lead.propose(["fix"]))
         self.write(EVERY)
         self.assertIsNotNone(self.lead.metrics().snapshot)
 
-    def test_once_the_value_is_gone_there_is_a_snapshot_again(self) -> None:
+    def test_snapshots_resume_once_bad_value_is_removed(self) -> None:
         self.write(EVERY)
-        self.cluster.result(self.lead.propose(["mend"]))
+        self.cluster.result(self.lead.propose(["fix"]))
         self.write(2 * EVERY)
         for node in self.cluster.nodes.values():
             self.assertEqual(problems_of(node, "snapshot_failed"), {})
             self.assertGreater(node.metrics().purged, EVERY)
         before = self.lead.metrics().snapshot
         self.write(EVERY)
-        self.assertNotEqual(self.lead.metrics().snapshot, before, "the policy holds again as it is configured")
+        self.assertNotEqual(self.lead.metrics().snapshot, before, "the configured interval applies again")
 
-    def test_a_restart_changes_nothing(self) -> None:
+    def test_restarted_nodes_keep_running_and_report_problem_again(self) -> None:
         self.write(2 * EVERY)
         for node_id, node in list(self.cluster.nodes.items()):
             self.cluster.crash(node_id)
@@ -103,20 +103,20 @@ class UnsavedTests(SynchronousTestCase):
         self.write(1)
         for node in self.cluster.nodes.values():
             self.assertFalse(node.metrics().stopped)
-            self.assertIn(self.PLACE, problems_of(node, "snapshot_failed")[""])
+            self.assertIn(self.PATH, problems_of(node, "snapshot_failed")[""])
             self.assertEqual(node.machine.state["a"], 0)
 
 
 class FailingTests(SynchronousTestCase):
-    """Whatever an application's snapshot method does."""
+    """Errors in an application's ``snapshot`` method."""
 
     def failure(self, snapshot: Any) -> Any:
         """Return the error of a snapshot of a single node, and whether it has stopped."""
 
         class Broken(FunctionStateMachine):
             def snapshot(self, version: int = 1) -> Iterator[bytes]:
-                pieces: Iterator[bytes] = snapshot()
-                return pieces
+                chunks: Iterator[bytes] = snapshot()
+                return chunks
 
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(Broken({}, apply))
@@ -126,7 +126,7 @@ class FailingTests(SynchronousTestCase):
         cluster.settle()
         return error, node.metrics().stopped
 
-    def test_it_is_no_outage(self) -> None:
+    def test_error_in_snapshot_method_does_not_stop_node(self) -> None:
         def later() -> Iterator[bytes]:
             yield b"first"
             raise MemoryError
@@ -144,7 +144,7 @@ class FailingTests(SynchronousTestCase):
                 self.assertFalse(stopped)
                 self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-    def test_a_disk_that_fails_is_one(self) -> None:
+    def test_storage_failure_in_snapshot_method_stops_node(self) -> None:
         def snapshot() -> Iterator[bytes]:
             raise StorageFailed("read", "values", "EIO")
 

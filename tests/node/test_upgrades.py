@@ -76,7 +76,7 @@ class UpgradeTestCase(SynchronousTestCase):
         cluster.application_name, cluster.command_version = application.name, application.command_version
 
     def replace(self, node_id: int, application: Application, **settings: Any) -> ConsensusNode:
-        """Stop a node in order, and start this application on its data."""
+        """Shut a node down, and start this application on its data."""
         if node_id in self.cluster.nodes:
             self.cluster.result(self.cluster.nodes[node_id].shutdown())
             self.cluster.crash(node_id)
@@ -115,7 +115,7 @@ class UpgradeTests(UpgradeTestCase):
     def propose(self, node_id: int, *command: object) -> Any:
         return self.cluster.nodes[node_id].propose(list(command))
 
-    def test_a_new_command_waits_until_every_member_understands_it(self) -> None:
+    def test_new_command_is_refused_until_every_member_understands_it(self) -> None:
         self.assertEqual(self.cluster.result(self.propose(1, "add", 3)), 3)
         for node_id in (1, 2):
             self.restart(node_id, 2)
@@ -128,17 +128,17 @@ class UpgradeTests(UpgradeTestCase):
             self.cluster.until(lambda: self.levels() == {"2.2"})
             self.cluster.settle()
         said = [line for line in map(eventAsText, logs) if "works at application version 2 now" in line]
-        self.assertEqual(len(said), 3, "every node says when there is no way back")
+        self.assertEqual(len(said), 3, "every node logs that the upgrade is final")
         for node_id in (1, 2, 3):
             self.cluster.result(self.propose(node_id, "multiply", 2))
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [32] * 3)
 
-    def test_a_command_without_a_version_is_refused(self) -> None:
+    def test_command_without_version_is_refused(self) -> None:
         node = self.replace(1, Application(lambda: Counter(1), command_version=lambda command: None))  # type: ignore[arg-type, return-value]
         self.failureResultOf(node.propose(["divide", 2]), CommandTooNew)
 
-    def test_a_snapshot_is_written_for_the_version_of_the_cluster(self) -> None:
+    def test_snapshot_is_written_in_version_of_cluster(self) -> None:
         node = self.restart(1, 2)
         self.cluster.result(self.propose(1, "add", 1))
         self.cluster.result(node.trigger("snapshot"))
@@ -149,7 +149,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(node.trigger("snapshot"))
         self.assertEqual(node.machine.snapshot_versions, [1, 2])
 
-    def test_the_status_names_who_holds_an_upgrade_back(self) -> None:
+    def test_status_names_member_that_holds_upgrade_back(self) -> None:
         self.restart(1, 2)
         self.restart(2, 2)
         self.cluster.crash(3)
@@ -161,8 +161,8 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.until(lambda: self.levels() == {"2.2"})
         self.assertEqual(lead.metrics().held_back_by, ())
 
-    def test_an_upgrade_can_be_undone_while_a_member_holds_it_back(self) -> None:
-        """The last member was told to; so all of them run the new release, and none has used a new command."""
+    def test_upgrade_can_be_undone_while_a_member_holds_it_back(self) -> None:
+        """With ``hold_feature_levels``, all members run the new release but none can use a new command."""
         self.restart(1, 2)
         self.restart(2, 2)
         self.restart(3, 2, hold_feature_levels=True)
@@ -172,8 +172,8 @@ class UpgradeTests(UpgradeTestCase):
             self.restart(node_id, 1)
         self.assertEqual(self.cluster.result(self.propose(1, "add", 3)), 3)
 
-    def test_an_old_release_stops_when_it_learns_of_the_level(self) -> None:
-        """From the leader, or from its own snapshot. Nothing is applied that it may not understand."""
+    def test_old_release_stops_when_it_learns_that_cluster_was_upgraded(self) -> None:
+        """It learns that from the leader or its own snapshot, before it applies a command it may not understand."""
         for node_id in (1, 2, 3):
             self.restart(node_id, 2)
         self.cluster.until(lambda: self.levels() == {"2.2"})
@@ -186,7 +186,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(self.restart(3, 2).trigger("snapshot"))
         self.refusal(3, counter(1), VersionTooOld)
 
-    def test_a_node_with_an_old_release_is_not_added(self) -> None:
+    def test_node_with_old_release_cannot_be_added(self) -> None:
         for node_id in (1, 2, 3):
             self.restart(node_id, 2)
         self.cluster.until(lambda: self.levels() == {"2.2"})
@@ -229,7 +229,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.until(lambda: self.levels() == {f"2.{application.version}"})
         self.cluster.settle()
 
-    def test_a_new_field_can_be_used_once_all_members_know_it(self) -> None:
+    def test_new_field_can_be_used_once_all_members_know_it(self) -> None:
         self.begin(limiter(1))
         second = limiter(2, (KEY, COST))
         new = self.replace(1, second)
@@ -242,7 +242,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.upgrade_all(second)
         self.assertEqual(self.cluster.result(self.take(self.cluster.nodes[3], 5)), [9, 2])
 
-    def test_an_upgraded_member_can_go_back_with_its_snapshot(self) -> None:
+    def test_upgraded_member_can_be_downgraded_after_taking_snapshot(self) -> None:
         self.begin(limiter(1))
         new = self.replace(1, limiter(2, (KEY, COST), (COUNT, ("denied", list[str], field(default_factory=list)))))
         self.cluster.result(self.take(new))
@@ -250,12 +250,12 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.result(new.trigger("snapshot"))
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
 
-    def test_a_snapshot_that_the_old_version_could_not_read_is_not_taken(self) -> None:
+    def test_snapshot_fails_if_old_version_could_not_read_it(self) -> None:
         self.begin(limiter(1))
         new = self.replace(1, limiter(2, state=(COUNT, ("denied", int, field(default=0)))))
         self.cluster.result(self.take(new))
         self.cluster.settle()
-        new.machine.state.denied = 1  # as an apply does that does not look at the version
+        new.machine.state.denied = 1  # like an apply function that ignores the version
         self.assertIn("state.denied", str(self.cluster.error(new.trigger("snapshot"), SnapshotFailed)))
         self.flushLoggedErrors()
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
@@ -274,11 +274,11 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [first] * 4)
 
-    def test_an_initial_state_must_fit_into_an_entry(self) -> None:
+    def test_initial_state_larger_than_one_entry_is_refused(self) -> None:
         self.install(Application({"data": bytes(2 << 20)}, lambda state, command: None))
         self.assertIn("room for the initial state", str(self.assertRaises(ConfigError, self.cluster.make, 1)))
 
-    def test_replayed_entries_have_the_version_of_their_time(self) -> None:
+    def test_replayed_entries_keep_their_original_version(self) -> None:
         seen: list[int] = []
 
         def release(version: int) -> Application:
@@ -301,11 +301,11 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.settle()
         self.assertEqual(seen, [3, 3, 3])
 
-    def test_a_new_cluster_begins_at_the_version_of_its_application(self) -> None:
+    def test_new_cluster_starts_at_version_of_its_application(self) -> None:
         self.begin(limiter(7, (KEY, COST)))
         self.assertEqual(self.cluster.result(self.take(self.cluster.leader(), 5)), [5, 7])
 
-    def test_the_first_timers_wait_for_the_upgrade(self) -> None:
+    def test_newly_added_timers_do_not_fire_before_upgrade_completes(self) -> None:
         """Members without timers would stop at a timer entry."""
 
         def release(version: int, **timers: Any) -> Application:
@@ -357,8 +357,8 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.replace(3, second)
         self.cluster.until(lambda: self.levels() == {"2.2"})
 
-    def test_a_new_member_stops_when_it_meets_the_recorded_types(self) -> None:
-        """Its version is later, so only the log, or the leader's snapshot, shows that it does not fit."""
+    def test_new_member_stops_if_its_types_conflict_with_recorded_ones(self) -> None:
+        """Its version is newer, so only the log or the leader's snapshot reveals the conflict."""
         self.begin(limiter(1))
         leader = self.cluster.leader()
         self.cluster.result(self.take(leader))
@@ -373,7 +373,7 @@ class DeclaredTypesTests(UpgradeTestCase):
             self.cluster.result(leader.trigger("snapshot"))
             self.cluster.result(leader.trigger("purge"))
 
-    def test_members_with_different_releases_do_not_begin_a_cluster(self) -> None:
+    def test_members_with_different_releases_do_not_bootstrap(self) -> None:
         lines = log_lines(self)
         members = [self.cluster.member(node_id) for node_id in (1, 2, 3)]
         for node_id, application in enumerate((limiter(1), limiter(2), limiter(1, (KEY, COST))), 1):
@@ -385,7 +385,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertIn("node 2 runs application version 2, and this node runs version 1", log)
         self.assertIn("node 3 runs app with other types than this node", log)
 
-    def test_a_field_can_be_widened_unless_it_has_a_single_class(self) -> None:
+    def test_field_type_can_be_widened_unless_it_is_a_single_class(self) -> None:
         mail, sms = make_dataclass("Mail", [("to", str)]), make_dataclass("Sms", [("to", str)])
         self.begin(limiter(1, [KEY, ("notify", mail)]))
         error = self.refusal(1, limiter(2, [KEY, ("notify", mail | sms)]), TypesChanged)
@@ -393,7 +393,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         node = self.replace(1, limiter(2, [("key", str | int), ("notify", mail | None)]))
         self.cluster.until(lambda: node.metrics().ready)
 
-    def test_a_node_with_other_types_is_not_added(self) -> None:
+    def test_node_with_different_types_cannot_be_added(self) -> None:
         self.begin(limiter(1))
         self.install(limiter(1, (KEY, COST)))
         self.cluster.make(4)
@@ -425,7 +425,7 @@ class NameTests(UpgradeTestCase):
         self.cluster.until(lambda: node.metrics().ready)
         self.assertEqual((node.metrics().application, node.metrics().problems), ("seats", ()))
 
-    def test_a_member_does_not_start_with_another_application(self) -> None:
+    def test_member_does_not_start_with_another_application(self) -> None:
         self.cluster.begin(1, 2, 3)
         self.cluster.settle()
         self.cluster.result(self.cluster.nodes[1].trigger("snapshot"))
@@ -434,7 +434,7 @@ class NameTests(UpgradeTestCase):
             error = self.refusal(node_id, self.other, WrongApplication)
             self.assertIn("the cluster runs seats, and this node runs other", str(error))
 
-    def test_a_node_with_another_application_neither_joins_nor_is_added(self) -> None:
+    def test_node_with_another_application_can_neither_join_nor_be_added(self) -> None:
         leader = self.cluster.begin(1, 2, 3)
         self.install(self.other)
         node = self.cluster.make(4)
@@ -443,14 +443,14 @@ class NameTests(UpgradeTestCase):
         self.cluster.error(node.join([leader.address]), WrongApplication)
         self.assertEqual(node.cluster_id, b"")
 
-    def test_an_invalid_name_is_refused(self) -> None:
+    def test_invalid_application_name_is_refused(self) -> None:
         self.assertRaises(ValueError, Application, lambda: Counter(1), name="two words")
 
 
 class GuideTests(UpgradeTestCase):
     """The rate limiter of the documentation."""
 
-    def test_from_version_1_to_version_2(self) -> None:
+    def test_example_can_be_upgraded_from_version_1_to_version_2(self) -> None:
         old, new = (runpy.run_path(str(EXAMPLES / f"limiter_{version}.py")) for version in (1, 2))
         self.install(old["limiter"])
         self.cluster.begin(1, 2, 3)

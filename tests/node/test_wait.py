@@ -39,15 +39,15 @@ class WaitTests(NodeTestCase):
         error = self.cluster.error(self.lead.wait.voter_ids({1, 2}, timeout=0.5), DeadlineExceeded)
         self.assertEqual(error.operation, "waiting for the voters [1, 2]")
 
-    def test_what_holds_already(self) -> None:
+    def test_wait_fires_immediately_if_condition_already_holds(self) -> None:
         self.successResultOf(self.lead.wait.metrics(lambda metrics: metrics.role == "leader"))
 
-    def test_time_is_over(self) -> None:
-        """J-47: the error names what was waited for."""
+    def test_wait_fails_at_its_timeout(self) -> None:
+        """The error names what the caller was waiting for (J-47)."""
         error = self.cluster.error(self.lead.wait.metrics(lambda m: False, 0.5, "rain"), DeadlineExceeded, seconds=0.6)
         self.assertEqual(error.operation, "waiting for rain")
 
-    def test_broken_predicates_are_the_callers(self) -> None:
+    def test_exception_in_predicate_fails_the_wait(self) -> None:
         self.failureResultOf(self.lead.wait.metrics(lambda m: bool(1 / 0)), ZeroDivisionError)
         calls: list[Any] = []
 
@@ -59,7 +59,7 @@ class WaitTests(NodeTestCase):
         self.cluster.result(self.lead.propose(["time"]))
         self.failureResultOf(waiting, ZeroDivisionError)
 
-    def test_cancelled(self) -> None:
+    def test_wait_can_be_cancelled(self) -> None:
         waiting = self.lead.wait.metrics(lambda m: False, 5.0)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
@@ -84,7 +84,7 @@ class DeadlineTests(SynchronousTestCase):
         self.deadlines.add(item, usual)
         return item
 
-    def test_each_in_its_time_with_one_timer(self) -> None:
+    def test_items_expire_at_their_deadlines_using_one_timer(self) -> None:
         usual = [self.item(at, True) for at in (1.0, 2.0, 2.0)]
         odd = [self.item(at, False) for at in (3.0, 0.5, 1.5)]
         self.assertEqual(len(self.clock.getDelayedCalls()), 1)
@@ -99,8 +99,8 @@ class DeadlineTests(SynchronousTestCase):
             self.assertEqual({n for n, item in enumerate(usual + odd) if item.called}, expired)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_many_at_once(self) -> None:
-        """They end in several turns of the event loop, so that nothing else has to wait for all of them."""
+    def test_many_items_expire_over_several_reactor_turns(self) -> None:
+        """Expiring all of them in one turn would delay other work."""
         items = [self.item(1.0, usual) for usual in (True, False) for _ in range(50)]
         for item in items:
             _ = item.addCallback(lambda _: setattr(self.clock, "rightNow", self.clock.rightNow + 0.0015))
@@ -111,8 +111,8 @@ class DeadlineTests(SynchronousTestCase):
             ended.append(sum(bool(item.called) for item in items))
         self.assertEqual(ended, [*range(7, 100, 7), 100])
 
-    def test_what_is_done_is_forgotten(self) -> None:
-        """Memory does not grow with what was done before its deadline."""
+    def test_completed_items_are_dropped_before_their_deadlines(self) -> None:
+        """Otherwise memory would grow with the request rate."""
         for usual in (True, False):
             for _ in range(3000):
                 self.item(10.0, usual).callback(None)

@@ -26,12 +26,12 @@ class WorkTests(NodeTestCase):
 
         self.patch(part, name, watched)
 
-    def test_an_entry_leaves_for_the_others_before_the_leader_writes_it(self) -> None:
+    def test_leader_sends_entry_before_writing_it(self) -> None:
         self.cluster.result(self.lead.propose(["add", "a", 1]))
         mine = [what for node_id, what in self.done if node_id == self.lead.node_id and what != "call"]
         self.assertEqual(["AppendRequest", "AppendRequest", "write"], mine[:3])
 
-    def test_commands_one_by_one_take_one_write_at_each_node_and_one_message_to_each_follower(self) -> None:
+    def test_single_command_costs_one_write_per_node_and_one_message_per_follower(self) -> None:
         for _ in range(50):
             self.cluster.result(self.lead.propose(["add", "a", 1]))
         self.cluster.settle()
@@ -39,7 +39,7 @@ class WorkTests(NodeTestCase):
             self.assertEqual(50, self.done.count((node_id, "write")))
         self.assertEqual(100, self.done.count((self.lead.node_id, "AppendRequest")))
 
-    def test_commands_of_one_turn_travel_together(self) -> None:
+    def test_commands_of_one_reactor_turn_are_batched(self) -> None:
         for waiting in [self.lead.propose(["add", "a", 1]) for _ in range(100)]:
             self.cluster.result(waiting)
         self.assertEqual(2, self.done.count((self.lead.node_id, "AppendRequest")))

@@ -1,6 +1,4 @@
-"""
-The client: what goes over real sockets, and what every way to fail becomes.
-"""
+"""The HTTP client: its calls over real sockets, and the error that each kind of failure becomes."""
 
 import gc
 import gzip
@@ -61,14 +59,14 @@ BEAT = HeartbeatRequest(5, 7, 9)
 
 
 class Missing(Resource):
-    """Has no children but those put there."""
+    """Responds with 404 for every child that was not added explicitly."""
 
     def getChild(self, path: bytes, request: Any) -> Any:
         return notFound()
 
 
 class LoopbackCase(TestCase):
-    """A node behind our own site, and a client, over sockets of this machine."""
+    """A service behind our own site, and a client, connected over loopback sockets."""
 
     def setUp(self) -> None:
         from twisted.internet import reactor
@@ -90,7 +88,7 @@ class LoopbackCase(TestCase):
 
         self.patch(self.site, "buildProtocol", count)
         self.address = self.listen(self.site)
-        # Deadlines pass when the test says so.
+        # Deadlines pass only when the test advances the clock.
         self.network = HttpNetwork(self.reactor, clock=self.clock)
         self.peers: list[Peer] = []
 
@@ -98,7 +96,7 @@ class LoopbackCase(TestCase):
         return Deferred.fromCoroutine(self.close())
 
     async def close(self) -> None:
-        """The servers' sides of the connections end a little after the client's."""
+        """Stop the client, and wait until the servers have closed their ends, too."""
         await self.network.stop()
         while self.site.connections or any(peer.connections for peer in self.peers):
             await deferLater(self.reactor, 0.001)
@@ -138,15 +136,15 @@ class CallTests(LoopbackCase):
         self.assertEqual(here.sent, {called: self.served.received[caller]})
         self.assertEqual(here.received, {called: self.served.sent[caller]})
 
-    async def test_connections_are_kept(self) -> None:
-        """One for each kind of traffic, however many calls follow each other, and one for each probe."""
+    async def test_connections_are_reused(self) -> None:
+        """There is one for each lane, however many calls are made, and a new one for each probe."""
         for _ in range(5):
             for request in REQUESTS.values():
                 await self.call(request)
         self.assertEqual(self.made, len({endpoint.lane for endpoint in ENDPOINTS.values()} - {"probe"}) + 5)
 
-    async def test_connections_leave_no_lines_in_the_log(self) -> None:
-        """Twisted logs each by default, and a peer that is down is called several times a second."""
+    async def test_connections_are_not_logged(self) -> None:
+        """Twisted logs each one by default, and an unreachable peer is called several times a second."""
         port = self.reactor.listenTCP(0, Factory(), interface="127.0.0.1")
         nobody = f"127.0.0.1:{port.getHost().port}"
         await port.stopListening()
@@ -156,8 +154,8 @@ class CallTests(LoopbackCase):
             self.assertIn("refused", await self.unreachable(self.call(REQUESTS["vote"], nobody), sent=False))
         self.assertEqual([line for line in map(eventAsText, events) if "factory" in line], [])
 
-    async def test_bodies_are_not_left_to_the_garbage_collector(self) -> None:
-        """A snapshot is sent in many of them, faster than the collector comes; on either side nothing of them stays."""
+    async def test_bodies_are_freed_without_garbage_collection(self) -> None:
+        """Snapshot chunks are sent faster than the collector runs, so neither side may keep them in cycles."""
         gc.disable()
         self.addCleanup(gc.enable)
         tracemalloc.start()
@@ -171,19 +169,19 @@ class CallTests(LoopbackCase):
             traced.append(tracemalloc.get_traced_memory()[0])
         self.assertLess(traced[1] - traced[0], 2 << 20)
 
-    async def test_body_that_the_peers_site_refuses(self) -> None:
-        """A-10 from the other side: refused with certainty, and the connection is not used again."""
+    async def test_oversized_request_fails_definitely_and_next_call_succeeds(self) -> None:
+        """The refused request never reaches the node (A-10)."""
         entry = Entry.make(1, 5, 1, b"x" * (18 << 20))
         await self.assertFailure(self.call(AppendRequest(5, 1, 0, NO_LOG, (entry,), 0)), InvalidMessage)
         self.assertEqual(await self.call(REQUESTS["append"]), REPLIES["append"])
         self.assertEqual(len(self.node.arrived), 1)
 
-    async def test_addresses(self) -> None:
+    async def test_address_may_be_a_url_or_a_host_name(self) -> None:
         for address in (f"http://{self.address}", f"http://{self.address}/", f"http://{self.address}//"):
             self.assertEqual(await self.call(VOTE, address), REPLIES["vote"])
         self.assertEqual(await self.call(VOTE, f"localhost:{self.address.split(':')[1]}"), REPLIES["vote"])
 
-    async def test_address_of_ipv6(self) -> None:
+    async def test_address_may_be_ipv6(self) -> None:
         try:
             port = self.reactor.listenTCP(0, self.site, interface="::1")
         except CannotListenError:
@@ -191,7 +189,7 @@ class CallTests(LoopbackCase):
         self.addCleanup(port.stopListening)
         self.assertEqual(await self.call(VOTE, f"[::1]:{port.getHost().port}"), REPLIES["vote"])
 
-    async def test_below_a_prefix(self) -> None:
+    async def test_address_may_have_a_path_prefix(self) -> None:
         inner, outer = Resource(), Missing()
         inner.putChild(b"raft", raft_service_resource(self.node, clock=self.clock))
         outer.putChild(b"in ner", inner)
@@ -204,8 +202,8 @@ class CallTests(LoopbackCase):
 
 
 class DeadlineTests(LoopbackCase):
-    async def test_no_reply(self) -> None:
-        """It was sent, and may be executed; the connection is not used again."""
+    async def test_call_without_reply_times_out_as_sent(self) -> None:
+        """The request may have been executed, and the connection is not reused."""
         self.node.hold(VoteRequest)
         call = self.call(VOTE, timeout=0.75)
         await self.node.holds(1)
@@ -216,12 +214,12 @@ class DeadlineTests(LoopbackCase):
         self.assertEqual(await self.call(BEAT), REPLIES["heartbeat"])
         self.assertEqual(self.made, 2)
 
-    async def test_reply_whose_body_stalls(self) -> None:
-        """The deadline is for the whole reply, not for its head."""
+    async def test_call_times_out_if_reply_body_stalls(self) -> None:
+        """The deadline covers the whole reply, not only its headers."""
         peer = Peer(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nabc")
         call = self.call(VOTE, self.listen(peer), timeout=1.0)
         await peer.asked
-        # One turn for the bytes to arrive; whether they have makes no difference to what is checked.
+        # Let the bytes arrive. The result is the same if they have not.
         await deferLater(self.reactor, 0.01)
         self.clock.advance(1)
         self.assertIn("no reply within 1 s", await self.unreachable(call, sent=True))
@@ -229,12 +227,14 @@ class DeadlineTests(LoopbackCase):
 
 
 class Peer(Factory):
-    """Reads the head of a request, writes what it was given, and perhaps closes. Not a correct server."""
+    """A fake server that reads a request, writes a given response, and optionally closes the connection."""
 
     noisy = False
 
-    def __init__(self, answer: bytes | Callable[[bytes], bytes], close: bool = False, at_head: bool = False) -> None:
-        self.answer = answer
+    def __init__(
+        self, http_response: bytes | Callable[[bytes], bytes], close: bool = False, at_head: bool = False
+    ) -> None:
+        self.http_response = http_response
         self.close = close
         self.at_head = at_head
         self.received = 0
@@ -265,7 +265,7 @@ class PeerProtocol(Protocol):
         if not found:
             return
         if self.peer.at_head:
-            # Answers before it has the body, and reads no more of it.
+            # Respond before the body has arrived, and stop reading.
             self.peer.at_head = False
             transport = cast(Any, self.transport)
             transport.write(self.peer.answer)
@@ -291,20 +291,20 @@ class PeerProtocol(Protocol):
             self.peer.lost.callback(None)
 
 
-def answer(body: bytes, status: bytes = b"200 OK", *headers: bytes) -> bytes:
+def http_response(body: bytes, status: bytes = b"200 OK", *headers: bytes) -> bytes:
     lines = [b"HTTP/1.1 " + status, b"Content-Length: %d" % len(body), *headers, b"", b""]
     return b"\r\n".join(lines) + body
 
 
 class BadPeerTests(LoopbackCase):
-    """What a peer, a proxy or a stranger at the address may answer."""
+    """Bad responses from a peer, a proxy or an unrelated server at the address."""
 
-    async def test_reply_that_is_cut_off(self) -> None:
+    async def test_truncated_reply_is_reported_as_unreachable(self) -> None:
         peer = Peer(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nabc", close=True)
         self.assertIn("cut off", await self.unreachable(self.call(VOTE, self.listen(peer)), sent=True))
 
-    async def test_reply_without_an_end(self) -> None:
-        """A body that ends with the connection may lack a part."""
+    async def test_reply_without_content_length_is_refused(self) -> None:
+        """A body that ends with the connection may be truncated."""
 
         def reply(body: bytes) -> bytes:
             frame = decode_request("vote", body)
@@ -312,58 +312,57 @@ class BadPeerTests(LoopbackCase):
 
         await self.unreachable(self.call(VOTE, self.listen(Peer(reply, close=True))), sent=True)
 
-    async def test_not_http(self) -> None:
+    async def test_non_http_response_is_reported_as_unreachable(self) -> None:
         for nonsense in (b"\x16\x03\x01", b"SSH-2.0-x\r\n", b"HTTP/1.1 abc\r\n\r\n"):
             await self.unreachable(self.call(VOTE, self.listen(Peer(nonsense, close=True))), sent=True)
         self.flushLoggedErrors()
 
-    async def test_reply_that_is_too_large(self) -> None:
-        """It is not kept, and the connection is closed before it is all there."""
+    async def test_oversized_reply_closes_connection_before_it_is_read(self) -> None:
         head = b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\n"
         peer = Peer(head + b"x" * 5000)
         reason = await self.unreachable(self.call(VOTE, self.listen(peer)), sent=True)
         self.assertIn("larger", reason)
         await peer.lost
 
-    async def test_error_that_is_too_large(self) -> None:
-        peer = Peer(answer(b"x" * 20_000, b"400 Bad"))
+    async def test_oversized_error_response_is_refused(self) -> None:
+        peer = Peer(http_response(b"x" * 20_000, b"400 Bad"))
         self.assertIn("larger", await self.unreachable(self.call(VOTE, self.listen(peer)), sent=True))
 
-    async def test_packed_reply_is_not_unpacked(self) -> None:
-        bomb = answer(gzip.compress(b"x" * 1_000_000), b"200 OK", b"Content-Encoding: gzip")
+    async def test_compressed_reply_is_not_decompressed(self) -> None:
+        bomb = http_response(gzip.compress(b"x" * 1_000_000), b"200 OK", b"Content-Encoding: gzip")
         peer = Peer(bomb)
         self.assertIn("invalid", await self.unreachable(self.call(VOTE, self.listen(peer)), sent=True))
         self.assertNotIn(b"accept-encoding", peer.requests[0].lower())
 
-    async def test_invalid_replies(self) -> None:
+    async def test_undecodable_reply_is_reported_as_unreachable(self) -> None:
         for body in (b"", b"\xa0", b"<html>", encode_reply(ENVELOPE, REPLIES["append"], 1)[1]):
-            reason = await self.unreachable(self.call(VOTE, self.listen(Peer(answer(body)))), sent=True)
+            reason = await self.unreachable(self.call(VOTE, self.listen(Peer(http_response(body)))), sent=True)
             self.assertIn("the reply is invalid: vote_reply", reason)
 
-    async def test_reply_to_another_request(self) -> None:
-        """J-41: the same peer, but another call's; and J-12: the same call, but from another node."""
+    async def test_reply_to_another_call_or_from_another_node_is_refused(self) -> None:
+        """Otherwise a caller could act on a result that is not its own (J-41, J-12)."""
         other = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"x" * 16, ENVELOPE.sender_run_id)
 
         def of_another_call(body: bytes) -> bytes:
-            return answer(encode_reply(ENVELOPE, GRANTED, decode_request("vote", body).rpc + 1)[1])
+            return http_response(encode_reply(ENVELOPE, GRANTED, decode_request("vote", body).rpc + 1)[1])
 
         def of_another_node(body: bytes) -> bytes:
-            return answer(encode_reply(other, GRANTED, decode_request("vote", body).rpc)[1])
+            return http_response(encode_reply(other, GRANTED, decode_request("vote", body).rpc)[1])
 
         for reply in (of_another_call, of_another_node):
             reason = await self.unreachable(self.call(VOTE, self.listen(Peer(reply))), sent=True)
             self.assertIn("belongs to", reason)
 
     async def test_redirect_is_not_followed(self) -> None:
-        """A-30"""
-        peer = Peer(answer(b"", b"307 Go", b"Location: http://%s/raft/vote" % self.address.encode()))
+        """A redirect could send the request to a host that is not the member (A-30)."""
+        peer = Peer(http_response(b"", b"307 Go", b"Location: http://%s/raft/vote" % self.address.encode()))
         await self.unreachable(self.call(VOTE, self.listen(peer)), sent=True)
         self.assertEqual(self.node.arrived, [])
 
     async def test_cookies_are_not_kept(self) -> None:
         def reply(body: bytes) -> bytes:
             frame = decode_request("vote", body)
-            return answer(encode_reply(ENVELOPE, GRANTED, frame.rpc)[1], b"200 OK", b"Set-Cookie: a=b; Path=/")
+            return http_response(encode_reply(ENVELOPE, GRANTED, frame.rpc)[1], b"200 OK", b"Set-Cookie: a=b; Path=/")
 
         peer = Peer(reply)
         address = self.listen(peer)
@@ -371,8 +370,8 @@ class BadPeerTests(LoopbackCase):
             self.assertEqual(await self.call(VOTE, address), GRANTED)
         self.assertEqual([b"cookie:" in request.lower() for request in peer.requests], [False, False])
 
-    async def test_statuses(self) -> None:
-        """Only a body of our own form is believed; else an answer of 5xx says nothing about what was executed."""
+    async def test_error_status_is_mapped_to_exception(self) -> None:
+        """Without one of our error bodies, a 5xx status does not show whether the request was executed."""
         for status, kind in (
             (b"404 Not Found", InvalidMessage),
             (b"403 Forbidden", PeerRefused),
@@ -380,12 +379,12 @@ class BadPeerTests(LoopbackCase):
             (b"500 Oops", PeerUnreachable),
             (b"503 Busy", PeerUnreachable),
         ):
-            await self.assertFailure(self.call(VOTE, self.listen(Peer(answer(b"<html>", status)))), kind)
+            await self.assertFailure(self.call(VOTE, self.listen(Peer(http_response(b"<html>", status)))), kind)
         _, stopped = encode_error(NodeStopped())
-        await self.assertFailure(self.call(VOTE, self.listen(Peer(answer(stopped, b"503 Busy")))), NodeStopped)
+        await self.assertFailure(self.call(VOTE, self.listen(Peer(http_response(stopped, b"503 Busy")))), NodeStopped)
 
-    async def test_kept_connection_that_the_peer_closed(self) -> None:
-        """A new one is made; nothing that was sent is sent again."""
+    async def test_client_reconnects_after_peer_closes_idle_connection(self) -> None:
+        """No request is sent twice."""
         await self.call(VOTE)
         [connection] = self.site._idle
         cast(Any, connection).close()
@@ -398,8 +397,8 @@ class BadPeerTests(LoopbackCase):
 
 class StopTests(LoopbackCase):
     async def test_stop_leaves_no_connection_with_unsent_data(self) -> None:
-        """A peer that refused a large body, and does not read it either, holds nothing up."""
-        peer = Peer(answer(b"", b"413 No", b"Connection: close"), at_head=True)
+        """A peer that refused a large body and stopped reading must not delay the stop."""
+        peer = Peer(http_response(b"", b"413 No", b"Connection: close"), at_head=True)
         entry = Entry.make(1, 5, 1, b"x" * (16 << 20))
         call = self.call(AppendRequest(5, 1, 0, NO_LOG, (entry,), 0), self.listen(peer))
         await self.failing(call, InvalidMessage)
@@ -426,7 +425,7 @@ class SilentAgent:
 
 
 class InjectedTests(SynchronousTestCase):
-    """With agents of the test's own: what sockets of this machine do not show."""
+    """FakeAgentTests|Uses fake agents, for cases that loopback sockets cannot produce."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -440,7 +439,7 @@ class InjectedTests(SynchronousTestCase):
 
         return HttpNetwork(self.clock, agent_factory=factory)
 
-    def test_deadline_while_connecting(self) -> None:
+    def test_timeout_while_connecting_is_reported_as_not_sent(self) -> None:
         """Nothing was sent, so nothing was executed."""
         call = self.network(self.silent).call("node:1", ENVELOPE, VOTE, 0.5)
         self.clock.advance(0.5)
@@ -448,10 +447,10 @@ class InjectedTests(SynchronousTestCase):
         self.assertEqual(self.silent.cancelled, 1)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_deadline_after_the_body_was_asked_for(self) -> None:
+    def test_timeout_after_body_has_started_is_reported_as_sent(self) -> None:
         class Consumer:
             def write(self, data: bytes) -> None:
-                """Take it."""
+                """Discard the data."""
 
         call = self.network(self.silent).call("node:1", ENVELOPE, VOTE, 0.5)
         producer = self.silent.requests[0][3]
@@ -459,7 +458,7 @@ class InjectedTests(SynchronousTestCase):
         self.clock.advance(0.5)
         self.assertIs(self.failureResultOf(call, PeerUnreachable).value.sent, True)
 
-    def test_one_agent_per_lane(self) -> None:
+    def test_each_lane_has_its_own_agent(self) -> None:
         network = self.network(self.silent)
         calls = [network.call("node:1", ENVELOPE, each, 1.0) for each in (*REQUESTS.values(), *REQUESTS.values())]
         self.assertEqual(sorted(self.lanes), sorted({endpoint.lane for endpoint in ENDPOINTS.values()}))
@@ -469,7 +468,7 @@ class InjectedTests(SynchronousTestCase):
         for call in calls:
             self.failureResultOf(call, PeerUnreachable)
 
-    def test_addresses_that_are_none(self) -> None:
+    def test_invalid_addresses_fail_without_a_request(self) -> None:
         network = self.network(self.silent)
         for bad in (
             "",
@@ -494,7 +493,7 @@ class InjectedTests(SynchronousTestCase):
         self.assertEqual(self.silent.requests, [])
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_addresses(self) -> None:
+    def test_addresses_are_converted_to_urls(self) -> None:
         for address, url in (
             ("node:7000", "http://node:7000"),
             ("127.0.0.1:7000", "http://127.0.0.1:7000"),
@@ -508,8 +507,8 @@ class InjectedTests(SynchronousTestCase):
         self.clock.advance(1)
         self.failureResultOf(call, PeerUnreachable)
 
-    def test_headers_follow_the_envelope(self) -> None:
-        """They are remembered per peer, and made anew when an identity changes."""
+    def test_identity_headers_match_envelope(self) -> None:
+        """They are cached for each peer, and rebuilt when an identity changes."""
         network = self.network(self.silent)
         for envelope, target in (
             (ENVELOPE, b"2:" + b"32" * 16),
@@ -525,8 +524,8 @@ class InjectedTests(SynchronousTestCase):
             call.cancel()
             self.failureResultOf(call, CancelledError)
 
-    def test_older_peer(self) -> None:
-        """A rolling upgrade: one call is refused, the next ones speak the version that both understand."""
+    def test_client_falls_back_to_protocol_version_of_older_peer(self) -> None:
+        """In a rolling upgrade, one call is refused and the later ones use the common version."""
         node, root = RecordingService(), Resource()
         root.putChild(b"raft", raft_service_resource(node, clock=self.clock))
         self.patch(_client, "PROTOCOL_VERSION", 2)
@@ -538,7 +537,7 @@ class InjectedTests(SynchronousTestCase):
         self.assertEqual(self.successResultOf(network.call("node:1", ENVELOPE, BEAT, 1.0)), HeartbeatReply(5, 9, 10, 7))
         self.assertEqual(len(node.arrived), 2)
 
-    def test_peer_without_a_common_version(self) -> None:
+    def test_calls_fail_if_there_is_no_common_protocol_version(self) -> None:
         root = Resource()
         root.putChild(b"raft", raft_service_resource(RecordingService(), clock=self.clock))
         self.patch(_client, "PROTOCOL_VERSION", 3)

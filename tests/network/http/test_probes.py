@@ -1,4 +1,4 @@
-"""What fast failover needs of the transport, on real sockets: closed connections, and the outcomes of probes."""
+"""Fast failover needs the transport to report closed connections and refused probes. These tests use real sockets."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Service:
 
 
 class Canned(Protocol):
-    """Responds to the first bytes with a fixed response, and closes the connection. None: stays silent."""
+    """Sends a fixed response and closes the connection, or stays silent if the response is ``None``."""
 
     transport: Any
 
@@ -78,7 +78,7 @@ class ProbeTests(TestCase):
         error: PeerUnreachable = await self.assertFailure(call, PeerUnreachable)
         return error.refused
 
-    async def test_a_closed_port_refuses(self) -> None:
+    async def test_closed_port_counts_as_refusal(self) -> None:
         address = self.listen(Factory())
         await self.port.stopListening()
         for host in ("127.0.0.1", "localhost"):
@@ -87,16 +87,16 @@ class ProbeTests(TestCase):
             )
             self.assertTrue((await self.assertFailure(call, PeerUnreachable)).refused, host)
 
-    async def test_a_close_before_the_reply_is_a_refusal(self) -> None:
+    async def test_close_before_reply_counts_as_refusal(self) -> None:
         self.assertTrue(await self.refused(b""))
         self.assertTrue(await self.refused(b"", tls=True))
 
-    async def test_silence_errors_and_alerts_are_no_refusals(self) -> None:
+    async def test_silence_http_errors_and_tls_alerts_do_not_count_as_refusals(self) -> None:
         self.assertFalse(await self.refused(None))
         self.assertFalse(await self.refused(b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n"))
         self.assertFalse(await self.refused(b"\x15\x03\x03\x00\x02\x02\x28", tls=True))  # handshake_failure
 
-    async def test_only_the_last_connection_counts_and_probes_have_their_own(self) -> None:
+    async def test_disconnect_is_reported_only_when_last_connection_closes(self) -> None:
         service, network = Service(), self.network()
         site = raft_site(service, reactor)
         address = self.listen(site)

@@ -1,6 +1,4 @@
-"""
-The service: what a request must be before the node sees it, and what its caller is told.
-"""
+"""The HTTP service: the checks that a request must pass before it reaches the node, and the responses."""
 
 import subprocess
 import sys
@@ -40,18 +38,18 @@ GRANTED = VoteReply(5, 3, False, True)
 
 @implementer(IRaftService)
 class Node:
-    """Answers with what it was given, and keeps what it was asked."""
+    """Returns or raises ``answer``, and records the requests."""
 
     node_id = 2
 
     def __init__(self) -> None:
         self.asked: list[tuple[Envelope, RpcRequest]] = []
         self.answer: Any = GRANTED
-        self.stranger: Exception | None = None
+        self.refusal: Exception | None = None
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
-        if self.stranger is not None:
-            raise self.stranger
+        if self.refusal is not None:
+            raise self.refusal
 
     def disconnected(self, envelope: Envelope) -> None:
         """Do nothing."""
@@ -63,7 +61,7 @@ class Node:
         return self.answer if isinstance(self.answer, Deferred) else succeed(self.answer)
 
 
-class Case(SynchronousTestCase):
+class ServiceTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.node = Node()
@@ -99,7 +97,7 @@ class Case(SynchronousTestCase):
         return body
 
     def assert_refused(self, status: int, code: str, response: Any = None, asked: int = 0) -> Any:
-        """Send, and be refused in the form that every refusal has, without the node having been asked."""
+        """Send the request, and check that it gets this error response in the standard format."""
         response = response or self.send()
         body = self.read(response)
         self.assertEqual(response.code, status, body)
@@ -111,8 +109,8 @@ class Case(SynchronousTestCase):
         return response
 
 
-class AnswerTests(Case):
-    def test_who_may_try_again_soon_is_told_so(self) -> None:
+class ResponseTests(ServiceTestCase):
+    def test_temporary_refusals_have_retry_after_header(self) -> None:
         for error, status in (
             (ClusterMismatch("aa", "bb"), 412),
             (NodeStopped(), 503),
@@ -123,14 +121,14 @@ class AnswerTests(Case):
             retry = response.headers.getRawHeaders("Retry-After")
             self.assertEqual(retry, ["1"] if status in (429, 503) else None)
 
-    def test_reply_of_another_rpc_is_a_defect(self) -> None:
+    def test_reply_of_wrong_type_is_logged_and_becomes_status_500(self) -> None:
         self.node.answer = REPLIES["append"]
         self.assertEqual(self.send().code, 500)
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
 
 
 class RawTests(SynchronousTestCase):
-    """What treq does not send, and what happens after the connection was lost."""
+    """Requests that treq cannot send, and errors after the connection was lost."""
 
     def setUp(self) -> None:
         self.node = Node()
@@ -163,15 +161,15 @@ class RawTests(SynchronousTestCase):
 
         self.channel.connectionLost(Failure(ConnectionLost()))
 
-    def test_no_length(self) -> None:
-        """A-12"""
+    def test_request_without_content_length_is_refused(self) -> None:
+        """The size of the body must be known so that it can be limited (A-12)."""
         self.body = b""
         self.send(b"")
         self.assertIn(b"411", self.status())
         self.assertIn(b"length_required", self.transport.value())
         self.assertEqual(self.node.asked, [])
 
-    def test_chunks(self) -> None:
+    def test_chunked_request_is_accepted(self) -> None:
         body = self.body
         self.body = b"%x\r\n%s\r\n%x\r\n%s\r\n0\r\n\r\n" % (9, body[:9], len(body) - 9, body[9:])
         self.send(b"Transfer-Encoding: chunked\r\n")
@@ -179,33 +177,33 @@ class RawTests(SynchronousTestCase):
         self.waiting.callback(GRANTED)
         self.assertIn(b"200", self.status())
 
-    def test_failure_after_it(self) -> None:
-        """A-17"""
+    def test_refusal_after_caller_has_disconnected_logs_no_error(self) -> None:
+        """There is no connection left to write the response to (A-17)."""
         self.send()
         self.hang_up()
         self.waiting.errback(ClusterMismatch("aa", "bb"))
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_defect_after_it_is_still_logged(self) -> None:
-        """A-17"""
+    def test_bug_after_caller_has_disconnected_is_still_logged(self) -> None:
+        """A lost connection must not hide an unexpected exception (A-17)."""
         self.send()
         self.hang_up()
         self.waiting.errback(ValueError("broken"))
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
 
-    def test_cancellation_inside_of_the_node(self) -> None:
-        """Not the caller's doing: it is answered."""
+    def test_cancellation_inside_node_becomes_status_500(self) -> None:
+        """The caller did not cause it, so it still gets a response."""
         self.send()
         self.waiting.errback(CancelledError())
         self.assertIn(b"500", self.status())
         self.flushLoggedErrors(CancelledError)
 
 
-class RefusalTests(Case):
-    """Requests of broken or hostile clients; none of them reaches the node."""
+class RefusalTests(ServiceTestCase):
+    """Requests from broken or hostile clients, none of which may reach the node."""
 
-    def test_unknown_paths(self) -> None:
-        """A-05: also what Klein would merge, redirect, or stumble over."""
+    def test_unknown_paths_get_404(self) -> None:
+        """This includes paths that Klein would normalize, redirect or fail on (A-05)."""
         for path in (
             "",
             "/",
@@ -221,42 +219,42 @@ class RefusalTests(Case):
             self.assert_refused(404, "not_found", self.send(url=f"http://node/raft{path}"))
             self.flushLoggedErrors()
 
-    def test_other_methods(self) -> None:
-        """A-05"""
+    def test_methods_other_than_post_get_405(self) -> None:
+        """The ``Allow`` header names the only supported method (A-05)."""
         for method in ("GET", "PUT", "DELETE", "PATCH", "OPTIONS", "BREW"):
             response = self.assert_refused(405, "method_not_allowed", self.send(method))
             self.assertEqual(response.headers.getRawHeaders("Allow"), ["POST"])
 
-    def test_content_types(self) -> None:
-        """A-06"""
+    def test_wrong_content_type_gets_415(self) -> None:
+        """Only ``application/cbor``, without parameters, is accepted (A-06)."""
         for bad in ("text/plain", "application/json", "multipart/mixed; boundary=x", "application/cbor; x=y", ""):
             self.headers["Content-Type"] = bad
             self.assert_refused(415, "unsupported_type")
         del self.headers["Content-Type"]
         self.assert_refused(415, "unsupported_type")
 
-    def test_content_encodings(self) -> None:
-        """A-06"""
+    def test_compressed_request_gets_415(self) -> None:
+        """A small compressed body could expand to any size (A-06)."""
         for bad in ("gzip", "deflate", "identity, gzip"):
             self.headers["Content-Encoding"] = bad
             self.assert_refused(415, "unsupported_encoding")
 
-    def test_protocol_missing_or_malformed(self) -> None:
-        """A-07"""
+    def test_missing_or_malformed_protocol_header_gets_400(self) -> None:
+        """The version must be a plain decimal number (A-07)."""
         for bad in ("", "one", "-1", "01", "1.0", "1" * 5000, "١"):
             self.headers["X-ZLayer-Raft-Protocol"] = bad
             self.assert_refused(400, "bad_header")
         del self.headers["X-ZLayer-Raft-Protocol"]
         self.assert_refused(400, "bad_header")
 
-    def test_other_version(self) -> None:
-        """A-07: the answer says which versions are understood."""
+    def test_unsupported_protocol_version_gets_426(self) -> None:
+        """The response lists the supported versions (A-07)."""
         self.headers["X-ZLayer-Raft-Protocol"] = "2"
         response = self.assert_refused(426, "unsupported_protocol")
         self.assertEqual(response.headers.getRawHeaders("X-ZLayer-Raft-Protocol"), ["1-1"])
 
-    def test_identity_headers(self) -> None:
-        """A-09: each is there once, and says what the body says, in the one form there is."""
+    def test_wrong_identity_headers_get_400(self) -> None:
+        """Each must appear once, in canonical form, and match the body (A-09)."""
         for name, bad in (
             ("X-ZLayer-Cluster", ["64" * 16, "63" * 15, "6363", "-", "", "63" * 15 + "6A"]),
             ("X-ZLayer-From", ["3:" + "31" * 16, "1:" + "32" * 16, "1", "01:" + "31" * 16, "1:-", "+1:" + "31" * 16]),
@@ -275,29 +273,29 @@ class RefusalTests(Case):
             self.headers[name] = good
         self.assertEqual(self.send().code, 200)
 
-    def test_node_that_speaks_to_itself(self) -> None:
-        """A-08: ``from`` = me."""
+    def test_request_whose_sender_is_its_target_gets_400(self) -> None:
+        """A node never sends itself a vote request (A-08)."""
         self.body = encode_request(Envelope(b"c" * 16, 2, b"2" * 16, 2, b"2" * 16, ENVELOPE.sender_run_id), VOTE, 7)[1]
         self.headers["X-ZLayer-From"] = "2:" + "32" * 16
         self.assert_refused(400, "invalid_message")
 
-    def test_sender_nobody_knows_is_the_nodes_matter(self) -> None:
-        """A-08: a lagging voter may not know its new leader yet."""
+    def test_unknown_sender_is_passed_on_to_node(self) -> None:
+        """A lagging voter may not know its new leader yet (A-08)."""
         self.body = encode_request(Envelope(b"c" * 16, 99, b"9" * 16, 2, b"2" * 16, ENVELOPE.sender_run_id), VOTE, 7)[1]
         self.headers["X-ZLayer-From"] = "99:" + "39" * 16
         self.assertEqual(self.send().code, 200)
 
-    def test_strangers_body_is_not_decoded(self) -> None:
-        """The node decides by the headers, whatever comes after them."""
+    def test_body_of_unadmitted_sender_is_not_decoded(self) -> None:
+        """The node decides from the headers alone."""
         self.body = b"\x80" * 4000
         for error, status in ((ClusterMismatch("aa", "bb"), 412), (NodeRemoved(1), 410), (NodeStopped(), 503)):
-            self.node.stranger = error
+            self.node.refusal = error
             self.assert_refused(status, error.code)
-        self.node.stranger = None
+        self.node.refusal = None
         self.assert_refused(400, "invalid_message")
 
-    def test_bodies(self) -> None:
-        """A-18 to A-22, A-24: one of each; tests of the codec have the rest."""
+    def test_malformed_bodies_get_400(self) -> None:
+        """There is one case of each kind here, and the codec's tests have the rest (A-18 to A-22, A-24)."""
         good = self.body
         for bad in (
             good[:-1],
@@ -317,17 +315,17 @@ class RefusalTests(Case):
         self.path, self.body = "append", encode_request(ENVELOPE, gap, 1)[1]
         self.assert_refused(400, "invalid_message")
 
-    def test_body_of_another_rpc(self) -> None:
+    def test_body_of_another_rpc_gets_400(self) -> None:
         self.path = "append"
         self.assert_refused(400, "invalid_message")
 
-    def test_empty_body(self) -> None:
-        """A-18"""
+    def test_empty_body_gets_400(self) -> None:
+        """It must be refused like any other malformed message (A-18)."""
         self.body = b""
         self.assert_refused(400, "invalid_message")
 
-    def test_large_body_in_a_foreign_site(self) -> None:
-        """A-10: there it was read, and is refused before it is decoded; each RPC has its own limit."""
+    def test_oversized_body_gets_413_on_a_stock_site(self) -> None:
+        """A stock site has already read the body, so the resource applies each RPC's limit before decoding (A-10)."""
         self.body = b"x" * 4097
         self.assert_refused(413, "body_too_large")
         self.path = "append"
@@ -335,13 +333,13 @@ class RefusalTests(Case):
         self.body = b"x" * (request_limits()["append"] + 1)
         self.assert_refused(413, "body_too_large")
 
-    def test_web_pages(self) -> None:
-        """A page can make its own host name lead here, and then send any headers. Its Origin gives it away."""
+    def test_request_with_origin_header_gets_403(self) -> None:
+        """A web page can reach the node by DNS rebinding, but cannot omit the ``Origin`` header."""
         self.headers["Origin"] = "http://evil.example:7000"
         self.assert_refused(403, "foreign_origin")
 
-    def test_hostile_host(self) -> None:
-        """Klein answers these with 500 and a traceback."""
+    def test_malformed_host_header_gets_400(self) -> None:
+        """Klein would respond to these with status 500 and a traceback."""
         for host in (
             "a" * 64,
             "a" * 64 + ".example",
@@ -362,19 +360,19 @@ class RefusalTests(Case):
             self.assertEqual(self.send().code, 200, host)
             self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_nothing_can_be_mounted_below(self) -> None:
+    def test_resource_accepts_no_children(self) -> None:
         self.assertRaises(TypeError, self.resource.putChild, b"x", Resource())
 
 
-class LogTests(Case):
-    """Every row of §4.5: one line, however much comes, and nothing of a body."""
+class LogTests(ServiceTestCase):
+    """Refusals are logged at a limited rate, and without the contents of the body."""
 
     def lines(self) -> list[str]:
         from twisted.logger import formatEvent
 
         return [formatEvent(event) for event in self.events if event["log_namespace"].startswith("zlayer_consensus")]
 
-    def test_one_line_in_ten_seconds(self) -> None:
+    def test_refusals_are_logged_once_in_ten_seconds(self) -> None:
         self.body = b"secret bytes"
         for _ in range(50):
             self.assert_refused(400, "invalid_message")
@@ -387,27 +385,27 @@ class LogTests(Case):
         self.assertIn("49 more", self.lines()[1])
         self.assertEqual(len(self.lines()), 2)
 
-    def test_what_the_node_refuses_is_logged_too(self) -> None:
+    def test_refusal_by_node_is_logged(self) -> None:
         self.node.answer = ClusterMismatch("aa", "bb")
         self.send()
         [line] = self.lines()
         self.assertIn("cluster id bb is not ours", line)
 
-    def test_no_line_is_the_peers(self) -> None:
-        """A-34"""
+    def test_request_path_cannot_inject_lines_into_log(self) -> None:
+        """Control characters from a peer must not reach the log (A-34)."""
         self.send(url="http://node/raft/%0a%1b[31mvote")
         self.assertTrue(all(line.isprintable() for line in self.lines()), self.lines())
         self.assertEqual(len(self.lines()), 1)
 
-    def test_answers_are_not_logged(self) -> None:
+    def test_successful_requests_are_not_logged(self) -> None:
         for _ in range(3):
             self.send()
         self.assertEqual(self.lines(), [])
 
 
 class LimitTests(SynchronousTestCase):
-    def test_limits_by_path(self) -> None:
-        """What a site of ours allows is what the resource allows; other paths take nothing."""
+    def test_body_limit_depends_on_path(self) -> None:
+        """Each RPC has its own limit, and other paths accept no body."""
         limits = request_limits()
         resource = raft_service_resource(Node(), clock=Clock())
 
@@ -429,7 +427,7 @@ class ImportTests(SynchronousTestCase):
         done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
         return done.stdout.strip()
 
-    def test_import_leaves_the_reactor_to_the_application(self) -> None:
+    def test_import_does_not_install_a_reactor(self) -> None:
         self.assertEqual(self.run_python("import zlayer_consensus.network, zlayer_consensus.testing"), "loaded:")
 
     def test_client_and_site_need_no_global_reactor(self) -> None:

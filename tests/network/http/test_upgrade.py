@@ -1,4 +1,4 @@
-"""How a connection becomes a stream: what the listener accepts, and what the client does without one."""
+"""Upgrading a connection to a stream: what the listener accepts, and how the client falls back."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class ListenerCase(SynchronousTestCase):
 
 
 class ListenerTests(ListenerCase):
-    def test_stream(self) -> None:
+    def test_upgraded_connection_serves_frames_without_request_timeout(self) -> None:
         channel, wire = self.ask()
         self.assertTrue(wire.value().startswith(b"HTTP/1.1 101 "), wire.value())
         self.assertTrue(wire.value().endswith(b"\r\n\r\n"))
@@ -72,8 +72,8 @@ class ListenerTests(ListenerCase):
         self.clock.advance(1000)
         self.assertFalse(wire.disconnecting)
 
-    def test_stock_site(self) -> None:
-        """It accepts no stream, and does not log that. POST requests work."""
+    def test_stock_site_refuses_streams_but_serves_post_requests(self) -> None:
+        """The refusal is not logged."""
         root = Resource()
         root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock))
         self.site = Site(root, reactor=self.clock)
@@ -83,8 +83,8 @@ class ListenerTests(ListenerCase):
         self.headers |= {b"Content-Type": b"application/cbor", b"Content-Length": b"%d" % len(VOTE_BODY)}
         self.assertTrue(self.ask(b"POST /raft/vote", VOTE_BODY)[1].value().endswith(REPLY_BODY))
 
-    def test_refusals_are_those_of_other_requests(self) -> None:
-        """The node does not see a caller that one of them refuses."""
+    def test_upgrade_is_refused_in_same_way_as_post_request(self) -> None:
+        """A refused caller never reaches the node."""
         for name, value in (
             (b"X-ZLayer-Cluster", b"zz"),
             (b"X-ZLayer-From", b"1"),
@@ -95,8 +95,8 @@ class ListenerTests(ListenerCase):
             good, self.headers[name] = self.headers[name], value
             self.assert_refused_alike()
             self.headers[name] = good
-        for stranger in (ClusterMismatch("a", "b"), NodeRemoved(1), NodeStopped()):
-            self.node.stranger = stranger
+        for refusal in (ClusterMismatch("a", "b"), NodeRemoved(1), NodeStopped()):
+            self.node.refusal = refusal
             self.assert_refused_alike()
 
     def assert_refused_alike(self) -> None:
@@ -111,7 +111,7 @@ class ListenerTests(ListenerCase):
         self.assertEqual(stream.partition(b"\r\n\r\n")[2], post.partition(b"\r\n\r\n")[2])
         self.assertEqual(self.node.asked, [])
 
-    def test_requests_that_ask_for_something_else(self) -> None:
+    def test_malformed_upgrade_requests_are_refused(self) -> None:
         self.assertIn(b" 405 ", self.ask(b"DELETE /raft/stream")[1].value())
         for name, value in ((b"Upgrade", b"websocket"), (b"Connection", b"keep-alive")):
             good, self.headers[name] = self.headers[name], value
@@ -120,8 +120,8 @@ class ListenerTests(ListenerCase):
         self.headers[b"Transfer-Encoding"] = b"chunked"
         self.assertIn(b" 400 ", self.ask(body=b"0\r\n\r\n" + VOTE)[1].value())
 
-    def test_bytes_behind_the_request(self) -> None:
-        """The caller cannot know yet whether it gets a stream. Whatever it means, the node does not guess."""
+    def test_data_sent_before_upgrade_response_closes_connection(self) -> None:
+        """The caller cannot know yet whether it will get a stream, so the data is ambiguous."""
         for behind in (VOTE, VOTE * 1000, b"GET /raft/stream HTTP/1.1\r\n\r\n"):
             site: Any = self.site
             channel, wire = self.ask(body=behind)
@@ -142,8 +142,8 @@ class ListenerTests(ListenerCase):
         self.clock.advance(0)
         self.assertEqual([wire.value() for _, wire in streams], [GRANTED, GRANTED])
 
-    def test_site_counts_streams(self) -> None:
-        """Their memory, too. The one that was used last is the last that has to make room."""
+    def test_streams_count_towards_connection_and_memory_limits(self) -> None:
+        """The least recently used stream is closed first."""
         site: Any = self.site
         assert isinstance(site, LimitedSite)
         streams = [self.ask() for _ in range(2)]
@@ -159,14 +159,14 @@ class ListenerTests(ListenerCase):
 
 
 class ClientTests(LoopbackCase):
-    """Over sockets of this machine."""
+    """Uses loopback sockets."""
 
     def setUp(self) -> None:
         super().setUp()
         self.network = StreamNetwork(self.reactor, clock=self.clock)
 
     async def attempt(self) -> None:
-        """Wait until the attempt to begin a stream has ended."""
+        """Wait until the attempt to open a stream has ended."""
         for link in self.network._pool._links.values():  # type: ignore[attr-defined]
             if link.attempt is not None:
                 ended = link.attempt
@@ -182,8 +182,8 @@ class ClientTests(LoopbackCase):
             self.assertEqual(await self.call(REQUESTS["heartbeat"]), REPLIES["heartbeat"])
         self.assertEqual(self.made, 2)
 
-    async def test_stream_that_begins_during_a_call_stays(self) -> None:
-        """The answer to a single request does not replace it."""
+    async def test_stream_opened_during_a_call_is_kept(self) -> None:
+        """The response to the earlier HTTP request does not replace it."""
         self.node.hold(HeartbeatRequest)
         slow = self.call(REQUESTS["heartbeat"])
         await self.node.holds(1)
@@ -197,7 +197,7 @@ class ClientTests(LoopbackCase):
         self.assertEqual(self.made, 3)
 
     async def test_peer_without_streams_is_logged_once(self) -> None:
-        """Each kind of traffic tries to open a stream of its own, but one line says it all."""
+        """Each lane tries to open its own stream, but one log line is enough."""
         name = ""
 
         def reply(body: bytes) -> bytes:
@@ -213,8 +213,8 @@ class ClientTests(LoopbackCase):
                 self.clock.advance(5)
         self.assertEqual(sum("accepts no stream" in event["log_format"] for event in events), 1)
 
-    async def test_peer_without_streams(self) -> None:
-        """It is asked again, but not with every call. Calls go on as single requests."""
+    async def test_peer_without_streams_is_retried_with_backoff(self) -> None:
+        """Meanwhile calls are sent as single HTTP requests."""
 
         def reply(body: bytes) -> bytes:
             if not body:

@@ -1,4 +1,4 @@
-"""A simulated path for datagrams, with a QUIC listener and its callers."""
+"""A simulated datagram network, with a QUIC listener and its callers."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ class Caller:
 
 
 class Members(SynchronousTestCase):
-    """Has a CA, and collects what is logged."""
+    """Provides a CA, and collects log events."""
 
     def setUp(self) -> None:
         directory = tempfile.TemporaryDirectory()

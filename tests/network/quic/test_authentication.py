@@ -1,4 +1,4 @@
-"""Who is accepted over QUIC. aioquic itself accepts everybody."""
+"""Authentication of both sides of a QUIC connection, which aioquic does not do by itself."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def packets_of(datagram: bytes) -> Iterator[bytes]:
         datagram = datagram[size:]
 
 
-class Case(SimulatedCase):
+class AuthenticationTestCase(SimulatedCase):
     def presenting(self, chain: Sequence[pki.Holder], key: Any = None) -> Any:
         """Return TLS settings with a certificate that ``PeerTls`` would refuse to load."""
         certificates: list[Any] = [each.certificate for each in chain]
@@ -40,8 +40,8 @@ class Case(SimulatedCase):
         return SimpleNamespace(credentials=credentials, verify=self.server_tls.verify)
 
 
-class CallerTests(Case):
-    def refused(self, reason: str, *chain: pki.Holder, key: Any = None) -> None:
+class CallerTests(AuthenticationTestCase):
+    def assert_refused(self, reason: str, *chain: pki.Holder, key: Any = None) -> None:
         admitted: list[object] = []
         self.patch(self.service, "admit", lambda *caller: admitted.append(caller))
         caller = self.connect(Quic(self.presenting(chain, key)))
@@ -50,81 +50,83 @@ class CallerTests(Case):
         self.assertRegex(self.log, f"The QUIC handshake with 10.0.0.1 failed: .*{reason}")
         self.assertEqual(self.listener._port.connections, {})
 
-    def test_member(self) -> None:
-        """The node learns the name in the certificate, which it compares with the sender's id."""
+    def test_member_is_accepted_and_its_certified_name_is_passed_on(self) -> None:
+        """The node compares that name with the sender's id."""
         self.timed(self.connect().call(REQUESTS["vote"]))
         self.assertEqual(self.service.arrived[0][0].sender_name, "node-1")
 
-    def test_intermediate_authority_and_rsa(self) -> None:
+    def test_rsa_certificate_from_intermediate_ca_is_accepted(self) -> None:
         middle = pki.issue("middle", self.authority)
         own = pki.issue("node-1", middle, key=rsa.generate_private_key(65537, 2048))
         self.assertTrue(self.connect(Quic(self.tls("node-1", [own, middle]))).accepted)
 
-    def test_large_certificates(self) -> None:
-        """They once overflowed a buffer of aioquic (its issue 89)."""
+    def test_large_certificates_are_accepted(self) -> None:
+        """They overflowed a buffer in earlier versions of aioquic."""
         padding = x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier("1.2.3"), ["x" * 10_000])])
         self.listen(self.presenting([pki.issue("node-2", self.authority, [padding])]))
         self.assertTrue(self.connect(Quic(self.presenting([pki.issue("node-1", self.authority, [padding])]))).accepted)
 
-    def test_key_that_aioquic_cannot_use(self) -> None:
+    def test_caller_with_unsupported_key_type_is_refused(self) -> None:
         key = ec.generate_private_key(ec.SECP521R1())
-        self.refused("it has sent no certificate", pki.issue("node-1", self.authority, key=key))
+        self.assert_refused("it has sent no certificate", pki.issue("node-1", self.authority, key=key))
 
-    def test_no_certificate(self) -> None:
-        self.refused("it has sent no certificate")
+    def test_caller_without_certificate_is_refused(self) -> None:
+        self.assert_refused("it has sent no certificate")
 
-    def test_other_authority(self) -> None:
+    def test_caller_with_certificate_from_another_ca_is_refused(self) -> None:
         other = pki.issue("authority", None)
-        self.refused("is none of those that are trusted|is not valid", pki.issue("node-1", other), other)
+        self.assert_refused("is none of those that are trusted|is not valid", pki.issue("node-1", other), other)
 
-    def test_self_signed(self) -> None:
-        self.refused("is signed by itself", pki.issue("node-1", None))
+    def test_caller_with_self_signed_certificate_is_refused(self) -> None:
+        self.assert_refused("is signed by itself", pki.issue("node-1", None))
 
-    def test_issued_by_a_member(self) -> None:
+    def test_caller_with_certificate_issued_by_a_member_is_refused(self) -> None:
         member = pki.issue("node-3", self.authority)
-        self.refused("INVALID_CA", pki.issue("node-1", member), member)
+        self.assert_refused("INVALID_CA", pki.issue("node-1", member), member)
 
-    def test_not_a_member(self) -> None:
-        self.refused("is not a member's", pki.issue("alice", self.authority))
+    def test_caller_with_non_member_certificate_is_refused(self) -> None:
+        self.assert_refused("is not a member's", pki.issue("alice", self.authority))
 
-    def test_members_certificate_behind_ones_own(self) -> None:
+    def test_member_certificate_later_in_chain_does_not_authenticate_caller(self) -> None:
         """Only the first certificate is covered by the handshake's signature."""
-        self.refused("is signed by itself", pki.issue("node-1", None), pki.issue("node-1", self.authority))
+        self.assert_refused("is signed by itself", pki.issue("node-1", None), pki.issue("node-1", self.authority))
 
-    def test_certificate_without_its_key(self) -> None:
-        self.refused("closed with", pki.issue("node-1", self.authority), key=ec.generate_private_key(ec.SECP256R1()))
+    def test_caller_without_matching_private_key_is_refused(self) -> None:
+        self.assert_refused(
+            "closed with", pki.issue("node-1", self.authority), key=ec.generate_private_key(ec.SECP256R1())
+        )
 
-    def test_expired(self) -> None:
-        self.refused("has expired", pki.issue("node-1", self.authority, days=-1))
+    def test_caller_with_expired_certificate_is_refused(self) -> None:
+        self.assert_refused("has expired", pki.issue("node-1", self.authority, days=-1))
 
-    def test_only_for_servers(self) -> None:
-        self.refused("is not meant for this side", pki.issue("node-1", self.authority, [ONLY_SERVER]))
+    def test_caller_with_server_only_certificate_is_refused(self) -> None:
+        self.assert_refused("is not meant for this side", pki.issue("node-1", self.authority, [ONLY_SERVER]))
 
-    def test_authority_only_for_servers(self) -> None:
+    def test_caller_with_server_only_ca_is_refused(self) -> None:
         middle = pki.issue("middle", self.authority, [ONLY_SERVER])
-        self.refused("is not meant for this side", pki.issue("node-1", middle), middle)
+        self.assert_refused("is not meant for this side", pki.issue("node-1", middle), middle)
 
-    def test_key_not_for_signatures(self) -> None:
+    def test_caller_with_key_not_meant_for_signatures_is_refused(self) -> None:
         usage = x509.KeyUsage(False, False, True, False, False, False, False, False, False)
-        self.refused("is not meant for this side", pki.issue("node-1", self.authority, [usage]))
+        self.assert_refused("is not meant for this side", pki.issue("node-1", self.authority, [usage]))
 
-    def test_weak_key(self) -> None:
-        self.refused("too weak", pki.issue("node-1", self.authority, key=rsa.generate_private_key(65537, 1024)))
+    def test_caller_with_weak_key_is_refused(self) -> None:
+        self.assert_refused("too weak", pki.issue("node-1", self.authority, key=rsa.generate_private_key(65537, 1024)))
 
-    def test_revoked(self) -> None:
+    def test_caller_with_revoked_certificate_is_refused(self) -> None:
         member = pki.issue("node-1", self.authority)
         self.revoke(member)
         self.server_tls.refresh()
-        self.refused('"node-1" is revoked', member)
+        self.assert_refused('"node-1" is revoked', member)
 
-    def test_revoked_authority(self) -> None:
+    def test_caller_with_revoked_ca_is_refused(self) -> None:
         middle = pki.issue("middle", self.authority)
         self.revoke(middle)
         self.server_tls.refresh()
-        self.refused("its authority .* is revoked", pki.issue("node-1", middle), middle)
+        self.assert_refused("its authority .* is revoked", pki.issue("node-1", middle), middle)
 
-    def test_request_together_with_a_refused_handshake(self) -> None:
-        """A caller need not wait to be accepted. The request arrives in the datagram that ends the handshake."""
+    def test_request_sent_with_refused_handshake_is_not_delivered(self) -> None:
+        """A caller need not wait to be accepted, so a request can arrive in the last datagram of the handshake."""
         caller = self.dial(Quic(self.presenting([])))
         caller.connection.attach(caller.stream)
         self.network.run(0.001)
@@ -135,7 +137,7 @@ class CallerTests(Case):
         self.failureResultOf(call, PeerUnreachable)
         self.assertEqual(self.service.arrived, [])
 
-    def test_handshake_goes_on_after_an_error(self) -> None:
+    def test_handshake_cannot_continue_after_refused_certificate_message(self) -> None:
         """aioquic keeps the first certificate of a message that it refuses, and then accepts a message without any."""
         stolen = pki.issue("node-1", self.authority).certificate.public_bytes(Encoding.DER)
         push_certificate, sizes = tls.push_certificate, []
@@ -170,7 +172,7 @@ class CallerTests(Case):
         self.assertEqual(self.service.arrived, [])
         self.assertIn("Certificate could not be parsed", self.log)
 
-    def test_refused_by_the_node(self) -> None:
+    def test_caller_gets_reason_when_node_refuses_it(self) -> None:
         def admit(*_caller: object) -> None:
             raise ClusterMismatch("aa", "bb")
 
@@ -179,11 +181,11 @@ class CallerTests(Case):
         self.assertFalse(caller.accepted)
         self.assertIn("aa", caller.reason)
 
-    def test_unknown_version(self) -> None:
+    def test_unsupported_protocol_version_is_refused(self) -> None:
         self.assertIn("protocol version 99 is not supported", self.connect(version=99).reason)
 
-    def test_replay(self) -> None:
-        """Recorded datagrams deliver nothing a second time, to the same listener or to a new one."""
+    def test_replayed_datagrams_deliver_no_request_twice(self) -> None:
+        """This holds for the same listener and for a new one."""
         caller = self.connect()
         self.timed(caller.call(REQUESTS["heartbeat"]))
         recorded = [each for each in self.network.sent if each[2] == SERVER]
@@ -195,9 +197,9 @@ class CallerTests(Case):
         self.assertEqual(len(self.service.arrived), 1)
 
 
-class ServerTests(Case):
-    def refused(self, reason: str, *chain: pki.Holder) -> None:
-        """The server learns neither the caller's certificate nor its greeting."""
+class ServerTests(AuthenticationTestCase):
+    def assert_refused(self, reason: str, *chain: pki.Holder) -> None:
+        """Check that the caller refuses the server before it sends its own certificate or its greeting."""
         seen: list[object] = []
         tls = self.presenting(chain)
         tls.verify = lambda *handshake, **_: seen.append(handshake)
@@ -206,26 +208,26 @@ class ServerTests(Case):
         self.assertIn(reason, caller.reason)
         self.assertEqual((caller.accepted, seen), (False, []))
 
-    def test_other_member(self) -> None:
-        self.refused('"node-3" responds there, not node-2', pki.issue("node-3", self.authority))
+    def test_server_with_certificate_of_another_member_is_refused(self) -> None:
+        self.assert_refused('"node-3" responds there, not node-2', pki.issue("node-3", self.authority))
 
-    def test_other_authority(self) -> None:
-        self.refused("not trusted here", pki.issue("node-2", pki.issue("other", None)))
+    def test_server_with_certificate_from_another_ca_is_refused(self) -> None:
+        self.assert_refused("not trusted here", pki.issue("node-2", pki.issue("other", None)))
 
-    def test_not_a_member(self) -> None:
-        self.refused("is not a member's", pki.issue("alice", self.authority))
+    def test_server_with_non_member_certificate_is_refused(self) -> None:
+        self.assert_refused("is not a member's", pki.issue("alice", self.authority))
 
-    def test_only_for_clients(self) -> None:
-        self.refused("is not meant for this side", pki.issue("node-2", self.authority, [ONLY_CLIENT]))
+    def test_server_with_client_only_certificate_is_refused(self) -> None:
+        self.assert_refused("is not meant for this side", pki.issue("node-2", self.authority, [ONLY_CLIENT]))
 
-    def test_revoked(self) -> None:
+    def test_server_with_revoked_certificate_is_refused(self) -> None:
         member = pki.issue("node-2", self.authority)
         self.revoke(member)
         self.client_tls.refresh()
-        self.refused("is revoked", member)
+        self.assert_refused("is revoked", member)
 
 
-class ReloadTests(Case):
+class ReloadTests(AuthenticationTestCase):
     def test_revoking_a_caller_ends_its_connection(self) -> None:
         member = pki.issue("node-3", self.authority)
         caller, other = self.connect(Quic(self.presenting([member]))), self.connect()
@@ -245,8 +247,8 @@ class ReloadTests(Case):
         self.client_tls.refresh()
         self.assertIn("revoked", caller.reason)
 
-    def test_new_connections_use_new_files(self) -> None:
-        """Both sides move to another CA, and the open connection goes on."""
+    def test_new_connections_use_reloaded_certificates(self) -> None:
+        """Both sides move to another CA, and the existing connection stays open."""
         before = self.connect()
         self.authority = pki.issue("next", None)
         self.revoke()

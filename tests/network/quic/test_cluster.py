@@ -67,14 +67,13 @@ class EmbeddedTests(Members, TestCase):
             await deferLater(clock, 0.02)
         return services
 
-    async def test_cluster(self) -> None:
-        """The ports are free after the stop."""
+    async def test_cluster_connects_over_quic_and_frees_udp_port_at_stop(self) -> None:
         await gatherResults([service.stopService() for service in await self.connected()])
         with socket.socket(type=socket.SOCK_DGRAM) as free:
             free.bind(("127.0.0.1", self.ports[0]))
 
-    async def test_nothing_arrives_after_a_disconnection(self) -> None:
-        """A dead leader's last datagram may come after the end of its TCP connections, and prevent a fast failover."""
+    async def test_quic_connection_is_closed_before_disconnect_is_reported(self) -> None:
+        """A dead leader's last datagram may arrive after its TCP connections closed, and prevent a fast failover."""
         self.patch(QuicNetwork, "_tcp_ended", lambda *_: None)  # a dead process closes nothing over UDP
         [follower] = [service for service in await self.connected() if not service.node.metrics().replication]
         port, site = follower._transport._udp._port, follower._transport._listener.site
@@ -89,7 +88,7 @@ class EmbeddedTests(Members, TestCase):
         site.abort_connections(site.connections)
         self.assertEqual(await still_open.get(), 0)
 
-    async def test_udp_port_in_use(self) -> None:
+    async def test_service_stops_with_clear_error_if_udp_port_is_in_use(self) -> None:
         [service] = self.services(1)
         create_socket = udp.Port.createInternetSocket
 
@@ -123,7 +122,7 @@ class ProcessTests(ProcessesTestCase):
             await self.cluster.sleep(0.2)
         self.fail(f"the transports are {found}, not {expected}")
 
-    async def test_mixed_cluster_firewall_and_failover(self) -> None:
+    async def test_cluster_survives_mixed_transports_blocked_udp_and_failover(self) -> None:
         link = Link(round_trip=0.01)
         wan = Wan(link)
         self.addCleanup(wan.close)

@@ -66,27 +66,27 @@ def shares(
     return [count * packet_time / (seconds * 2 / 3) for count in counts]
 
 
-class AloneTests(SynchronousTestCase):
-    def test_random_loss_is_no_congestion(self) -> None:
+class SingleFlowTests(SynchronousTestCase):
+    def test_random_loss_is_not_treated_as_congestion(self) -> None:
         self.assertLess(shares([(CUBIC, 0)], 10, loss=0.03)[0], 0.2)
         for loss in (0.0, 0.03, 0.05):
             used, dropped = shares([(OURS, 0)], 10, loss=loss)
             self.assertGreater(used, 0.85, loss)
             self.assertLess(dropped, 0.01, loss)
 
-    def test_path_without_a_queue(self) -> None:
-        """Heavy loss is the only sign of congestion there."""
+    def test_path_without_queue_is_used_well_with_few_drops(self) -> None:
+        """Heavy loss is the only sign of congestion on such a path."""
         used, dropped = shares([(OURS, 0)], 10, queue=0.004)
         self.assertGreater(used, 0.7)
         self.assertLess(dropped, 0.1)
 
-    def test_thin_path(self) -> None:
+    def test_low_bandwidth_path_is_used_fully(self) -> None:
         used, dropped = shares([(OURS, 0)], 60, rate=300e3, queue=0.2)
         self.assertGreater(used, 0.9)
         self.assertLess(dropped, 0.2)
 
-    def test_longer_route(self) -> None:
-        """It is taken for a queue, but only for a minute."""
+    def test_throughput_recovers_after_route_gets_longer(self) -> None:
+        """The added delay is mistaken for a queue, but only for a minute."""
         used, _ = shares([(OURS, 0)], 120, rate=5e6, loss=0.03, round_trip=lambda now: 0.08 if now < 1 else 0.16)
         self.assertGreater(used, 0.65)
 
@@ -97,12 +97,12 @@ class SharingTests(SynchronousTestCase):
         self.assertApproximates(first / (first + second), 0.5, 0.25)
         self.assertGreater(first + second, 0.85)
 
-    def test_beside_cubic(self) -> None:
+    def test_bandwidth_is_shared_fairly_with_cubic(self) -> None:
         self.assert_fair([(OURS, 0), (CUBIC, 0)], 45, rate=20e6)
 
-    def test_before_and_after_cubic(self) -> None:
+    def test_bandwidth_is_shared_fairly_whichever_flow_starts_first(self) -> None:
         self.assert_fair([(OURS, 0), (CUBIC, 5)], 45)
         self.assert_fair([(OURS, 5), (CUBIC, 0)], 45)
 
-    def test_beside_itself(self) -> None:
+    def test_bandwidth_is_shared_fairly_between_two_of_our_flows(self) -> None:
         self.assert_fair([(OURS, 0), (OURS, 3)], 20, loss=0.03)

@@ -1,4 +1,4 @@
-"""A connection on a simulated path: loss, silence, and limits."""
+"""A QUIC connection on a simulated network: packet loss, silent peers and limits."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def append(size: int) -> AppendRequest:
 
 class LossTests(SimulatedCase):
     def test_one_lost_packet_costs_no_round_trip(self) -> None:
-        """Whichever packet of an exchange is lost, the request is handled once and the reply comes in time."""
+        """Whichever packet of an exchange is lost, the request is handled once and the reply is not delayed."""
         caller = self.connect()
         for lost in range(8):
             number = len(self.network.sent) + lost + 1
@@ -40,11 +40,11 @@ class LossTests(SimulatedCase):
             self.network.run(0.5)
         self.assertEqual(len(self.service.arrived), 8)
 
-    def test_steady_load(self) -> None:
-        """At 200 calls a second and 3 % loss, nine in ten take one round trip."""
+    def test_most_calls_take_one_round_trip_under_load_and_loss(self) -> None:
+        """At 200 calls per second and 3% loss, this holds for nine calls in ten."""
         caller, network = self.connect(), self.network
         network.lose(0.03)
-        self.timed(caller.call(append(50_000)))  # what follows a large message is sent twice again
+        self.timed(caller.call(append(50_000)))  # small messages must be duplicated again after a large one
         times: list[float] = []
         for _ in range(400):
             call = caller.call(REQUESTS["append"])
@@ -54,8 +54,8 @@ class LossTests(SimulatedCase):
         self.assertEqual(len(times), 400)
         self.assertLess(sorted(times)[360], 1.1 * ROUND_TRIP)
 
-    def test_order_under_heavy_loss(self) -> None:
-        """Small and large requests arrive in order and once each, also if the handshake loses packets."""
+    def test_requests_arrive_once_and_in_order_under_heavy_loss(self) -> None:
+        """This includes large requests, and losses during the handshake."""
         self.network.lose(0.15)
         caller = self.connect()
         requests = [append(20_000) if number % 10 == 0 else ReadIndexRequest(5, number) for number in range(100)]
@@ -67,14 +67,14 @@ class LossTests(SimulatedCase):
             self.timed(call)
         self.assertTrue([request for _, request in self.service.arrived] == requests)
 
-    def test_bulk_under_loss(self) -> None:
+    def test_large_message_is_transferred_quickly_under_loss(self) -> None:
         """CUBIC would take about 120 round trips for this."""
         caller = self.connect()
         self.network.lose(0.03)
         self.assertLess(self.timed(caller.call(append(1 << 20))), 15)
 
-    def test_very_long_link(self) -> None:
-        """The timeouts for silence leave room for a satellite."""
+    def test_connection_stays_open_on_satellite_link(self) -> None:
+        """The silence timeouts must allow for a round trip of 700 ms."""
         self.patch(kit, "ROUND_TRIP", 0.7)
         self.network.lose(0.03)
         caller = self.connect()
@@ -92,8 +92,8 @@ class LossTests(SimulatedCase):
             self.timed(caller.call(REQUESTS["vote"]))
         self.assertGreater(update.call_count, 2)
 
-    def test_caller_gets_another_address(self) -> None:
-        """A NAT forgets its mapping."""
+    def test_connection_survives_change_of_caller_address(self) -> None:
+        """This happens when a NAT forgets its mapping."""
         caller = self.connect()
         moved = self.network.sockets.pop(caller.port._socket.address)
         moved.address = "10.0.0.9", 9
@@ -119,7 +119,7 @@ class SilenceTests(SimulatedCase):
             self.assertEqual((caller.reason, before._port.connections), ("no UDP packets arrive from it", {}))
         self.assertEqual(self.network.getDelayedCalls(), [])
 
-    def test_memory_for_a_silent_peer(self) -> None:
+    def test_data_in_flight_to_silent_peer_is_limited(self) -> None:
         """Requests beyond the limit wait in the stream, which has its own limit, and fail as not sent."""
         caller = self.connect()
         self.network.drop = lambda _sender: True
@@ -131,7 +131,7 @@ class SilenceTests(SimulatedCase):
         sent = [self.failureResultOf(call, PeerUnreachable).value.sent for call in calls]
         self.assertEqual(sent, [True] * 4 + [False] * 4)
 
-    def test_small_messages_for_a_silent_peer(self) -> None:
+    def test_open_streams_to_silent_peer_are_limited(self) -> None:
         caller = self.connect()
         self.network.drop = lambda _sender: True
         for _ in range(400):
@@ -148,7 +148,7 @@ class SilenceTests(SimulatedCase):
         self.timed(caller.call(REQUESTS["append"]))
         self.successResultOf(first)
 
-    def test_memory_behind_a_missing_segment(self) -> None:
+    def test_data_buffered_behind_missing_segment_is_limited(self) -> None:
         self.patch(_connection, "_MAX_HELD", 50_000)
         caller = self.connect()
         caller.connection._sent += 1
@@ -156,8 +156,8 @@ class SilenceTests(SimulatedCase):
         self.network.run(2)
         self.assertIn("too much data", str(self.failureResultOf(call, PeerUnreachable).value))
 
-    def test_finished_streams_leave_nothing(self) -> None:
-        """Each message has streams of its own, and aioquic used to remember all of them (its pull request 590)."""
+    def test_finished_streams_leak_no_memory(self) -> None:
+        """Each message has its own streams, and earlier versions of aioquic kept a record of all of them."""
         caller = self.connect()
 
         def size() -> int:
@@ -182,8 +182,8 @@ class AbuseTests(SimulatedCase):
         self.network.run(1.25 * ROUND_TRIP)
         return self.network.sent[-1][:2]
 
-    def test_forged_first_datagrams(self) -> None:
-        """They cause no handshake and no state, get few and small responses, and do not disturb a member."""
+    def test_spoofed_initial_packets_create_no_state(self) -> None:
+        """They get only a few small responses, and do not disturb a member."""
         caller, datagram = self.connect(), self.first_datagram()
         before = dict(self.listener._port.connections)
         self.network.run(1)
@@ -195,21 +195,21 @@ class AbuseTests(SimulatedCase):
         self.assertLess(max(responses), 150)
         self.assertEqual(self.log.count("too many first datagrams"), 1)
 
-    def test_token_of_another_address(self) -> None:
+    def test_retry_token_from_another_address_is_refused(self) -> None:
         datagram, sender = self.datagram_with_token()
         self.listener._port.datagramReceived(datagram, ("10.0.0.9", sender[1]))
         self.assertEqual(self.listener._port.connections, {})
         self.listener._port.datagramReceived(datagram, sender)
         self.assertNotEqual(self.listener._port.connections, {})
 
-    def test_handshakes_of_one_host(self) -> None:
-        """They are limited, and leave room for a member."""
+    def test_handshakes_are_limited_per_host(self) -> None:
+        """A flood from one host must not lock a member out."""
         flood = [self.dial(host="10.0.0.9") for _ in range(24)]
         member = self.dial()
         self.network.run(0.5)
         self.assertEqual((sum(each.accepted for each in flood), member.accepted), (16, True))
 
-    def test_handshakes_of_many_hosts(self) -> None:
+    def test_handshakes_from_many_hosts_are_limited(self) -> None:
         """Both their rate and the number of unfinished ones are limited."""
         self.patch(_server, "_HANDSHAKES", 4)
         hosts: set[str] = set()
@@ -223,7 +223,7 @@ class AbuseTests(SimulatedCase):
             hosts.update(self.listener._unfinished.values())
             self.assertEqual((len(self.listener._unfinished), len(hosts)), (4, 4 * (second + 1)))
 
-    def test_endless_handshake(self) -> None:
+    def test_handshake_that_never_finishes_is_dropped(self) -> None:
         datagram, sender = self.datagram_with_token()
         for _ in range(101):
             self.assertNotIn("does not finish", self.log)
@@ -231,7 +231,7 @@ class AbuseTests(SimulatedCase):
         self.assertEqual(self.listener._unfinished, {})
 
     def test_ended_connection_needs_no_garbage_collection(self) -> None:
-        """A node freezes what survives a long collection, so a flood of handshakes would keep its cycles for long."""
+        """A node freezes objects that survive a long collection, so cycles from a flood of handshakes would stay."""
         gc.disable()
         self.addCleanup(gc.enable)
         for seconds in (1.75 * ROUND_TRIP, 1):  # in the handshake, and after it
@@ -245,7 +245,7 @@ class AbuseTests(SimulatedCase):
             self.network.run(11)
             self.assertEqual([part() for part in parts], [None] * len(parts))
 
-    def test_damaged_datagrams(self) -> None:
+    def test_corrupt_datagrams_do_not_break_connection(self) -> None:
         caller, random = self.connect(), Random(1)
         for datagram, sender, target in list(self.network.sent) * 50:
             damaged = bytearray(datagram[: random.choice([0, 1, 9, 20, 30, 2000, 2000])])
@@ -254,8 +254,8 @@ class AbuseTests(SimulatedCase):
             self.network.send(bytes(damaged), sender, target)
         self.timed(caller.call(REQUESTS["vote"]))
 
-    def test_exception_in_aioquic(self) -> None:
-        """It ends that connection alone. A peer has caused several, as in aioquic's issues 549 and 597."""
+    def test_exception_in_aioquic_closes_only_that_connection(self) -> None:
+        """Peers have been able to cause such exceptions in earlier versions of aioquic."""
         for method in ("receive_datagram", "datagrams_to_send"):
             caller, other = self.connect(), self.connect()
             self.patch(caller.quic, method, lambda *_: 1 / 0)
@@ -265,8 +265,8 @@ class AbuseTests(SimulatedCase):
             self.failureResultOf(call, PeerUnreachable)
             self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_reset_stream(self) -> None:
-        """A segment may be lost with it, so the connection ends instead of hanging."""
+    def test_reset_stream_closes_connection(self) -> None:
+        """A segment may have been lost with the stream, and the connection would hang."""
         caller = self.connect()
         caller.quic.reset_stream(caller.quic.get_next_available_stream_id(is_unidirectional=True), 0)
         self.network.run(1)
@@ -274,7 +274,7 @@ class AbuseTests(SimulatedCase):
 
 
 class FloodTests(TestCase):
-    def test_flood_yields_to_timers(self) -> None:
+    def test_datagram_flood_does_not_block_timers(self) -> None:
         """Reading stops for the rest of a turn when its time is used up, even if the datagrams are empty."""
         clock, read = Clock(), []
 

@@ -1,4 +1,4 @@
-"""``QuicNetwork`` on real sockets: the contract, and how it uses TCP."""
+"""``QuicNetwork`` on real sockets: the network contract, and the fallback to TCP."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ class Sockets(Members, TestCase):
             number = port.getHost().port
             try:
                 udp = QuicListener(service, reactor, number, "127.0.0.1", tls=self.member)
-            except CannotListenError:  # the number is free for TCP only
+            except CannotListenError:  # the port is free for TCP but not for UDP
                 await port.stopListening()
             else:
                 self.servers[f"127.0.0.1:{number}"] = port, site, udp
                 return f"127.0.0.1:{number}"
 
     async def stop_serving(self, address: str) -> None:
-        """Like a process that is killed, it sends nothing over UDP."""
+        """Stop serving without sending anything over UDP, like a killed process."""
         port, site, udp = self.servers.pop(address)
         self.patch(udp._port, "send", lambda *_: None)
         await udp.close()
@@ -59,7 +59,7 @@ class Sockets(Members, TestCase):
 
 
 class _OnlyQuic(QuicNetwork):
-    """Makes each call wait until there is a QUIC connection, or certainly none."""
+    """Makes each call wait until a QUIC connection is open or has failed to open."""
 
     def call(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Any = None
@@ -73,7 +73,7 @@ class _OnlyQuic(QuicNetwork):
 
 
 class QuicContractTests(NetworkContract, Sockets):
-    """Every call that can use QUIC does."""
+    """Every call that can use QUIC does so."""
 
     def make_network(self) -> INetwork:
         return _OnlyQuic(reactor, tls=self.member, connect_timeout=PATIENCE)
@@ -113,11 +113,11 @@ class FallbackTests(Sockets):
     async def reaches(self, transport: str) -> None:
         await self.until(lambda: self.network.transport(self.address) == transport)
 
-    def test_needs_tls(self) -> None:
+    def test_quic_requires_tls(self) -> None:
         self.assertRaises(ConfigError, QuicNetwork, reactor, tls=None)
 
-    async def test_blocked_udp(self) -> None:
-        """Calls go over TCP meanwhile, the log says so, and QUIC is used when it works."""
+    async def test_calls_use_tcp_while_udp_is_blocked(self) -> None:
+        """The fallback is logged, and QUIC is used again once it works."""
         await self.start()
         port = self.servers[self.address][2]._port
         blocked = self.patch(port, "datagramReceived", lambda *_: None)
@@ -145,7 +145,7 @@ class FallbackTests(Sockets):
         await self.call("append")
         await self.reaches("quic")
 
-    async def test_quic_ends(self) -> None:
+    async def test_calls_fall_back_to_tcp_when_quic_connection_closes(self) -> None:
         await self.start()
         await self.call("vote")
         await self.reaches("quic")
@@ -153,8 +153,8 @@ class FallbackTests(Sockets):
         await self.reaches("stream")
         self.assertEqual(await self.call("vote"), REPLIES["vote"])
 
-    async def test_killed_peer(self) -> None:
-        """The end of the TCP connection fails the calls over QUIC, and the new process is reached over QUIC again."""
+    async def test_killed_peer_is_detected_through_tcp_connection(self) -> None:
+        """Calls over QUIC fail when the TCP connection closes, and the new process is reached over QUIC again."""
         await self.start()
         await self.call("append")
         await self.reaches("quic")
@@ -180,7 +180,7 @@ class FallbackTests(Sockets):
             await self.call("heartbeat")
         self.assertEqual(list(self.network._connections.values()), [tcp])
 
-    async def test_unused_connections_end(self) -> None:
+    async def test_unused_connections_are_closed(self) -> None:
         await self.start(idle_timeout=3.0)
         await self.call("heartbeat")
         await self.reaches("quic")

@@ -1,4 +1,4 @@
-"""How received bytes become frames, however they are cut."""
+"""Received bytes are parsed into frames, however they are split."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -44,7 +44,7 @@ class ReaderTests(SynchronousTestCase):
         return list(iter(reader.next, None))
 
     @given(st.lists(frames, max_size=8), st.lists(st.integers(0, 900), max_size=8))
-    def test_frames_arrive_in_any_pieces(self, sent: list[Frame], cuts: list[int]) -> None:
+    def test_frames_are_parsed_however_data_is_split(self, sent: list[Frame], cuts: list[int]) -> None:
         data = b"".join(map(encoded, sent))
         reader, found, at = FrameReader(LIMITS, lambda *_: True), [], 0
         for cut in [*sorted(cuts), len(data)]:
@@ -53,12 +53,12 @@ class ReaderTests(SynchronousTestCase):
         self.assertEqual((found, reader.buffered), (sent, 0))
 
     @given(st.lists(frames, max_size=8), st.integers(0, 3))
-    def test_frames_that_wait_for_a_later_turn(self, sent: list[Frame], taken: int) -> None:
-        """More data may arrive before all frames are taken."""
+    def test_frames_are_kept_until_they_are_read(self, sent: list[Frame], taken: int) -> None:
+        """More data may arrive before all frames have been read."""
         data = b"".join(map(encoded, sent))
         reader, found = FrameReader(LIMITS, lambda *_: True), []
-        for piece in (data[: len(data) // 2], data[len(data) // 2 :]):
-            reader.feed(piece)
+        for chunk in (data[: len(data) // 2], data[len(data) // 2 :]):
+            reader.feed(chunk)
             for _ in range(taken):
                 frame = reader.next()
                 found += [] if frame is None else [frame]
@@ -71,14 +71,14 @@ class ReaderTests(SynchronousTestCase):
         error = self.assertRaises(BadFrame, reader.next)
         self.assertEqual((error.status, error.rpc, error.number), (413, VOTE, 7))
 
-    def test_unknown_frames(self) -> None:
+    def test_unknown_frame_kind_or_rpc_is_refused(self) -> None:
         for kind, rpc in ((REQUEST, 0), (REQUEST, 99), (REPLY, VOTE), (PING, VOTE), (77, 0)):
             reader = FrameReader(LIMITS, lambda *_: True)
             reader.feed(frame_header(kind, rpc, 0, 7, 0))
             self.assertEqual(self.assertRaises(BadFrame, reader.next).status, 404)
 
-    def test_body_that_nobody_wants(self) -> None:
-        """It is asked about once, and takes no memory."""
+    def test_rejected_body_is_skipped_without_buffering(self) -> None:
+        """The callback is asked only once about the frame."""
         asked: list[tuple[int, int, int]] = []
 
         def begin(*head: int) -> bool:

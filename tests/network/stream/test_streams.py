@@ -1,4 +1,4 @@
-"""Both ends of a stream, on a connection in memory."""
+"""The client and server ends of a stream, on an in-memory connection."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LARGE = AppendRequest(5, 1, 0, NO_LOG, (Entry.make(1, 5, EntryKind.COMMAND, byte
 
 
 class Wire:
-    """One end of a connection. Data travels when :meth:`Case.pump` is called, and as long as the other end reads."""
+    """One end of a connection. Data is delivered by :meth:`StreamTestCase.pump`, while the other end reads."""
 
     BUFFER = 1 << 16
 
@@ -55,8 +55,8 @@ class Wire:
                 self.paused = True
                 self.producer.pauseProducing()
 
-    def writeSequence(self, pieces: tuple[bytes, ...]) -> None:
-        self.write(b"".join(pieces))
+    def writeSequence(self, chunks: tuple[bytes, ...]) -> None:
+        self.write(b"".join(chunks))
 
     def registerProducer(self, producer: Any, _streaming: bool) -> None:
         self.producer = producer
@@ -87,7 +87,7 @@ class Wire:
         return True
 
 
-class Case(SynchronousTestCase):
+class StreamTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.node = RecordingService()
@@ -130,7 +130,7 @@ class Case(SynchronousTestCase):
             pass
 
     def pass_time(self, seconds: float) -> None:
-        """Let time pass, and look after the client whenever it is due."""
+        """Advance the clock, and check the client's timeouts whenever they are due."""
         end = self.clock.seconds() + seconds
         while min(self.due) <= end:
             self.clock.advance(max(0.0, min(self.due) - self.clock.seconds()))
@@ -148,8 +148,8 @@ class Case(SynchronousTestCase):
         return str(error)
 
 
-class CallTests(Case):
-    def test_replies_in_any_order(self) -> None:
+class CallTests(StreamTestCase):
+    def test_replies_may_arrive_in_any_order(self) -> None:
         self.node.hold()
         calls = [self.call(ReadIndexRequest(5, number)) for number in range(3)]
         self.pump()
@@ -169,8 +169,8 @@ class CallTests(Case):
         self.assertGreater(here.sent[called], 50)
         self.assertEqual((here.sent[called], here.received[called]), (there.received[caller], there.sent[caller]))
 
-    def test_lives_may_change(self) -> None:
-        """The rest of the envelope may not, since it was checked when the connection began."""
+    def test_only_run_ids_may_change_in_envelope_of_a_stream(self) -> None:
+        """The rest of the envelope was checked when the connection was opened."""
         older = replace(ENVELOPE, sender_run_id=RunId(2, b"2" * 8))
         for envelope in (ENVELOPE, older, ENVELOPE):
             self.assertTrue(self.client.serves(envelope))
@@ -190,8 +190,7 @@ class CallTests(Case):
         self.failureResultOf(self.call(AppendRequest(5, 1, 0, NO_LOG, (entry,), 0)), InvalidMessage)
         self.assertEqual(self.here.sent, b"")
 
-    def test_connection_that_breaks(self) -> None:
-        """All calls under way fail at once, and the stream takes no more."""
+    def test_lost_connection_fails_all_calls_in_flight(self) -> None:
         self.node.hold()
         calls = [self.call(REQUESTS["append"]) for _ in range(3)]
         self.pump()
@@ -200,22 +199,22 @@ class CallTests(Case):
             self.unreachable(call, sent=True)
         self.assertEqual(self.ended, [self.client])
 
-    def test_failure_that_cancels_another_call(self) -> None:
+    def test_errback_may_cancel_another_call_when_connection_is_lost(self) -> None:
         calls = [self.call(REQUESTS["append"]) for _ in range(2)]
         _ = calls[0].addErrback(lambda _: calls[1].cancel())
         self.client.connectionLost(Failure(ConnectionDone()))
         self.failureResultOf(calls[1], CancelledError)
 
 
-class SlowPeerTests(Case):
-    """The peer reads nothing for a while."""
+class SlowPeerTests(StreamTestCase):
+    """The peer stops reading for a while."""
 
     def setUp(self) -> None:
         super().setUp()
         self.there.reads = False
         self.first = self.call(LARGE)  # fills the transport's buffer
 
-    def test_requests_wait(self) -> None:
+    def test_requests_are_queued_until_peer_reads_again(self) -> None:
         before = len(self.here.sent)
         call = self.call(REQUESTS["append"])
         self.assertEqual(len(self.here.sent), before)
@@ -223,7 +222,7 @@ class SlowPeerTests(Case):
         self.pump()
         self.assertEqual(self.successResultOf(call), REPLIES["append"])
 
-    def test_request_whose_time_is_over_was_not_sent(self) -> None:
+    def test_request_that_times_out_in_queue_is_reported_as_not_sent(self) -> None:
         late = self.call(REQUESTS["append"], 0.1)
         self.pass_time(0.2)
         self.unreachable(late, sent=False)
@@ -238,7 +237,7 @@ class SlowPeerTests(Case):
         self.assertEqual([request for _, request in self.node.arrived], [LARGE])
         self.successResultOf(self.first)
 
-    def test_memory_is_limited(self) -> None:
+    def test_queued_requests_are_limited_in_size(self) -> None:
         self.patch(_client, "_MAX_WAITING", 3 << 20)
         waiting = [self.call(LARGE) for _ in range(4)]
         self.assertIn("does not read", self.unreachable(waiting.pop(), sent=False))
@@ -249,8 +248,8 @@ class SlowPeerTests(Case):
             self.successResultOf(call)
 
 
-class SlowLinkTests(Case):
-    """50 kB a second, so that a large request takes twenty times its timeout."""
+class SlowLinkTests(StreamTestCase):
+    """The link carries 50 kB per second, so a large request takes twenty times its timeout."""
 
     def trickle(self, wire: Wire, seconds: int) -> None:
         for _ in range(5 * seconds):
@@ -264,14 +263,14 @@ class SlowLinkTests(Case):
             self.clock.advance(0.2)
             self.client.check_timeouts(self.clock.seconds())
 
-    def test_large_request_and_what_waits_behind_it(self) -> None:
+    def test_slow_request_does_not_time_out_while_it_makes_progress(self) -> None:
         calls = [self.call(LARGE), self.call(REQUESTS["append"])]
         self.trickle(self.here, 23)
         self.assertEqual([self.successResultOf(call) for call in calls], [REPLIES["append"]] * 2)
         self.assertEqual(self.arrived, sorted(set(self.arrived)))
         self.assertGreater(self.arrived[-1], 1_000_000)
 
-    def test_request_that_stops_halfway(self) -> None:
+    def test_request_times_out_when_its_progress_stops(self) -> None:
         call = self.call(LARGE)
         self.trickle(self.here, 10)
         self.assertNoResult(call)
@@ -279,14 +278,14 @@ class SlowLinkTests(Case):
         self.pass_time(1.1)
         self.unreachable(call, sent=True)
 
-    def test_large_reply(self) -> None:
+    def test_slow_reply_does_not_time_out_while_it_makes_progress(self) -> None:
         reply = ProposeReply((ForwardedOutcome("", bytes(1 << 20), 1),))
         self.node.handler = lambda *_: succeed(reply)
         call = self.call(REQUESTS["propose"])
         self.trickle(self.there, 23)
         self.assertEqual(self.successResultOf(call), reply)
 
-    def test_later_calls_do_not_keep_one_alive_that_gets_no_reply(self) -> None:
+    def test_progress_of_later_call_does_not_extend_earlier_timeout(self) -> None:
         self.node.hold()
         call = self.call(REQUESTS["append"])
         _ = self.call(LARGE).addErrback(lambda _: None)
@@ -294,9 +293,8 @@ class SlowLinkTests(Case):
         self.assertIn("no reply within 1 s", self.unreachable(call, sent=True))
 
 
-class SilentPeerTests(Case):
-    def test_peer_that_has_gone_without_a_word(self) -> None:
-        """The connection is given up when the call that noticed it has no time left."""
+class SilentPeerTests(StreamTestCase):
+    def test_connection_to_silent_peer_is_closed_when_a_call_times_out(self) -> None:
         self.node.hold()
         call, other = self.call(REQUESTS["heartbeat"], 0.75), self.call(REQUESTS["read-index"], 60.0)
         self.there.reads = False
@@ -307,8 +305,8 @@ class SilentPeerTests(Case):
             self.unreachable(each, sent=True)
         self.assertEqual((self.ended, self.here.open), ([self.client], False))
 
-    def test_peer_that_works_for_long(self) -> None:
-        """It shows that it is there, so only the call fails."""
+    def test_slow_call_times_out_without_closing_connection(self) -> None:
+        """The peer still responds to pings."""
         self.node.hold()
         call, other = self.call(REQUESTS["append"], 5.0), self.call(REQUESTS["append"], 300.0)
         self.pump()
@@ -319,7 +317,7 @@ class SilentPeerTests(Case):
         self.pump()
         self.assertEqual(self.successResultOf(other), REPLIES["append"])
 
-    def test_full_socket_with_only_unsent_calls(self) -> None:
+    def test_stalled_socket_is_detected_even_if_only_unsent_calls_remain(self) -> None:
         self.there.reads = False
         self.call(LARGE).addErrback(lambda _: None).cancel()
         call = self.call(REQUESTS["append"], 600.0)
@@ -328,7 +326,7 @@ class SilentPeerTests(Case):
         self.assertEqual(self.died, [0.0])
 
     def test_idle_stream_is_closed_when_another_connection_has_died(self) -> None:
-        self.successResultOf(self.answered())
+        self.successResultOf(self.completed_call())
         self.client.suspect(silent_since=0.0)
         self.assertEqual(self.ended, [])
         self.pass_time(2.0)
@@ -347,13 +345,12 @@ class SilentPeerTests(Case):
         self.pass_time(0.76)
         self.unreachable(call, sent=True)
 
-    def test_unused_connection(self) -> None:
-        self.successResultOf(self.answered())
+    def test_unused_connection_is_closed(self) -> None:
+        self.successResultOf(self.completed_call())
         self.pass_time(101.0)
         self.assertEqual((self.ended, self.here.open), ([self.client], False))
 
-    def test_unused_connection_that_is_kept_open(self) -> None:
-        """Neither end closes it, until the peer stops responding."""
+    def test_keep_open_holds_idle_connection_until_peer_stops_responding(self) -> None:
         for _ in range(20):
             self.client.keep_open()
             self.pump()
@@ -364,15 +361,14 @@ class SilentPeerTests(Case):
         self.pass_time(5.1)
         self.assertEqual(self.ended, [self.client])
 
-    def answered(self) -> Deferred[RpcReply]:
+    def completed_call(self) -> Deferred[RpcReply]:
         call = self.call(REQUESTS["vote"])
         self.pump()
         return call
 
 
-class ServerTests(Case):
-    def test_caller_that_does_not_read(self) -> None:
-        """The node gets no more requests from it, until it has read the answers."""
+class ServerTests(StreamTestCase):
+    def test_server_stops_reading_until_caller_reads_its_replies(self) -> None:
         self.patch(Wire, "BUFFER", 1)
         self.here.reads = False
         calls = [self.call(REQUESTS["vote"])]
@@ -385,8 +381,8 @@ class ServerTests(Case):
         for call in calls:
             self.successResultOf(call)
 
-    def test_answers_that_nobody_reads(self) -> None:
-        """They take a limited amount of memory, which the listener knows."""
+    def test_connection_is_closed_when_unread_replies_exceed_limit(self) -> None:
+        """The memory that they take is reported to the listener."""
         kept: list[int] = []
         self.server.report_memory = kept.append
         self.patch(_server, "_MAX_UNREAD", 1000)
@@ -401,7 +397,7 @@ class ServerTests(Case):
         self.assertFalse(self.there.open)
         self.assertTrue(1000 < max(kept) < 1500, kept)
 
-    def test_silent_caller(self) -> None:
+    def test_connection_from_silent_caller_is_closed(self) -> None:
         self.clock.advance(SILENCE_TIMEOUT - 1)
         self.assertTrue(self.there.open)
         self.clock.advance(1)
@@ -427,8 +423,7 @@ class ServerTests(Case):
         turn(self.clock)
         self.assertEqual((len(self.node.arrived), self.there.reads, others), (10, True, ["another stream"]))
 
-    def test_connection_that_is_lost_before_its_turn(self) -> None:
-        """Nothing of it is handled or kept."""
+    def test_requests_of_lost_connection_are_dropped_before_their_turn(self) -> None:
         kept: list[int] = []
         self.server.report_memory = kept.append
         while not self.turns.over:
@@ -442,7 +437,7 @@ class ServerTests(Case):
         self.assertEqual((self.node.arrived, len(kept)), ([], 1))
         self.unreachable(call, sent=True)
 
-    def test_stranger_is_refused_before_the_body_is_kept(self) -> None:
+    def test_unadmitted_sender_is_refused_before_body_is_buffered(self) -> None:
         def admit(*_: object) -> None:
             raise NodeRemoved(1)
 
@@ -457,8 +452,8 @@ class ServerTests(Case):
         self.assertEqual(self.failureResultOf(call, NodeRemoved).value.attributes(), {"node_id": 1})
         self.assertEqual((self.node.arrived, kept), ([], []))
 
-    def test_frame_that_is_too_large(self) -> None:
-        """Nothing after it can be read, so the connection ends with the answer."""
+    def test_oversized_frame_is_refused_and_closes_connection(self) -> None:
+        """The data after such a frame cannot be parsed."""
         limit = request_limits()["vote"]
         call = self.call(REQUESTS["vote"])
         self.here.sent = frame_header(REQUEST, NUMBERS["vote"], 0, 1, limit + 1) + bytes(limit + 1)
@@ -466,7 +461,7 @@ class ServerTests(Case):
         self.assertIn("413", str(self.failureResultOf(call, InvalidMessage).value))
         self.assertFalse(self.there.open)
 
-    def test_number_of_another_call(self) -> None:
+    def test_frame_whose_body_has_another_call_number_is_refused(self) -> None:
         body = encode_request(ENVELOPE, REQUESTS["vote"], 5)[1]
         call = self.call(REQUESTS["vote"])
         self.here.sent = frame_header(REQUEST, NUMBERS["vote"], 0, 1, len(body)) + body
@@ -474,8 +469,8 @@ class ServerTests(Case):
         self.failureResultOf(call, InvalidMessage)
         self.assertEqual((self.node.arrived, self.refusals), ([], ["vote"]))
 
-    def test_node_that_stops(self) -> None:
-        """The stream takes no more calls, since another node may take its place. It ends with the last answer."""
+    def test_stream_to_stopped_node_closes_after_last_reply(self) -> None:
+        """It takes no new calls, because another node may start at that address."""
         self.node.hold()
         calls = [self.call(REQUESTS["vote"], 9.0) for _ in range(2)]
         self.pump()
@@ -489,7 +484,7 @@ class ServerTests(Case):
         self.pass_time(9.0)
         self.assertFalse(self.here.open)
 
-    def test_refusals_have_their_class(self) -> None:
+    def test_refusal_keeps_its_error_class(self) -> None:
         def fail(_envelope: Envelope, _request: RpcRequest) -> Deferred[RpcReply]:
             raise ClusterMismatch("aa", "bb")
 

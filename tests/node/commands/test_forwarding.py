@@ -1,4 +1,4 @@
-"""Proposals at a follower: in order, bounded, and each with an outcome of its own."""
+"""Proposals that a follower forwards stay in order, are bounded, and each get their own outcome."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ from ...kits.node_cluster import NodeCluster, NodeTestCase, envelope_from, parts
 
 
 @implementer(IRaftService)
-class Watched:
-    """A node whose forwarded requests are counted, and held back if the test wants."""
+class ForwardSpy:
+    """Wraps a node to count the requests forwarded to it, and lets a test replace the response."""
 
     def __init__(self, cluster: NodeCluster, node: ConsensusNode) -> None:
         self.node = node
@@ -85,7 +85,7 @@ class Watched:
 
 
 def outcomes(cluster: NodeCluster, waiting: list[Deferred[Any]], seconds: float = 30.0) -> list[Any]:
-    """Let time pass until all have ended; return results and errors."""
+    """Advance the clock until all Deferreds have fired, and return their results and errors."""
     found: list[Any] = [None] * len(waiting)
     left = Counter(waiting=len(waiting))
 
@@ -100,54 +100,55 @@ def outcomes(cluster: NodeCluster, waiting: list[Deferred[Any]], seconds: float 
 
 
 class ForwardingTests(NodeTestCase):
-    def watch(self) -> Watched:
-        return Watched(self.cluster, self.lead)
+    def watch(self) -> ForwardSpy:
+        return ForwardSpy(self.cluster, self.lead)
 
-    def hold(self, watched: Watched) -> Deferred[RpcReply]:
-        """Let the next forwarded request get no answer before the test gives one."""
+    def hold(self, spy: ForwardSpy) -> Deferred[RpcReply]:
+        """Withhold the response to the next forwarded request until the test fires the returned Deferred."""
         held: Deferred[RpcReply] = Deferred()
 
         def once(_: ProposeRequest) -> Deferred[RpcReply]:
-            watched.answer = None
+            spy.answer = None
             return held
 
-        watched.answer = once
+        spy.answer = once
         return held
 
-    def test_the_leader_holds_no_entries_back_from_a_follower_that_forwards(self) -> None:
+    def test_leader_does_not_delay_entries_for_follower_that_forwards(self) -> None:
         cluster, node = self.cluster, self.follower
         cluster.network.default.delay, cluster.step = (0.0001, 0.0001), 0.0001
-        cluster.network.link(node.address, self.lead.address).delay = (0.0005, 0.0005)  # no majority needs it
+        # The quorum does not need this follower.
+        cluster.network.link(node.address, self.lead.address).delay = (0.0005, 0.0005)
         for number in range(30):
             index, _ = cluster.result(node.propose_with_index(["set", "x", number]))
             self.assertEqual(node.metrics().last.index, index)
 
-    def test_thousands_at_once(self) -> None:
-        """H-88, A-28: all are done, in order, in full batches of which one is under way at a time."""
-        watched, node = self.watch(), self.follower
+    def test_thousands_of_forwarded_proposals_are_applied_in_order(self) -> None:
+        """They are sent in full batches, with one batch in flight at a time (H-88, A-28)."""
+        spy, node = self.watch(), self.follower
         waiting = [node.propose_with_index(["set", "x", n]) for n in range(3000)]
         results = outcomes(self.cluster, waiting)
         self.assertEqual([result for _, result in results], [None, *range(2999)])
         indexes = [index for index, _ in results]
         self.assertEqual(indexes, sorted(indexes))
-        self.assertEqual(watched.peak, 1)
-        self.assertEqual(sum(watched.sizes), 3000)
-        self.assertLessEqual(max(watched.sizes), MAX_FORWARDED)
-        self.assertLess(len(watched.sizes), 20)
+        self.assertEqual(spy.peak, 1)
+        self.assertEqual(sum(spy.sizes), 3000)
+        self.assertLessEqual(max(spy.sizes), MAX_FORWARDED)
+        self.assertLess(len(spy.sizes), 20)
         self.assertTrue(self.lead.is_leader)
         self.assertEqual(node.metrics().pending_proposals, 0)
         self.assertEqual(self.lead.metrics().pending_proposals, 0)
 
-    def test_few_that_wait_travel_with_the_next(self) -> None:
-        """Whoever gets a result often proposes again at once, and a batch costs more than a few proposals in it."""
+    def test_queued_proposals_are_batched_with_next_one_at_follower(self) -> None:
+        """A caller often proposes again as soon as it has a result, and each extra batch is expensive."""
         for waiting, sizes in ((3, [1, 4]), (40, [1, 41])):
-            watched = self.watch()
+            spy = self.watch()
             self.propose_behind_another(self.follower, waiting)
-            self.assertEqual(watched.sizes, sizes)
+            self.assertEqual(spy.sizes, sizes)
             self.cluster.run(0.1)
 
     def appended(self) -> list[int]:
-        """Return a list that receives the number of entries in each append from now on, as one follower gets them."""
+        """Return a list that receives the number of entries in each later append request to one follower."""
         sizes: list[int] = []
         target = self.follower.address
 
@@ -158,14 +159,13 @@ class ForwardingTests(NodeTestCase):
         self.cluster.network.tap = tap
         return sizes
 
-    def test_few_that_wait_at_the_leader(self) -> None:
-        """The same holds for the leader's own."""
+    def test_queued_proposals_are_batched_with_next_one_at_leader(self) -> None:
         sizes = self.appended()
         self.propose_behind_another(self.lead, 3)
         self.assertEqual(sizes, [1, 4])
 
-    def test_callers_that_got_results_together_propose_together(self) -> None:
-        """The first of them neither goes alone, nor waits any longer than for the last."""
+    def test_callers_that_got_results_together_are_batched_together_again(self) -> None:
+        """The batch waits for the last of those callers, and no longer."""
         for node in (self.lead, self.follower):
             sizes = self.appended()
             outcomes(self.cluster, [node.propose(["set", "x", n]) for n in range(10)])
@@ -177,7 +177,7 @@ class ForwardingTests(NodeTestCase):
             self.assertEqual(sizes, [10, 10])
             self.cluster.run(0.1)
 
-    def test_few_wait_only_a_moment_for_a_slow_batch(self) -> None:
+    def test_queued_proposals_wait_only_briefly_for_slow_batch(self) -> None:
         self.cluster.network.default.delay = (0.5, 0.5)
         core = parts(self.lead).core
         before = core.last.index
@@ -189,7 +189,7 @@ class ForwardingTests(NodeTestCase):
         _ = outcomes(self.cluster, waiting)
 
     def propose_behind_another(self, node: ConsensusNode, waiting: int) -> None:
-        """Propose one command, which its caller lets another one follow, and some more while it is under way."""
+        """Propose one command, ``waiting`` more while it is in flight, and another when its result arrives."""
         proposed: list[Deferred[Any]] = []
 
         def propose(_: object = None) -> None:
@@ -202,15 +202,15 @@ class ForwardingTests(NodeTestCase):
         self.cluster.result(first)
         _ = outcomes(self.cluster, proposed)
 
-    def test_propose_many_keeps_order(self) -> None:
-        """H-88: a turn's proposals travel together."""
-        watched = self.watch()
+    def test_propose_many_is_forwarded_in_order_in_one_batch(self) -> None:
+        """Proposals from one reactor turn share a request (H-88)."""
+        spy = self.watch()
         results = self.cluster.result(self.follower.propose_many([["set", "x", n] for n in range(50)]))
         self.assertEqual(results, [None, *range(49)])
-        self.assertEqual(watched.sizes, [50])
+        self.assertEqual(spy.sizes, [50])
 
-    def test_what_comes_later_stays_behind(self) -> None:
-        """H-88: also across turns, while the network delays some messages more than others."""
+    def test_proposals_stay_in_order_when_network_delays_vary(self) -> None:
+        """The order also holds for proposals from different reactor turns (H-88)."""
         self.cluster.network.default.delay = (0.001, 0.2)
         node, waiting = self.follower, []
         for n in range(40):
@@ -218,8 +218,7 @@ class ForwardingTests(NodeTestCase):
             self.cluster.clock.advance(0.004)
         self.assertEqual(outcomes(self.cluster, waiting, 60.0), [None, *range(39)])
 
-    def test_each_has_its_own_outcome(self) -> None:
-        """An error of one is not the others'."""
+    def test_failed_proposal_does_not_affect_others_in_its_batch(self) -> None:
         many = self.follower.propose_many([["set", "x", 1], ["fail", "why"], ["set", "x", 2]])
         first, second, third = self.cluster.result(many)
         self.assertEqual((first, third), (None, 1))
@@ -227,16 +226,16 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual((second.reason, second.details), ("why", {"key": 1}))
 
     def test_batches_are_bounded_in_bytes(self) -> None:
-        watched, node = self.watch(), self.follower
+        spy, node = self.watch(), self.follower
         limit = node._node.config.max_payload_bytes
         text = "x" * (limit // 3 - 100)
         results = self.cluster.result(node.propose_many([["set", "x", text]] * 9))
         self.assertEqual(results, [None] + [text] * 8)
-        self.assertEqual(watched.sizes, [3, 3, 3])
-        self.assertLessEqual(max(watched.bytes), limit)
+        self.assertEqual(spy.sizes, [3, 3, 3])
+        self.assertLessEqual(max(spy.bytes), limit)
 
-    def test_full_queue_refuses_at_once(self) -> None:
-        """A-28: what waits for the leader counts like everything that waits."""
+    def test_full_queue_refuses_proposals_immediately(self) -> None:
+        """Proposals that wait to be forwarded count towards ``max_pending_proposals`` (A-28)."""
         _ = self.hold(self.watch())
         node = self.follower
         proposals = parts(node).proposals
@@ -248,26 +247,26 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(found, {OutcomeUnknown: MAX_FORWARDED, DeadlineExceeded: 300 - MAX_FORWARDED})
         self.cluster.until(lambda: node.metrics().pending_proposals == 0)
 
-    def test_deadlines_in_the_queue_and_on_the_way(self) -> None:
-        """J-44: what was not sent is definite, what was sent is unknown; each at its own time."""
+    def test_timeout_is_definite_if_queued_and_unknown_if_sent(self) -> None:
+        """Each proposal expires at its own deadline (J-44)."""
         held, node = self.hold(self.watch()), self.follower
         sent = node.propose(["set", "x", 1], timeout=20.0)
         short = node.propose(["set", "x", 1], timeout=0.5)
         self.cluster.run(0.1)
         queued = node.propose(["set", "x", 2], timeout=0.3)
-        patient = node.propose(["set", "x", 3], timeout=20.0)
+        long_lived = node.propose(["set", "x", 3], timeout=20.0)
         self.cluster.error(queued, DeadlineExceeded, 0.4)
         self.cluster.error(short, OutcomeUnknown, 0.4)
-        self.assertNoResult(patient)
+        self.assertNoResult(long_lived)
         held.errback(Overloaded("a queue", 5))
         self.cluster.error(sent, Overloaded)
-        self.assertIsNone(self.cluster.result(patient))
+        self.assertIsNone(self.cluster.result(long_lived))
         self.assertEqual(node.metrics().pending_proposals, 0)
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"x": 3}] * 3)
 
-    def test_leader_dies_with_a_batch(self) -> None:
-        """J-42, J-44: what was sent is unknown, the rest goes to the next leader or is definitely refused."""
+    def test_leader_crash_makes_only_the_sent_batch_unknown(self) -> None:
+        """The other proposals go to the next leader or are definitely refused (J-42, J-44)."""
         node, dead = self.follower, self.lead
         waiting = [node.propose(["add", "n", 1], timeout=10.0) for _ in range(1000)]
         self.cluster.clock.pump([0.001] * 3)
@@ -283,8 +282,7 @@ class ForwardingTests(NodeTestCase):
         self.assertLessEqual(done, kinds[int] + kinds[OutcomeUnknown])
         self.assertEqual(node.metrics().pending_proposals, 0)
 
-    def test_next_leader_gets_what_waits(self) -> None:
-        """A leader that never answers holds back nobody once there is another."""
+    def test_queued_proposals_go_to_new_leader_if_old_one_does_not_respond(self) -> None:
         old, node = self.lead, self.follower
         held = self.hold(self.watch())
         stuck = node.propose(["set", "x", 1], timeout=60.0)
@@ -298,7 +296,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.error(stuck, InvalidMessage)
 
     def test_batch_of_another_term_is_refused(self) -> None:
-        """H-88: a request that was delayed until the same node leads again must not come after later ones."""
+        """A request that was delayed until the same node leads again must not be applied after later ones (H-88)."""
         envelope = envelope_from(self.follower, self.lead)
         proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),) * 2
         for term in (self.lead.metrics().term - 1, self.lead.metrics().term + 1):
@@ -306,8 +304,8 @@ class ForwardingTests(NodeTestCase):
             reply: Any = self.cluster.result(waiting)
             self.assertEqual([each.error for each in reply.outcomes], ["not_leader"] * 2)
 
-    def test_delivered_twice(self) -> None:
-        """J-42, J-43: a network that delivers every request twice, late, does nothing twice."""
+    def test_duplicated_requests_are_applied_only_once(self) -> None:
+        """The network delivers every request twice, with a random delay (J-42, J-43)."""
         self.cluster.network.default.duplicate = 1.0
         self.cluster.network.default.delay = (0.001, 0.1)
         node = self.follower
@@ -323,8 +321,8 @@ class ForwardingTests(NodeTestCase):
         self.cluster.settle()
         self.assertLessEqual(self.cluster.states()[0]["n"], 60)
 
-    def test_replay_after_many_others(self) -> None:
-        """J-42: a copy is recognized however late it comes, whatever members and others have sent since."""
+    def test_duplicate_is_detected_after_many_other_requests(self) -> None:
+        """A duplicate is recognized however late it arrives, whatever other requests came in between (J-42)."""
         envelope, term = envelope_from(self.follower, self.lead), self.lead.metrics().term
 
         def send(envelope: Envelope, oldest: int, number: int, payload: bytes = b"\xff") -> str:
@@ -335,16 +333,16 @@ class ForwardingTests(NodeTestCase):
         command = self.lead._types.encode_request(["add", "n", 1])
         self.assertEqual("", send(envelope, 1, 1, command))
         for n in range(1030):
-            stranger = replace(envelope, sender_id=100 + n, sender_incarnation=n.to_bytes(16, "big"))
-            self.assertEqual("invalid_message", send(stranger, 1, 1, command))
+            non_member = replace(envelope, sender_id=100 + n, sender_incarnation=n.to_bytes(16, "big"))
+            self.assertEqual("invalid_message", send(non_member, 1, 1, command))
             self.assertEqual("conversion", send(envelope, n + 2, n + 2))
         self.assertEqual("outcome_unknown", send(envelope, 1, 1, command))
         self.assertEqual("conversion", send(envelope, 2000, 2000))
-        self.assertEqual("outcome_unknown", send(envelope, 1500, 1999, command))  # nobody waits for it any more
+        self.assertEqual("outcome_unknown", send(envelope, 1500, 1999, command))  # the sender no longer waits for it
         self.assertEqual(1, self.lead.machine.state["n"])
 
-    def test_what_is_remembered_is_bounded(self) -> None:
-        """Also while one request waits for a day and the leader never gets it."""
+    def test_duplicate_filter_uses_bounded_memory(self) -> None:
+        """The bound holds even if the oldest pending request never reaches the leader."""
         seen = DuplicateFilter(1, HardState())
         run_id = RunId(1, b"l" * 8)
         for number in range(2, 5000):
@@ -354,20 +352,22 @@ class ForwardingTests(NodeTestCase):
         self.assertTrue(seen.known(2, run_id, ProposeRequest(1, 1, 1, ())))
         self.assertFalse(seen.known(2, run_id, ProposeRequest(1, 1, 5000, ())))
 
-    def test_leader_that_starts_again(self) -> None:
-        """J-44: it says that it does not run, and may have taken another copy of the request when it did."""
+    def test_node_stopped_response_from_leader_is_an_unknown_outcome(self) -> None:
+        """The leader may have accepted a duplicate of the request before it stopped (J-44)."""
         self.watch().answer = lambda _: fail(NodeStopped())
         self.cluster.error(self.follower.propose(["set", "a", 1]), OutcomeUnknown)
 
-    def test_sender_that_is_removed_meanwhile(self) -> None:
-        """J-42, J-44: it is told so, and another copy of the request may have come before it was removed."""
+    def test_node_removed_response_from_leader_is_an_unknown_outcome(self) -> None:
+        """A duplicate of the request may have been accepted before the sender was removed (J-42, J-44)."""
         node = self.follower
         self.watch().answer = lambda _: fail(NodeRemoved(node.node_id))
         self.cluster.error(node.propose(["set", "a", 1]), OutcomeUnknown)
         self.assertIsInstance(self.cluster.result(node.when_stopped()), NodeRemoved)
 
-    def test_second_copy_after_a_restart(self) -> None:
-        """J-42, J-44: whoever may have taken the first copy in before it started again does not call it undone."""
+    def test_request_from_before_leader_restart_has_unknown_outcome(self) -> None:
+        """The leader may have accepted a duplicate before its restart, so a definite failure would be wrong (J-42,
+        J-44).
+        """
         old = self.lead
         term = old.metrics().term
         envelope = envelope_from(self.follower, old)
@@ -378,8 +378,8 @@ class ForwardingTests(NodeTestCase):
             reply: Any = self.cluster.result(again.handle(envelope, ProposeRequest(asked, 1, 1, proposals)))
             self.assertEqual([each.error for each in reply.outcomes], [error])
 
-    def test_second_copy_has_an_unknown_outcome_after_the_leader_has_stepped_down(self) -> None:
-        """J-42, J-44: ``not_leader`` would tell the sender that the command was not executed."""
+    def test_duplicate_has_unknown_outcome_after_leader_has_stepped_down(self) -> None:
+        """``not_leader`` would mean that the command was not executed (J-42, J-44)."""
         old = self.lead
         envelope = envelope_from(self.follower, old)
         proposal = ForwardedProposal(old._types.encode_request(["add", "n", 1]), 1, 0, 0, 1000, False)
@@ -390,8 +390,8 @@ class ForwardingTests(NodeTestCase):
         reply: Any = self.cluster.result(old.handle(envelope, request))
         self.assertEqual([each.error for each in reply.outcomes], ["outcome_unknown"])
 
-    def test_follower_stops(self) -> None:
-        """J-45: what was sent is unknown, what waited did not happen; all end."""
+    def test_follower_shutdown_completes_every_forwarded_proposal(self) -> None:
+        """Those that were sent have an unknown outcome, and those still queued fail definitely (J-45)."""
         node = self.follower
         self.cluster.network.cut(node.address, self.lead.address)
         waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(2000)]
@@ -400,12 +400,12 @@ class ForwardingTests(NodeTestCase):
         found = outcomes(self.cluster, waiting, 10.0)
         self.cluster.result(stopping)
         kinds = [type(each) for each in found]
-        sent = 4 * MAX_FORWARDED  # a batch in each shortest election timeout
+        sent = 4 * MAX_FORWARDED  # one batch per minimum election timeout
         self.assertEqual(Counter(kinds[:sent]), {OutcomeUnknown: sent})
         self.assertEqual(Counter(kinds[sent:]), {NodeStopped: 2000 - sent})
 
-    def test_leader_stops(self) -> None:
-        """J-44: each ends, and the node that forwarded goes on."""
+    def test_leader_shutdown_completes_every_forwarded_proposal(self) -> None:
+        """The outcomes agree with the state, and the follower keeps running (J-44)."""
         node = self.follower
         waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(1000)]
         self.cluster.clock.advance(0)
@@ -418,37 +418,37 @@ class ForwardingTests(NodeTestCase):
         self.assertGreaterEqual(node.machine.state.get("n", 0), found[int])
         self.assertLessEqual(node.machine.state.get("n", 0), found[int] + found[OutcomeUnknown])
 
-    def test_a_refusal_is_definite_only_if_no_copy_of_the_request_can_succeed(self) -> None:
-        """J-44: who answers at an address, and whom that node trusts, can change between two copies."""
-        watched, node = self.watch(), self.follower
-        for error, told in (
+    def test_refusal_is_definite_only_if_no_duplicate_could_succeed(self) -> None:
+        """The node at an address, and the peers it trusts, can change between two deliveries of a request (J-44)."""
+        spy, node = self.watch(), self.follower
+        for error, expected in (
             (InvalidMessage("no"), InvalidMessage),
             (TargetMismatch(1, 2), OutcomeUnknown),
             (ClusterMismatch("ours", "theirs"), OutcomeUnknown),
             (PeerRefused("it may be a copy"), OutcomeUnknown),
             (SenderUnconfirmed(2, "it does not answer"), OutcomeUnknown),
         ):
-            self.hold(watched).errback(error)
-            self.cluster.error(node.propose(["set", "x", 1]), told)
+            self.hold(spy).errback(error)
+            self.cluster.error(node.propose(["set", "x", 1]), expected)
 
-    def test_wrong_reply_is_an_unknown_outcome(self) -> None:
+    def test_reply_with_wrong_number_of_outcomes_is_an_unknown_outcome(self) -> None:
         held = self.hold(self.watch())
         waiting = [self.follower.propose(["set", "x", n]) for n in range(2)]
         held.callback(ProposeReply((ForwardedOutcome("", b"\xf6", 9),)))
         self.assertEqual({type(each) for each in outcomes(self.cluster, waiting)}, {OutcomeUnknown})
 
-    def test_strange_conversion_concerns_one_proposal(self) -> None:
-        """An exception that nobody foresaw refuses one of them, and stops no node."""
+    def test_unexpected_decoding_error_fails_only_its_own_proposal(self) -> None:
+        """The leader keeps running and applies the rest of the batch."""
         types = self.lead._types
         decode = types.decode_request
 
-        def strange(payload: bytes) -> Any:
+        def faulty_decode(payload: bytes) -> Any:
             command = decode(payload)
             if command == ["set", "x", "bad"]:
                 raise RuntimeError("strange")
             return command
 
-        self.patch(types, "decode_request", strange)
+        self.patch(types, "decode_request", faulty_decode)
         first, second, third = self.cluster.result(
             self.follower.propose_many([["set", "x", 1], ["set", "x", "bad"], ["set", "x", 2]])
         )
@@ -457,8 +457,8 @@ class ForwardingTests(NodeTestCase):
         self.assertIn("strange", second.detail)
         self.assertTrue(self.lead.is_leader)
 
-    def test_results_that_exceed_a_reply(self) -> None:
-        """A-28: what does not fit is said to be done, with what did fit beside it."""
+    def test_results_that_exceed_reply_size_are_reported_as_unavailable(self) -> None:
+        """All commands are applied, and the results that fit are returned (A-28)."""
         size = MAX_OUTCOME_BYTES // 3
 
         def big(state: dict[str, Any], command: Any) -> str:
@@ -473,8 +473,8 @@ class ForwardingTests(NodeTestCase):
         cluster.settle()
         self.assertEqual(cluster.states(), [{"n": 4}] * 3)
 
-    def test_forwarded_operations_are_bounded(self) -> None:
-        """A-28: a leader carries out 64 at a time for others."""
+    def test_leader_limits_concurrent_forwarded_operations(self) -> None:
+        """It executes at most 64 at a time for other nodes (A-28)."""
         envelope = envelope_from(self.follower, self.lead)
         forever: list[Deferred[Any]] = []
 
@@ -506,7 +506,7 @@ class PipelineTests(NodeTestCase):
         self.cluster.settle()
         self.cluster.network.default.delay = (0.04, 0.04)
         self.node = self.follower
-        self.watched = Watched(self.cluster, self.lead)
+        self.spy = ForwardSpy(self.cluster, self.lead)
 
     def propose(self, count: int, first: int = 0) -> list[Deferred[Any]]:
         """Propose 100 commands a second."""
@@ -529,7 +529,7 @@ class PipelineTests(NodeTestCase):
     def errors(self, *replies: Deferred[Any]) -> list[str]:
         return [each.outcomes[0].error for each in outcomes(self.cluster, list(replies), 0.5)]
 
-    def test_each_write_takes_two_round_trips(self) -> None:
+    def test_pipelined_write_takes_two_round_trips(self) -> None:
         clock, took = self.cluster.clock, list[float]()
         for _ in range(60):
             _ = self.node.propose(["set", "x", 1]).addCallback(
@@ -540,25 +540,25 @@ class PipelineTests(NodeTestCase):
         self.assertEqual(len(took), 60)
         self.assertLess(max(took), 0.2)
 
-    def test_batches_that_overtake_each_other_are_all_applied_in_order(self) -> None:
+    def test_reordered_batches_are_applied_in_order(self) -> None:
         self.cluster.network.default.delay = (0.001, 0.15)
         self.assertEqual(outcomes(self.cluster, self.propose(100)), [None, *range(99)])
-        self.assertGreater(self.watched.peak, 4)
+        self.assertGreater(self.spy.peak, 4)
 
-    def test_limits_of_a_silent_leader(self) -> None:
-        self.watched.answer = lambda _: Deferred()
+    def test_batches_in_flight_are_limited_if_leader_does_not_respond(self) -> None:
+        self.spy.answer = lambda _: Deferred()
         waiting = self.propose(120)
-        self.assertEqual(self.watched.peak, 32)
+        self.assertEqual(self.spy.peak, 32)
         _ = outcomes(self.cluster, waiting)
 
-    def test_no_batch_follows_a_large_one(self) -> None:
+    def test_no_batch_is_sent_while_a_large_one_is_in_flight(self) -> None:
         large = self.node.propose(["set", "y", "v" * 100_000])
         self.cluster.clock.advance(0)
         _ = outcomes(self.cluster, [large, *self.propose(5)])
-        self.assertEqual((self.watched.sizes, self.watched.peak), ([1, 5], 1))
+        self.assertEqual((self.spy.sizes, self.spy.peak), ([1, 5], 1))
 
-    def test_transfer_of_leadership_fails_no_write(self) -> None:
-        """All batches in flight are refused, and go to the next leader in their order."""
+    def test_leadership_transfer_fails_no_write(self) -> None:
+        """The old leader refuses the batches in flight, and they are sent to the new leader in order."""
         target = next(each for each in self.cluster.followers() if each is not self.node)
         waiting = self.propose(30)
         transfer = self.lead.transfer_leadership(target.node_id)
@@ -566,17 +566,17 @@ class PipelineTests(NodeTestCase):
         self.cluster.result(transfer)
         self.assertEqual(outcomes(self.cluster, waiting), [None, *range(89)])
 
-    def test_refused_batch_is_not_sent_after_a_later_one(self) -> None:
-        """Whichever of the two replies comes first."""
+    def test_refused_batch_is_not_resent_after_a_later_one(self) -> None:
+        """This holds whichever of the two replies arrives first."""
         not_leader = ForwardedOutcome(*encode_forwarded_error(NotLeader()), 0)
         for delay in (0.0, 0.3):
             refusal: Deferred[RpcReply] = Deferred()
 
             def refuse_once(_: ProposeRequest, refusal: Deferred[RpcReply] = refusal) -> Deferred[RpcReply]:
-                self.watched.answer = None
+                self.spy.answer = None
                 return refusal
 
-            self.watched.answer = refuse_once
+            self.spy.answer = refuse_once
             self.patch(parts(self.lead).requests._forwarded, "_must_wait", lambda *_: False)
             self.cluster.run(0.3)
             waiting = self.propose(1)
@@ -586,14 +586,14 @@ class PipelineTests(NodeTestCase):
             self.assertIsInstance(outcomes(self.cluster, waiting)[0], NotLeader)
             self.assertEqual(self.lead.machine.state["x"], 2)
 
-    def test_early_batch_waits_for_a_limited_time(self) -> None:
+    def test_out_of_order_batch_waits_for_a_limited_time(self) -> None:
         second = self.send(2)
         self.cluster.run(self.lead._node.config.control_timeout - 0.1)
         self.assertNotIn("x", self.lead.machine.state)
         self.assertEqual(self.errors(second), [""])
         self.assertEqual(self.errors(self.send(1)), ["outcome_unknown"])
 
-    def test_copy_of_a_waiting_batch(self) -> None:
+    def test_duplicate_of_waiting_batch_has_unknown_outcome(self) -> None:
         self.assertEqual(self.errors(self.send(2), self.send(2), self.send(1)), ["", "outcome_unknown", ""])
 
     def test_number_of_waiting_batches_is_limited(self) -> None:
@@ -602,20 +602,20 @@ class PipelineTests(NodeTestCase):
     def test_size_of_waiting_batches_is_limited(self) -> None:
         self.assertEqual(self.errors(*(self.send(number, padding=600_000) for number in (2, 3, 4))), [""] * 3)
 
-    def test_waiting_batch_of_a_sender_that_restarts(self) -> None:
-        """It must not make the leader forget what the new run has sent."""
+    def test_waiting_batch_is_dropped_when_its_sender_restarts(self) -> None:
+        """The old batch must not make the leader forget what the sender has sent since its restart."""
         old, run_id = self.send(2), RunId(99, b"n" * 8)
         self.assertEqual(self.errors(self.send(1, sender_run_id=run_id)), [""])
         self.cluster.error(old, OutcomeUnknown)
         self.assertEqual(self.errors(self.send(1, sender_run_id=run_id)), ["outcome_unknown"])
 
-    def test_leader_stops_with_a_waiting_batch(self) -> None:
+    def test_waiting_batch_fails_when_leader_stops(self) -> None:
         waiting = self.send(2)
         self.lead._node.lifecycle.abort()
         self.cluster.error(waiting, NodeStopped, 0.1)
 
-    def test_next_leader_does_not_wait_for_a_batch_to_the_last(self) -> None:
-        self.watched.answer = lambda _: Deferred()
+    def test_write_to_new_leader_does_not_wait_for_batch_sent_to_old_leader(self) -> None:
+        self.spy.answer = lambda _: Deferred()
         [stuck] = self.propose(1)
         target = next(each for each in self.cluster.followers() if each is not self.node)
         self.cluster.result(self.lead.transfer_leadership(target.node_id))

@@ -1,4 +1,4 @@
-"""Work for the leader runs only in the terms that a node leads, and proposes only there."""
+"""``while_leader`` runs work only while the node is the leader, and the work can propose only in that term."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ class LeaderWorkTestCase(NodeTestCase):
         super().setUp()
         self.cluster.settle()
 
-    def everywhere(self) -> Work:
+    def start_on_all_nodes(self) -> Work:
         work = Work()
         for node in self.cluster.nodes.values():
             node.while_leader(work)
         return work
 
     def lead_again(self) -> None:
-        """Let the leader lose its leadership, and get it back."""
+        """Transfer leadership away from the leader and back to it."""
         self.cluster.result(self.lead.transfer_leadership())
         self.cluster.result(self.cluster.leader().transfer_leadership(self.lead.node_id))
         self.cluster.leader()
@@ -59,17 +59,17 @@ class LeaderWorkTestCase(NodeTestCase):
 
 
 class StartAndEndTests(LeaderWorkTestCase):
-    def test_it_follows_the_leadership(self) -> None:
-        work, first = self.everywhere(), self.lead.metrics().term
+    def test_work_runs_only_on_current_leader(self) -> None:
+        work, first = self.start_on_all_nodes(), self.lead.metrics().term
         self.assertEqual(list(work.running), [self.lead.node_id])
         self.lead_again()
         self.assertEqual(list(work.running), [self.lead.node_id])
         self.assertEqual([each.term for each in work.started], [first, first + 1, first + 2])
 
-    def test_it_starts_after_all_earlier_entries_are_applied(self) -> None:
-        work = self.everywhere()
+    def test_work_starts_after_all_earlier_entries_are_applied(self) -> None:
+        work = self.start_on_all_nodes()
         self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 3))
-        self.assertEqual(self.follower.machine.state, {}, "the followers have not heard of the commit")
+        self.assertEqual(self.follower.machine.state, {}, "the followers do not know of the commit yet")
         for node in self.cluster.followers():
             parts(node).applier.pause()
         self.cluster.crash(self.lead.node_id)
@@ -80,13 +80,13 @@ class StartAndEndTests(LeaderWorkTestCase):
         self.cluster.until(lambda: len(work.started) == 2)
         self.assertEqual(work.states[1], {"n": 3})
 
-    def test_a_leader_that_is_cut_off_cancels_it(self) -> None:
-        work = self.everywhere()
+    def test_work_is_cancelled_when_isolated_leader_steps_down(self) -> None:
+        work = self.start_on_all_nodes()
         self.cluster.isolate(self.lead)
         self.cluster.until(lambda: not self.lead.is_leader)
         self.assertNotIn(self.lead.node_id, work.running)
 
-    def test_work_that_returns_is_done_for_its_term(self) -> None:
+    def test_work_that_returns_runs_once_per_term(self) -> None:
         async def once(_node: ConsensusNode, leadership: Leadership) -> None:
             await leadership.propose(["add", "n", 1])
 
@@ -96,7 +96,7 @@ class StartAndEndTests(LeaderWorkTestCase):
         self.cluster.run(5.0)
         self.assertEqual(self.cluster.states(), [{"n": 2}] * 3)
 
-    def test_it_can_be_removed(self) -> None:
+    def test_removed_work_is_cancelled_and_not_restarted(self) -> None:
         work = Work()
         remove = self.lead.while_leader(work)
         remove()
@@ -104,7 +104,7 @@ class StartAndEndTests(LeaderWorkTestCase):
         self.lead_again()
         self.assertEqual((len(work.started), work.running), (1, {}))
 
-    def test_it_ends_with_the_node(self) -> None:
+    def test_work_is_cancelled_when_node_stops(self) -> None:
         cluster, work = NodeCluster(self), Work()
         node = cluster.make(1)
         node.while_leader(work)
@@ -130,12 +130,12 @@ class StartAndEndTests(LeaderWorkTestCase):
 class ProposeTests(LeaderWorkTestCase):
     def setUp(self) -> None:
         super().setUp()
-        [self.leadership] = self.everywhere().started
+        [self.leadership] = self.start_on_all_nodes().started
 
-    def test_a_result(self) -> None:
+    def test_leadership_propose_returns_result(self) -> None:
         self.assertEqual(self.cluster.result(self.leadership.propose(["add", "n", 2])), 2)
 
-    def test_it_is_not_forwarded_and_does_not_outlive_its_term(self) -> None:
+    def test_leadership_propose_fails_after_its_term_has_ended(self) -> None:
         self.cluster.result(self.lead.transfer_leadership())
         self.cluster.error(self.leadership.propose(["add", "n", 1]), NotLeader)
         self.lead_again()
@@ -143,7 +143,7 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{}] * 3)
 
-    def test_it_does_not_wait_during_a_transfer(self) -> None:
+    def test_leadership_propose_fails_immediately_during_transfer(self) -> None:
         target = self.follower
         self.cluster.isolate(target)
         transfer = self.lead.transfer_leadership(target.node_id)
@@ -153,9 +153,11 @@ class ProposeTests(LeaderWorkTestCase):
         self.assertEqual(list(parts(self.lead).forwards._waiting), [ordinary])
         self.cluster.error(transfer)
         self.cluster.result(ordinary)
-        self.assertEqual(self.cluster.result(self.leadership.propose(["add", "own", 1])), 1, "the term goes on")
+        self.assertEqual(
+            self.cluster.result(self.leadership.propose(["add", "own", 1])), 1, "the leadership is still valid"
+        )
 
-    def test_a_command_that_is_still_queued_does_not_get_into_a_later_term(self) -> None:
+    def test_queued_command_is_not_appended_in_a_later_term(self) -> None:
         held = self.patch(parts(self.lead).proposals, "_take_batch", list)
         proposal = self.leadership.propose(["add", "own", 1], timeout=600)
         outcomes: list[Failure] = []
@@ -166,7 +168,7 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.settle()
         self.assertEqual(([each.type for each in outcomes], self.cluster.states()), ([NotLeader], [{}] * 3))
 
-    def test_work_that_waits_for_an_appended_command_gets_an_unknown_outcome_and_is_then_cancelled(self) -> None:
+    def test_work_gets_unknown_outcome_for_appended_command_before_cancellation(self) -> None:
         errors: list[type] = []
 
         async def work(_node: ConsensusNode, leadership: Leadership) -> None:
@@ -181,7 +183,7 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.until(lambda: not self.lead.is_leader)
         self.assertEqual(errors, [OutcomeUnknown, CancelledError])
 
-    def test_a_loop_that_ignores_errors_cannot_block_the_reactor(self) -> None:
+    def test_work_that_ignores_errors_cannot_block_reactor(self) -> None:
         attempts: list[None] = []
 
         async def work(_node: ConsensusNode, leadership: Leadership) -> None:
@@ -196,8 +198,8 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.until(lambda: not self.lead.is_leader)
         self.assertEqual(len(attempts), 1)
 
-    def test_a_loop_that_ignores_even_its_cancellation_waits_between_attempts(self) -> None:
-        """First during a transfer, then after its term, and then on a stopped node."""
+    def test_work_that_ignores_cancellation_is_delayed_between_attempts(self) -> None:
+        """The attempts fail during a transfer, then after the term has ended, and then on a stopped node."""
         times: list[float] = []
 
         async def work(_node: ConsensusNode, leadership: Leadership) -> None:
@@ -213,14 +215,14 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.until(lambda: len(times) == 1000, seconds=60)
         self.assertLess(max(map(times.count, times)), 5)
 
-    def test_an_immediate_refusal_arrives_in_a_later_turn(self) -> None:
+    def test_immediate_refusal_is_delivered_in_later_reactor_turn(self) -> None:
         refused = self.leadership.propose(object())
         self.assertNoResult(refused)
         self.cluster.error(refused, ConversionError)
 
 
 class FailureTests(LeaderWorkTestCase):
-    def test_an_exception_is_shown_and_the_work_starts_again(self) -> None:
+    def test_failed_work_is_reported_and_restarted(self) -> None:
         work, attempts = Work(), list[float]()
 
         async def faulty(node: ConsensusNode, leadership: Leadership) -> None:
@@ -238,12 +240,12 @@ class FailureTests(LeaderWorkTestCase):
         self.cluster.run(61.0, step=0.1)
         self.assertEqual(failing_tasks(self.lead), {})
 
-    def test_a_refusal_in_a_healthy_term_is_a_failure(self) -> None:
+    def test_domain_error_in_work_is_reported_as_failure(self) -> None:
         self.lead.while_leader(lambda _, leadership: leadership.propose(["fail", "no"]))
         self.cluster.until(lambda: bool(failing_tasks(self.lead)))
         self.assertEqual(len(self.flushLoggedErrors(ConsensusError)), 1)
 
-    def test_errors_at_the_end_of_the_leadership_are_no_failures(self) -> None:
+    def test_errors_caused_by_losing_leadership_are_not_reported(self) -> None:
         async def busy(_node: ConsensusNode, leadership: Leadership) -> None:
             while True:
                 await gatherResults([leadership.propose(["add", "n", 1])], consumeErrors=True)

@@ -1,4 +1,4 @@
-"""Impossible arguments and too many requests are refused, and stop nothing."""
+"""Invalid timeouts and excess requests are refused without stopping the node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,19 @@ from zlayer_consensus.raft import ReadIndexReply, ReadIndexRequest, RunId
 
 from ...kits.node_cluster import NodeTestCase, envelope_from
 
-IMPOSSIBLE: tuple[Any, ...] = (float("inf"), float("nan"), -float("inf"), 0, -1.0, 86_401, 1e300, True, "5", b"5", [1])
+INVALID_TIMEOUTS: tuple[Any, ...] = (
+    float("inf"),
+    float("nan"),
+    -float("inf"),
+    0,
+    -1.0,
+    86_401,
+    1e300,
+    True,
+    "5",
+    b"5",
+    [1],
+)
 
 OPERATIONS: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]] = {
     "propose": lambda node, timeout: node.propose(["set", "key", 1], timeout=timeout),
@@ -36,12 +48,12 @@ OPERATIONS: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]] = {
 
 
 class TimeoutTests(NodeTestCase):
-    def test_impossible_timeouts(self) -> None:
-        """H-87: each operation refuses them with a failed Deferred, at a leader and at a follower; nothing stays."""
+    def test_every_operation_refuses_invalid_timeouts(self) -> None:
+        """Leader and follower both return a failed Deferred, and nothing stays pending (H-87)."""
         before = self.lead.metrics()
         for node in (self.lead, self.follower):
             for name, operation in OPERATIONS.items():
-                for timeout in IMPOSSIBLE:
+                for timeout in INVALID_TIMEOUTS:
                     with self.subTest(f"{name}, {timeout!r}"):
                         error = self.failureResultOf(operation(node, timeout), ValueError).value
                         self.assertIn(repr(timeout), str(error))
@@ -51,7 +63,7 @@ class TimeoutTests(NodeTestCase):
             metrics = node.metrics()
             self.assertEqual((metrics.stopped, metrics.pending_proposals, metrics.pending_reads), (False, 0, 0))
 
-    def test_longest_and_shortest(self) -> None:
+    def test_longest_and_shortest_valid_timeouts_are_accepted(self) -> None:
         for node in (self.lead, self.follower):
             for timeout in (86_400, 86_400.0, 1, None):
                 self.cluster.result(node.propose(["set", "key", 1], timeout=timeout))
@@ -61,13 +73,13 @@ class TimeoutTests(NodeTestCase):
 
 
 class CallerTests(NodeTestCase):
-    def test_strangers_leave_room_for_members(self) -> None:
-        """A leader answers lazy reads with its next heartbeats. One stream can bring thousands before that."""
+    def test_reads_from_non_member_cannot_crowd_out_members(self) -> None:
+        """Lazy reads wait for the next heartbeat, and one stream can deliver thousands of them before then."""
         self.cluster.settle()
         envelope = envelope_from(self.follower, self.lead)
-        stranger = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_run_id=RunId(1, b"stranger"))
+        non_member = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_run_id=RunId(1, b"stranger"))
         term = self.lead.metrics().term
-        reads = [self.lead.handle(stranger, ReadIndexRequest(term, number, lazy=True)) for number in range(5000)]
+        reads = [self.lead.handle(non_member, ReadIndexRequest(term, number, lazy=True)) for number in range(5000)]
         self.failureResultOf(reads.pop(), Overloaded)
         read = self.lead.handle(envelope, ReadIndexRequest(term, 1))
         self.assertIsInstance(self.cluster.result(read), ReadIndexReply)

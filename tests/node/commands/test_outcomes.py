@@ -1,4 +1,4 @@
-"""Every operation ends: result, definite failure, or unknown outcome."""
+"""Every operation ends with a result, a definite failure or an unknown outcome."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from ...kits.node_cluster import NodeTestCase, envelope_from
 
 
 class UnknownOutcomeTests(NodeTestCase):
-    def test_deadline_after_append(self) -> None:
-        """H-87, J-44: the entry is in the log and may still be committed."""
+    def test_timeout_after_append_is_an_unknown_outcome(self) -> None:
+        """The entry is in the log and may still be committed (H-87, J-44)."""
         self.cluster.isolate(self.lead)
         waiting = self.lead.propose(["set", "a", 1], timeout=0.5)
         self.cluster.error(waiting, OutcomeUnknown, seconds=0.6)
@@ -27,8 +27,8 @@ class UnknownOutcomeTests(NodeTestCase):
         self.assertEqual(self.cluster.states(), [{"a": 1}] * 3)
         self.assertEqual(self.lead.metrics().pending_proposals, 0)
 
-    def test_overwritten_proposal_is_definitely_not_done(self) -> None:
-        """J-44, J-45: another leader's entry applied in its place is a definite refusal."""
+    def test_overwritten_proposal_fails_definitely(self) -> None:
+        """Once another leader's entry is applied at its index, the proposal can never be committed (J-44, J-45)."""
         old = self.lead
         self.cluster.isolate(old)
         waiting = old.propose(["set", "a", "lost"], timeout=60.0)
@@ -40,8 +40,8 @@ class UnknownOutcomeTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"b": 1}] * 3)
 
-    def test_truncated_proposals_give_their_place_back(self) -> None:
-        """J-45: entries that are gone from the log hold no place any more once nobody waits for them."""
+    def test_truncated_proposals_release_their_queue_slots(self) -> None:
+        """A slot is freed once the entry is gone from the log and no caller waits for it (J-45)."""
         old = self.lead
         self.cluster.isolate(old)
         waiting = [old.propose(["set", "a", n], timeout=timeout) for n, timeout in enumerate([0.5, 0.5, 20.0])]
@@ -57,8 +57,8 @@ class UnknownOutcomeTests(NodeTestCase):
         self.assertIsNone(self.cluster.result(old.propose(["set", "b", 1])))
         self.assertEqual(old.metrics().pending_proposals, 0)
 
-    def test_proposal_that_a_successor_commits_succeeds(self) -> None:
-        """The old leader lost its office but not the entry: the result comes all the same."""
+    def test_proposal_committed_by_next_leader_succeeds(self) -> None:
+        """The old leader lost its leadership but not the entry, so it still gets the result."""
         old = self.lead
         follower = self.follower
         third = next(i for i in self.ids if i not in (old.node_id, follower.node_id))
@@ -73,7 +73,7 @@ class UnknownOutcomeTests(NodeTestCase):
         self.cluster.network.heal()
         self.assertEqual(self.cluster.result(waiting), 1)
 
-    def test_cancelling_gives_up_waiting_not_the_proposal(self) -> None:
+    def test_cancelling_does_not_undo_an_appended_proposal(self) -> None:
         waiting = self.lead.propose(["set", "a", 1])
         self.cluster.clock.advance(0)
         waiting.cancel()
@@ -82,23 +82,23 @@ class UnknownOutcomeTests(NodeTestCase):
         self.assertEqual(self.cluster.states(), [{"a": 1}] * 3)
         self.assertEqual(self.lead.metrics().pending_proposals, 0)
 
-    def test_cancelled_before_it_went_anywhere(self) -> None:
+    def test_cancelling_a_queued_proposal_releases_its_slot(self) -> None:
         waiting = self.lead.propose(["set", "a", 1])
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
         self.cluster.run(0.5)
         self.assertEqual(self.lead.metrics().pending_proposals, 0)
 
-    def test_no_leader_is_a_definite_refusal(self) -> None:
-        """J-42: nothing was sent, nothing happened."""
+    def test_proposal_without_leader_fails_definitely(self) -> None:
+        """Nothing was sent, so the command cannot have been executed (J-42)."""
         node = self.follower
         self.cluster.isolate(node)
         self.cluster.until(lambda: node.leader_id is None)
         error = self.cluster.error(node.propose(["set", "a", 1]), NotLeader)
         self.assertIsNone(error.leader_id)
 
-    def test_forwarded_and_not_answered_is_unknown(self) -> None:
-        """J-42: the request arrived, the reply got lost; it is not sent again."""
+    def test_lost_reply_to_forwarded_proposal_is_an_unknown_outcome(self) -> None:
+        """The request arrived, so it must not be sent again (J-42)."""
         node = self.follower
         self.cluster.network.cut(self.lead.address, node.address)
         waiting = node.propose(["add", "n", 1], timeout=1.0)
@@ -108,18 +108,19 @@ class UnknownOutcomeTests(NodeTestCase):
         self.assertEqual(self.lead.machine.state, {"n": 1})
         self.assertEqual(node.metrics().pending_proposals, 0)
 
-    def test_forwarded_to_a_closed_port_is_refused(self) -> None:
-        """J-42: certainly not executed, so a definite failure."""
+    def test_forwarding_to_closed_port_fails_definitely(self) -> None:
+        """The connection was refused, so the command cannot have been executed (J-42)."""
         node = self.follower
-        self.cluster.network.detach(self.lead.address, silent=True)  # its heartbeats go on, so it stays the leader
+        # It keeps sending heartbeats, so it stays the leader.
+        self.cluster.network.detach(self.lead.address, silent=True)
         self.cluster.error(node.propose(["add", "n", 1]), NotLeader)
         self.cluster.network.attach(self.lead.address, self.lead)
 
-    def test_a_forwarded_proposal_makes_one_hop(self) -> None:
-        """A node that no longer leads refuses it, and does not pass it on."""
+    def test_forwarded_proposal_is_not_forwarded_again(self) -> None:
+        """A node that is no longer the leader refuses it."""
         old = self.lead
         node, other = self.cluster.followers()
-        self.cluster.network.cut(other.address, node.address)  # it hears nothing of the new leader
+        self.cluster.network.cut(other.address, node.address)  # it does not learn of the new leader
         self.cluster.result(old.transfer_leadership(other.node_id))
         self.assertEqual(node.leader_id, old.node_id)
         error = self.cluster.error(node.propose(["add", "n", 1]), NotLeader)
@@ -135,8 +136,8 @@ class DeposedTests(NodeTestCase):
         _ = self.lead.handle(envelope_from(node, self.lead), vote).addErrback(lambda _: None)
         self.assertFalse(self.lead.is_leader)
 
-    def test_a_proposal_that_was_not_appended_when_the_leader_stepped_down(self) -> None:
-        """H-33: it definitely did not happen."""
+    def test_proposal_not_appended_before_step_down_fails_definitely(self) -> None:
+        """The command never reached the log (H-33)."""
         waiting = self.lead.propose(["set", "a", 1], forward=False)
         self.depose()
         self.cluster.error(waiting, NotLeader)
@@ -144,8 +145,8 @@ class DeposedTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{}] * 3)
 
-    def test_a_proposal_that_was_appended_when_the_leader_stepped_down(self) -> None:
-        """H-33: it may yet be committed; who cannot wait for that is told so."""
+    def test_proposal_appended_before_step_down_has_unknown_outcome(self) -> None:
+        """The entry may still be committed after the caller's timeout (H-33)."""
         self.cluster.network.partition(*[[self.cluster.address(node_id)] for node_id in self.ids])
         last = self.lead.metrics().last.index
         waiting = self.lead.propose(["set", "a", 1], forward=False, timeout=1.0)
@@ -154,8 +155,8 @@ class DeposedTests(NodeTestCase):
         self.depose()
         self.cluster.error(waiting, OutcomeUnknown)
 
-    def test_an_old_leaders_heartbeat_changes_nothing(self) -> None:
-        """H-33: neither does a deposed leader take the next proposal, nor does anybody take its orders."""
+    def test_heartbeat_from_deposed_leader_is_rejected(self) -> None:
+        """The follower replies with the newer term, and the leader does not change (H-33)."""
         metrics = self.lead.metrics()
         node = self.follower
         envelope = envelope_from(self.lead, node)

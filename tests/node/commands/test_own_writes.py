@@ -34,26 +34,26 @@ class OwnWriteTests(NodeTestCase):
             self.assertEqual(cluster.result(write), number)
             self.assertLess(cluster.clock.seconds() - started, 0.03)
 
-    def test_refused_command_is_applied_when_the_error_arrives(self) -> None:
+    def test_refused_command_is_applied_before_its_error_is_returned(self) -> None:
         node = self.follower
         self.cluster.settle()
         before = node.metrics().last_applied
         write = node.propose(["fail", "no"]).addErrback(lambda each: (each.type, node.metrics().last_applied))
         self.assertEqual(self.cluster.result(write), (DomainError, before + 1))
 
-    def test_result_arrives_after_a_heartbeat_interval_without_the_entry(self) -> None:
+    def test_result_is_returned_after_heartbeat_interval_if_entry_is_missing(self) -> None:
         write = self.waiting_write()
         self.cluster.run(ConsensusConfig().heartbeat_interval)
         self.assertEqual(self.successResultOf(write), 7)
         self.assertEqual((self.follower.machine.state, self.follower.metrics().pending_proposals), ({}, 0))
 
-    def test_result_arrives_at_the_deadline(self) -> None:
+    def test_result_is_returned_at_deadline_if_entry_is_missing(self) -> None:
         write = self.waiting_write(timeout=0.05)
         self.cluster.run(0.02)
         self.assertEqual(self.successResultOf(write), 7)
         self.assertEqual(self.follower.metrics().failed_proposals, 0)
 
-    def test_result_arrives_when_the_node_stops(self) -> None:
+    def test_result_is_returned_at_node_stop_if_entry_is_missing(self) -> None:
         write = self.waiting_write()
         NodeInternals(self.follower).abort()
         self.cluster.clock.advance(0)

@@ -44,7 +44,7 @@ def test_query_sees_acknowledged_writes_and_adds_no_entry() -> None:
         assert cluster.node().metrics().last_applied == last
 
 
-def test_node_that_is_cut_off_answers_only_a_stale_query() -> None:
+def test_isolated_node_serves_only_stale_queries() -> None:
     with Cluster(GROUPS) as cluster:
         old = cluster.leader()
         cluster.partition([old])
@@ -54,7 +54,7 @@ def test_node_that_is_cut_off_answers_only_a_stale_query() -> None:
             cluster.query(Count(), at=old)
 
 
-def test_result_is_a_copy() -> None:
+def test_query_result_is_a_copy_of_the_state() -> None:
     with Cluster(GROUPS) as cluster:
         cluster.propose("ann")
         cluster.query(Members("a")).clear()
@@ -69,7 +69,7 @@ def test_result_is_a_copy() -> None:
         ("count", TypeError, "subclass of Query"),
     ],
 )
-def test_failure_affects_only_its_own_call(query: Any, error: type[Exception], text: str) -> None:
+def test_failing_query_does_not_affect_other_queries(query: Any, error: type[Exception], text: str) -> None:
     with Cluster(GROUPS, 1) as cluster:
         failing, other = cluster.node().query(query), cluster.node().query(Count())
         with pytest.raises(error, match=text):
@@ -77,7 +77,7 @@ def test_failure_affects_only_its_own_call(query: Any, error: type[Exception], t
         assert cluster.wait(other) == 0
 
 
-def test_result_that_comes_later_is_cancelled_at_the_timeout() -> None:
+def test_deferred_query_result_is_cancelled_at_timeout() -> None:
     cancelled: list[object] = []
     application: zc.Application = zc.Application({}, add, query=lambda state, query: Deferred(cancelled.append))
     with Cluster(application, 1) as cluster:

@@ -1,4 +1,4 @@
-"""What callers get of a command and of the state: the same at every node, and their own."""
+"""Results of commands and reads are copies, and are the same whichever node is asked."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from ...kits.node_cluster import NodeCluster, parts
 WHEN = datetime(2024, 2, 29, tzinfo=UTC)
 
 
-class Ours:
-    """What no codec knows."""
+class Unencodable:
+    """A type that no codec supports."""
 
 
 class SoldOut(DomainError):
-    """A refusal with a type of its own."""
+    """A subclass of ``DomainError``."""
 
 
 def apply(state: dict[str, Any], command: Any) -> Any:
-    """Do what the command says; ``state["jobs"]`` is a list of dicts."""
+    """Execute a test command. ``state["jobs"]`` is a list of dicts."""
     jobs = state.setdefault("jobs", [])
     match command:
         case ["add", job]:
@@ -39,11 +39,11 @@ def apply(state: dict[str, Any], command: Any) -> Any:
             return {"when": WHEN, "names": {"a", "b"}, "pair": (1, 2)}
         case ["ours"]:
             jobs.append({"ours": 1})
-            return {"it": [Ours()]}
+            return {"it": [Unencodable()]}
         case ["refuse"]:
             raise SoldOut("sold_out", "none left", {"jobs": jobs, "names": {"a"}})
         case ["refuse strangely"]:
-            raise SoldOut("sold_out", "none left", {"it": Ours()})
+            raise SoldOut("sold_out", "none left", {"it": Unencodable()})
         case ["refuse at length"]:
             raise SoldOut("sold_out", "none left", {"it": [[]] * 20_000})
         case ["count"]:
@@ -64,7 +64,7 @@ def apply(state: dict[str, Any], command: Any) -> Any:
 
 
 class ResultTestCase(SynchronousTestCase):
-    """Three nodes, and every way to ask for a command."""
+    """Three nodes, and every way to propose a command."""
 
     exceptions_are_results = False
 
@@ -77,7 +77,7 @@ class ResultTestCase(SynchronousTestCase):
         self.follower = self.cluster.followers()[0]
 
     def ways(self) -> list[Callable[[Any], Any]]:
-        """Return functions that propose a command: at each node, outside of sessions, within one, and once more."""
+        """Return functions that propose at a leader or a follower: without a session, in one, and as a retry."""
 
         def in_session(node: ConsensusNode, again: ConsensusNode | None) -> Callable[[Any], Any]:
             session = self.cluster.result(self.lead.register_session())
@@ -101,28 +101,27 @@ class ResultTestCase(SynchronousTestCase):
             in_session(follower, lead),
         ]
 
-    def assert_well(self) -> None:
-        """Every node runs, and all have the same state."""
+    def assert_healthy(self) -> None:
+        """Check that every node is running and that all have the same state."""
         self.cluster.settle()
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
         first, second, third = self.cluster.states()
         self.assertEqual((first, first), (second, third))
 
 
-class OwnResultTests(ResultTestCase):
-    """Nobody has the state of a replica in hand."""
+class IsolationTests(ResultTestCase):
+    """No caller gets a reference into a replica's state."""
 
-    def test_the_callers_changes_do_not_reach_the_state(self) -> None:
+    def test_changing_a_result_does_not_change_state(self) -> None:
         for propose in self.ways():
             result = self.cluster.result(propose(["add", {"name": "a"}]))
             result["name"] = "changed"
         everything = self.cluster.result(self.lead.propose(["all"]))
         everything["jobs"].clear()
-        self.assert_well()
+        self.assert_healthy()
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}] * 6})
 
-    def test_the_proposers_request_stays_its_own(self) -> None:
-        """It may change what it has proposed; and what apply stores is not the caller's object."""
+    def test_changing_a_command_after_proposing_does_not_change_state(self) -> None:
         job = {"name": "a"}
         for node in (self.lead, self.follower):
             waiting = node.propose(["add", job])
@@ -130,10 +129,10 @@ class OwnResultTests(ResultTestCase):
             self.cluster.result(waiting)
             job["name"] = "a"
         job["name"] = "c"
-        self.assert_well()
+        self.assert_healthy()
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}] * 2})
 
-    def test_a_refusal_does_not_give_the_state_away(self) -> None:
+    def test_changing_error_details_does_not_change_state(self) -> None:
         self.cluster.result(self.lead.propose(["add", {"name": "a"}]))
         for propose in self.ways():
             error = self.cluster.error(propose(["refuse"]), DomainError)
@@ -141,40 +140,40 @@ class OwnResultTests(ResultTestCase):
             self.assertEqual((error.reason, error.message), ("sold_out", "none left"))
             self.assertEqual(error.details, {"jobs": [{"name": "a"}], "names": {"a"}})
             error.details["jobs"].append("changed")
-        self.assert_well()
+        self.assert_healthy()
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}]})
 
-    def test_what_is_read_is_the_readers_own(self) -> None:
+    def test_changing_a_read_result_does_not_change_state(self) -> None:
         self.cluster.result(self.lead.propose(["add", {"name": "a"}]))
         self.cluster.settle()
         for linearizable in (True, False):
             for node in (self.lead, self.follower):
                 waiting = node.read_state(lambda state: state["jobs"], linearizable=linearizable)
                 self.cluster.result(waiting)[0]["name"] = "changed"
-        self.assert_well()
+        self.assert_healthy()
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}]})
 
 
 class ConversionTests(ResultTestCase):
-    """What apply may return does not depend on who asks."""
+    """What ``apply`` may return does not depend on the node that the caller uses."""
 
-    def test_sets_moments_and_tuples_come_back_everywhere(self) -> None:
+    def test_sets_datetimes_and_tuples_are_returned_on_every_node(self) -> None:
         for propose in self.ways():
             result = self.cluster.result(propose(["set"]))
             self.assertEqual(result, {"when": WHEN, "names": {"a", "b"}, "pair": (1, 2)})
-        self.assert_well()
+        self.assert_healthy()
 
-    def test_a_result_that_does_not_convert_stops_nobody(self) -> None:
-        """It says that the command was carried out; a retry hears the same, and does nothing."""
-        problem = "response['it'][0]: a value of type Ours cannot be converted"
+    def test_unencodable_result_is_unavailable_and_stops_no_node(self) -> None:
+        """The error says that the command was executed, and a retry gets the same error without executing it again."""
+        problem = "response['it'][0]: a value of type Unencodable cannot be converted"
         for count, propose in enumerate(self.ways(), 1):
             error = self.cluster.error(propose(["ours"]), ResultUnavailable)
             self.assertIn(problem, str(error))
             self.assertIn(f"executed at entry {error.index}", str(error))
-            self.assert_well()
+            self.assert_healthy()
             self.assertEqual(self.cluster.states()[0]["jobs"], [{"ours": 1}] * count)
 
-    def test_a_result_of_too_many_values(self) -> None:
+    def test_result_with_too_many_items_is_unavailable(self) -> None:
         """A node that has forwarded a command decodes the result in one turn of the event loop."""
         for propose in self.ways():
             error = self.cluster.error(propose(["count"]), ResultUnavailable)
@@ -182,10 +181,10 @@ class ConversionTests(ResultTestCase):
         for propose in self.ways():
             error = self.cluster.error(propose(["refuse at length"]), ResultUnavailable)
             self.assertIn("more than 16384 items", str(error))
-        self.assert_well()
+        self.assert_healthy()
         self.assertEqual(len(self.cluster.states()[0]["jobs"]), len(self.ways()))
 
-    def test_a_retry_hears_the_same_whoever_leads(self) -> None:
+    def test_retry_gets_same_error_from_new_leader(self) -> None:
         session = self.cluster.result(self.lead.register_session())
 
         def ask(node: ConsensusNode) -> ConsensusError:
@@ -201,30 +200,30 @@ class ConversionTests(ResultTestCase):
         tables = {tuple(parts(node).applied.sessions.snapshot()) for node in self.cluster.nodes.values()}
         self.assertEqual(len(tables), 1)
 
-    def test_a_refusal_that_does_not_convert(self) -> None:
+    def test_domain_error_with_unencodable_details_is_unavailable(self) -> None:
         for propose in self.ways():
             error = self.cluster.error(propose(["refuse strangely"]), ResultUnavailable)
-            self.assertIn("['it']: a value of type Ours", str(error))
+            self.assertIn("['it']: a value of type Unencodable", str(error))
         for propose in self.ways():
             error = self.cluster.error(propose(["refuse with a list"]), ResultUnavailable)
             self.assertIn("the details of a refusal must be a dict, not a list", str(error))
-        self.assert_well()
+        self.assert_healthy()
 
 
 class RaisingTests(ResultTestCase):
-    """An application that promised that apply changes nothing when it raises."""
+    """With ``exceptions_are_results``, the application promises that ``apply`` changes nothing when it raises."""
 
     exceptions_are_results = True
 
-    def test_an_exception_is_a_result(self) -> None:
-        """The same at every node, and in sessions."""
+    def test_exception_in_apply_is_returned_as_domain_error(self) -> None:
+        """The error is the same on every node and in sessions."""
         for propose in self.ways():
             error = self.cluster.error(propose(["look up", "nothing"]), DomainError)
             self.assertEqual((error.reason, error.message, error.details), ("KeyError", "'nothing'", {}))
-        self.assert_well()
+        self.assert_healthy()
 
-    def test_what_the_machine_lacks_is_no_result(self) -> None:
-        """Others may have had the memory, and carried the command out."""
+    def test_resource_error_in_apply_stops_node(self) -> None:
+        """Other nodes may have had enough memory or disk space, and executed the command."""
         for command in (
             ["environment", "memory"],
             ["environment", "deep"],
@@ -240,8 +239,8 @@ class RaisingTests(ResultTestCase):
                 self.assertIsInstance(cluster.result(node.when_stopped()), ApplyFailed)
                 self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-    def test_what_is_handled_around_it_is_no_cause(self) -> None:
-        """Commands may be applied from within somebody's handling of an error."""
+    def test_exception_being_handled_by_caller_is_not_taken_for_a_cause(self) -> None:
+        """``apply`` may run inside an unrelated ``except`` block, whose exception becomes the ``__context__``."""
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
         node = cluster.begin(1)
@@ -251,8 +250,8 @@ class RaisingTests(ResultTestCase):
             error = cluster.error(node.propose(["look up", "nothing"]), DomainError)
         self.assertEqual(error.reason, "KeyError")
 
-    def test_a_command_that_does_not_decode_is_no_result(self) -> None:
-        """Another version may be able to read it."""
+    def test_undecodable_command_stops_node(self) -> None:
+        """It cannot be a result, because another version may be able to decode it."""
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
         node = cluster.begin(1)

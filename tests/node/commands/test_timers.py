@@ -1,4 +1,4 @@
-"""An application's timers fire at every member at the same entry: never early, and also in an idle cluster."""
+"""An application's timers fire at the same entry on every member, never early, and also in an idle cluster."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ class TimersTestCase(SynchronousTestCase):
 
 
 class FiringTests(TimersTestCase):
-    def test_state_and_functions(self) -> None:
-        self.fires_in_an_idle_cluster(self.begin(digest_interval=0))  # else one entry asks for a digest
+    def test_timer_of_function_application_fires_in_idle_cluster(self) -> None:
+        self.assert_fires_in_idle_cluster(self.begin(digest_interval=0))  # a digest would add an entry
 
-    def test_class(self) -> None:
-        self.fires_in_an_idle_cluster(self.begin(lambda: MemStateMachine(Alarms())))
+    def test_timer_of_state_machine_class_fires_in_idle_cluster(self) -> None:
+        self.assert_fires_in_idle_cluster(self.begin(lambda: MemStateMachine(Alarms())))
 
-    def fires_in_an_idle_cluster(self, lead: ConsensusNode) -> None:
+    def assert_fires_in_idle_cluster(self, lead: ConsensusNode) -> None:
         began = self.set("a", 700)
         self.assertTrue(0.699 <= self.until_none_left() - began < 0.75)
         self.cluster.settle()
@@ -75,7 +75,7 @@ class FiringTests(TimersTestCase):
         self.cluster.run(20.0, step=0.1)
         self.assertEqual(lead.metrics().last.index, last, "without a timer, an idle cluster writes nothing")
 
-    def test_an_earlier_timer_overtakes_a_later_one(self) -> None:
+    def test_earlier_timer_fires_first_even_if_set_later(self) -> None:
         self.begin()
         self.set("late", 60_000)
         self.cluster.run(0.1)
@@ -84,13 +84,13 @@ class FiringTests(TimersTestCase):
         self.assertEqual([each.result for each in self.fired[1]], ["early"])
 
     def test_only_timer_entries_fire_timers(self) -> None:
-        """A command may meet a deadline that has passed, and clear it. No entry is then written for it."""
+        """A command may clear a timer that is already due. No timer entry is then written for it."""
         lead = self.begin()
         self.cluster.result(lead.propose_many([["a", 0], ["a", None]]))
         self.cluster.run(1.0)
         self.assertEqual((self.fired[lead.node_id], timer_entries(lead)), ([], []))
 
-    def test_a_renewal_ahead_of_the_timer_entry_wins(self) -> None:
+    def test_timer_renewed_before_timer_entry_is_applied_does_not_fire(self) -> None:
         lead = self.begin()
         self.set("a", 100)
         self.cluster.run(0.05)
@@ -99,7 +99,7 @@ class FiringTests(TimersTestCase):
         self.cluster.settle()
         self.assertEqual((len(timer_entries(lead)), self.fired[lead.node_id]), (1, []))
 
-    def test_many_timers_fire_in_parts(self) -> None:
+    def test_many_due_timers_fire_in_order_at_limited_rate(self) -> None:
         lead = self.begin()
         self.cluster.network.default.delay = (0.0, 0.0)
         self.cluster.result(lead.propose_many([[f"{n:02}", 100] for n in range(50)]))
@@ -109,7 +109,7 @@ class FiringTests(TimersTestCase):
         self.assertGreaterEqual(min(b - a for a, b in pairwise(times)), 9)
         self.assertEqual(failing_tasks(lead), {})
 
-    def test_a_busy_leader_does_not_ask_after_every_entry(self) -> None:
+    def test_busy_leader_does_not_call_next_timer_after_every_entry(self) -> None:
         asked: list[None] = []
         lead = self.begin(lambda: function_machine(next_timer=lambda _: asked.append(None)))
         self.cluster.network.default.delay, self.cluster.step = (0.0, 0.0), 0.0001
@@ -119,8 +119,8 @@ class FiringTests(TimersTestCase):
 
 
 class FailureTests(TimersTestCase):
-    def test_elections_lose_only_a_few_seconds(self) -> None:
-        """The time is recorded meanwhile. Otherwise each leader would start the 30 seconds anew."""
+    def test_elections_delay_timer_by_only_a_few_seconds(self) -> None:
+        """The leader records the elapsed time regularly. Otherwise each new leader would restart the 30 seconds."""
         self.begin()
         began = self.set("a", 30_000)
         for _ in range(2):
@@ -129,7 +129,7 @@ class FailureTests(TimersTestCase):
         self.assertTrue(30 <= self.until_none_left() - began < 37)
         self.assertLessEqual(len(timer_entries(self.cluster.leader())), 11)
 
-    def test_frequent_elections_do_not_stop_the_time(self) -> None:
+    def test_timer_fires_despite_frequent_elections(self) -> None:
         self.begin()
         self.set("a", 10_000)
         for _ in range(9):
@@ -137,7 +137,7 @@ class FailureTests(TimersTestCase):
             self.cluster.result(self.cluster.leader().transfer_leadership())
         self.assertEqual([len(fired) for fired in self.fired.values()], [1, 1, 1])
 
-    def test_without_a_majority_only_one_entry_is_appended(self) -> None:
+    def test_leader_without_quorum_appends_only_one_timer_entry(self) -> None:
         lead = self.begin()
         self.set("a", 100)
         self.cluster.settle()
@@ -149,7 +149,7 @@ class FailureTests(TimersTestCase):
         self.assertEqual(self.fired[1], self.fired[2])
         self.assertEqual(self.fired[1], self.fired[3])
 
-    def test_a_leader_that_has_its_state_from_a_snapshot(self) -> None:
+    def test_timer_restored_from_snapshot_fires_on_new_leader(self) -> None:
         lead = self.begin(max_in_snapshot_log_to_keep=0)
         self.set("a", 20_000)
         self.cluster.result(lead.trigger("snapshot"))
@@ -161,7 +161,7 @@ class FailureTests(TimersTestCase):
         self.until_none_left()
         self.assertEqual([each.result for each in self.fired[4]], ["a"])
 
-    def test_a_transfer_that_fails(self) -> None:
+    def test_timer_fires_after_failed_leadership_transfer(self) -> None:
         lead = self.begin()
         target = self.cluster.followers()[0]
         self.set("a", 200)
@@ -170,11 +170,11 @@ class FailureTests(TimersTestCase):
         self.until_none_left()
         self.assertTrue(lead.is_leader)
 
-    def test_full_disks_stop_timers(self) -> None:
+    def test_timers_are_paused_while_disks_are_full(self) -> None:
         lead = self.begin()
         self.set("a", 2000)
         last = lead.metrics().last
-        for node in (*self.cluster.followers(), lead):  # the leader last, or it would hand over
+        for node in (*self.cluster.followers(), lead):  # the leader last, or it would transfer leadership
             self.patch(parts(node).space, "_is_short", lambda *_: True)
             parts(node).driver.disk_full(True)
             self.cluster.run(0.6)
@@ -187,7 +187,7 @@ class FailureTests(TimersTestCase):
 
 
 class MistakeTests(TimersTestCase):
-    def test_a_timer_that_stays_due_is_reported(self) -> None:
+    def test_timer_that_stays_due_is_reported(self) -> None:
         lines, lead = log_lines(self), self.begin(lambda: function_machine(on_timer=lambda *_: None))
         began = self.set("a", 0)
         self.cluster.until(lambda: bool(failing_tasks(lead)))
@@ -198,20 +198,20 @@ class MistakeTests(TimersTestCase):
         self.set("a", None)
         self.cluster.until(lambda: not failing_tasks(lead), 1.0)
 
-    def test_a_timer_that_is_due_again_at_once_is_reported(self) -> None:
+    def test_timer_that_is_rescheduled_with_no_delay_is_reported(self) -> None:
         self.patch(_timers, "_STUCK_AFTER", 10)
         lead = self.begin(lambda: function_machine(on_timer=lambda state, context: set_alarm(state, ["a", 0], context)))
         self.set("a", 0)
         self.cluster.until(lambda: "running timers" in failing_tasks(lead))
 
-    def test_a_backlog_is_not_reported(self) -> None:
+    def test_backlog_of_due_timers_is_not_reported_as_stuck(self) -> None:
         self.patch(_timers, "_STUCK_AFTER", 10)
         lines, lead = log_lines(self), self.begin()
         self.cluster.result(lead.propose_many([[str(n), n] for n in range(30)]))
         self.until_none_left()
         self.assertEqual([line for line in lines if "is still due" in line], [])
 
-    def test_next_timer_fails_at_the_leader(self) -> None:
+    def test_invalid_next_timer_result_is_reported_on_leader_only(self) -> None:
         """Nothing is in the log, so no node has to stop."""
         lead = self.begin(lambda: function_machine(next_timer=lambda alarms: "soon" if "a" in alarms else None))
         self.set("a", 0)
@@ -224,12 +224,12 @@ class MistakeTests(TimersTestCase):
         self.assertIn("running timers", failing_tasks(self.cluster.leader()))
         self.flushLoggedErrors(TypeError)
 
-    def test_a_deadline_may_be_a_decimal(self) -> None:
+    def test_next_timer_may_return_a_decimal(self) -> None:
         self.begin(lambda: function_machine(next_timer=lambda alarms: Decimal(alarms["a"]) if "a" in alarms else None))
         self.set("a", 500)
         self.cluster.until(lambda: all(self.fired.values()), 2.0)
 
-    def test_an_exception_in_on_timer_stops_the_node(self) -> None:
+    def test_exception_in_on_timer_stops_node(self) -> None:
         def refuse(_alarms: object, _context: ApplyContext) -> None:
             raise DomainError("no", "there is nobody to refuse")
 

@@ -1,4 +1,4 @@
-"""A write that certainly did nothing waits for a leader, and keeps its place."""
+"""A write that was definitely not executed waits for a leader, and stays in order."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def count(node: ConsensusNode, number: int, **options: Any) -> list[Deferred[Any
 
 
 class BootstrapTests(SynchronousTestCase):
-    def test_write_right_after_the_bootstrap(self) -> None:
-        """Also if the node had waited long for the others."""
+    def test_write_right_after_bootstrap_waits_for_first_leader(self) -> None:
+        """This also holds if the node waited a long time for the other initial members."""
         cluster = DiskCluster(self)
         members = [cluster.member(node_id) for node_id in (1, 2, 3)]
         first = cluster.make(1)
@@ -31,8 +31,8 @@ class BootstrapTests(SynchronousTestCase):
 
 
 class WaitingTests(NodeTestCase):
-    def test_writes_outlast_the_death_of_the_leader_in_their_order(self) -> None:
-        """One of the two nodes will lead itself, and the other will forward to it."""
+    def test_writes_wait_out_leader_crash_and_stay_in_order(self) -> None:
+        """One of the two remaining nodes becomes the leader, and the other forwards to it."""
         cluster = self.cluster
         cluster.crash(self.lead.node_id)
         writes: dict[int, list[Deferred[Any]]] = {node_id: [] for node_id in cluster.nodes}
@@ -43,7 +43,7 @@ class WaitingTests(NodeTestCase):
         for each in writes.values():
             self.assertEqual([cluster.result(write) for write in each], list(range(1, 41)))
 
-    def test_writes_outlast_a_transfer(self) -> None:
+    def test_writes_wait_out_leadership_transfer(self) -> None:
         for at_leader in (True, False):
             leader = self.cluster.leader()
             target, other = self.cluster.followers()
@@ -56,7 +56,7 @@ class WaitingTests(NodeTestCase):
             self.cluster.result(transfer)
             self.cluster.settle()
 
-    def test_writes_outlast_a_transfer_that_fails(self) -> None:
+    def test_writes_wait_out_failed_leadership_transfer(self) -> None:
         self.cluster.isolate(self.follower)
         transfer = self.lead.transfer_leadership(self.follower.node_id)
         hurried = self.lead.propose(["add", "n", 1], timeout=0.5)
@@ -68,8 +68,8 @@ class WaitingTests(NodeTestCase):
         self.cluster.error(hurried, TransferInProgress)
         self.assertEqual([self.cluster.result(write) for write in writes], list(range(1, 41)))
 
-    def test_write_is_not_sent_again_after_a_later_one(self) -> None:
-        """Its refusal by the old leader is late, and the next write has gone to the new leader."""
+    def test_write_is_not_resent_after_a_later_one(self) -> None:
+        """The old leader's refusal arrives after the next write has gone to the new leader."""
         cluster, network = self.cluster, self.cluster.network
         node, target = cluster.followers()
         network.clog(node.address, self.lead.address)
@@ -80,7 +80,7 @@ class WaitingTests(NodeTestCase):
         network.unclog(node.address, self.lead.address)
         cluster.error(first, NotLeader, seconds=0.1)
 
-    def test_node_without_a_leader_refuses_at_once_after_two_election_timeouts(self) -> None:
+    def test_node_refuses_writes_immediately_after_two_election_timeouts_without_leader(self) -> None:
         node = self.follower
         self.cluster.isolate(node)
         self.cluster.until(lambda: node.leader_id is None)
@@ -101,7 +101,7 @@ class WaitingTests(NodeTestCase):
         self.cluster.result(node.shutdown(), seconds=0.5)
         self.failureResultOf(write, NodeStopped)
 
-    def test_lost_write_does_not_hold_up_later_ones_and_never_overtakes_them(self) -> None:
+    def test_lost_write_neither_blocks_nor_overtakes_later_ones(self) -> None:
         cluster, node = self.cluster, self.follower
         link = cluster.network.link(node.address, self.lead.address)
         link.delay = (20.0, 20.0)

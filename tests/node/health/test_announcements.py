@@ -1,4 +1,4 @@
-"""At three in the morning the log says what has happened, to whom, and what follows; once, and not in a flood."""
+"""The log says what happened to which node and what follows from it, without repeating itself."""
 
 from __future__ import annotations
 
@@ -17,129 +17,131 @@ from zlayer_consensus.raft import AppendRequest
 from ...kits.node_cluster import NodeCluster, NodeTestCase, log_lines
 
 
-class HeadlineTests(NodeTestCase):
+class LogTestCase(NodeTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()))
         self.lines = log_lines(self)
 
-    def told(self, text: str) -> list[str]:
+    def logged(self, text: str) -> list[str]:
         return [line for line in self.lines if text in line]
 
 
-class QuorumTests(HeadlineTests):
+class QuorumTests(LogTestCase):
     def lose_majority(self, survivor: ConsensusNode) -> tuple[int, int]:
         gone = sorted({1, 2, 3} - {survivor.node_id})
         for node_id in gone:
             self.cluster.crash(node_id)
         return gone[0], gone[1]
 
-    def test_a_leader_without_a_majority_says_so_at_once(self) -> None:
+    def test_leader_logs_loss_of_quorum_promptly(self) -> None:
         lead = self.lead
         a, b = self.lose_majority(lead)
         self.cluster.run(4.0)
-        (why,) = self.told("no longer leads")
+        (why,) = self.logged("no longer leads")
         self.assertEqual(why, f"warn node {lead.node_id} no longer leads: a majority of the voters does not respond")
-        (headline,) = self.told(f"node {lead.node_id} has had no quorum")
+        (message,) = self.logged(f"node {lead.node_id} has had no quorum")
         self.assertRegex(
-            headline,
+            message,
             rf"error node {lead.node_id} has had no quorum since 2023-11-14 22:13:\d\d UTC \([34] s\), and refuses "
             rf"writes\. Missing: node {a} at node{a}:7000, node {b} at node{b}:7000\. 2 of 3 voters are needed",
         )
 
-    def test_while_the_voters_are_changed_it_takes_two_quorums(self) -> None:
+    def test_quorum_message_names_both_majorities_of_joint_configuration(self) -> None:
         lead = self.lead
         stays, goes = sorted({1, 2, 3} - {lead.node_id})
         _ = lead.remove_voter(goes).addErrback(lambda failure: failure.trap(OutcomeUnknown))
         self.lose_majority(lead)
         self.cluster.run(4.0)
-        (headline,) = self.told(f"node {lead.node_id} has had no quorum")
+        (message,) = self.logged(f"node {lead.node_id} has had no quorum")
         new = ", ".join(map(str, sorted({lead.node_id, stays})))
-        self.assertIn(f"The voters are being changed, which needs 2 of nodes 1, 2, 3 and 2 of nodes {new}", headline)
+        self.assertIn(f"The voters are being changed, which needs 2 of nodes 1, 2, 3 and 2 of nodes {new}", message)
 
-    def test_a_follower_says_so_when_no_election_succeeds(self) -> None:
+    def test_follower_logs_loss_of_quorum_when_elections_fail(self) -> None:
         survivor = self.follower
         a, b = self.lose_majority(survivor)
         self.cluster.run(8.0)
-        (headline,) = self.told(f"node {survivor.node_id} has had no quorum")
-        self.assertIn(f"Missing: node {a} at node{a}:7000, node {b} at node{b}:7000.", headline)
+        (message,) = self.logged(f"node {survivor.node_id} has had no quorum")
+        self.assertIn(f"Missing: node {a} at node{a}:7000, node {b} at node{b}:7000.", message)
 
-    def test_a_learner_knows_it_from_its_leader(self) -> None:
-        """It takes no part in elections; that the leader it had is away is all that it can tell."""
+    def test_learner_logs_loss_of_quorum_when_its_leader_is_gone(self) -> None:
+        """A learner takes no part in elections, so it can only name its last leader as missing."""
         learner = self.cluster.make(4)
         self.cluster.result(self.lead.add_learner(4, learner.address))
         self.cluster.until(lambda: learner.metrics().ready)
         self.cluster.crash(self.lead.node_id)
         self.cluster.crash(self.follower.node_id)
         self.cluster.run(10.0)
-        (headline,) = self.told("node 4 has had no quorum")
-        self.assertIn(f"Missing: node {self.lead.node_id} at {self.lead.address}, which led last", headline)
+        (message,) = self.logged("node 4 has had no quorum")
+        self.assertIn(f"Missing: node {self.lead.node_id} at {self.lead.address}, which led last", message)
 
-    def test_ten_minutes_without_a_quorum_are_a_few_lines(self) -> None:
+    def test_ten_minutes_without_quorum_produce_only_a_few_log_lines(self) -> None:
         survivor = self.follower
         self.lose_majority(survivor)
         self.cluster.run(600.0, step=0.2)
-        self.assertIn(len(self.told(f"node {survivor.node_id} has had no quorum")), range(3, 6))
-        self.assertLess(len(self.lines), 3 * 30, "the two others are as alone")
+        self.assertIn(len(self.logged(f"node {survivor.node_id} has had no quorum")), range(3, 6))
+        self.assertLess(len(self.lines), 3 * 30, "the two other nodes log as much")
         self.assertEqual([line for line in self.lines if not line.startswith("debug") and "candidate" in line], [])
 
-    def test_it_is_said_when_the_quorum_is_back(self) -> None:
+    def test_every_node_logs_when_quorum_returns(self) -> None:
         for node in list(self.cluster.nodes.values()):
             self.cluster.isolate(node)
         self.cluster.run(60.0)
-        self.assertEqual(len(self.told("has had no quorum")), 3)
+        self.assertEqual(len(self.logged("has had no quorum")), 3)
         self.cluster.network.heal()
         self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()))
-        self.assertEqual(sorted(self.told("a quorum again")), [f"info node {n} has a quorum again" for n in (1, 2, 3)])
+        self.assertEqual(
+            sorted(self.logged("a quorum again")), [f"info node {n} has a quorum again" for n in (1, 2, 3)]
+        )
 
-    def test_who_comes_back_is_no_headline(self) -> None:
-        """One of the two is enough; that the other is still missing explains nothing any more."""
+    def test_return_of_one_voter_ends_quorum_errors(self) -> None:
+        """One of the two missing voters is enough for a quorum."""
         lead = self.lead
         a, _ = self.lose_majority(lead)
         self.cluster.run(30.0)
         self.cluster.make(a)
-        self.cluster.until(lambda: bool(self.told(f"node {lead.node_id} has a quorum again")))
-        self.assertEqual(len(self.told(f"node {lead.node_id} has had no quorum")), 1)
+        self.cluster.until(lambda: bool(self.logged(f"node {lead.node_id} has a quorum again")))
+        self.assertEqual(len(self.logged(f"node {lead.node_id} has had no quorum")), 1)
 
-    def test_enough_answer_and_none_is_elected(self) -> None:
-        """No disk takes a vote: that nobody is missing is what the line has to say."""
+    def test_quorum_message_says_if_voters_respond_but_elect_no_leader(self) -> None:
+        """No disk stores the vote, so the message must not claim that voters are missing."""
         for node in self.cluster.followers():
             self.patch(self.cluster.logs[node.node_id], "write", lambda _: Deferred())
         survivor = self.follower
         self.cluster.crash(self.lead.node_id)
         self.cluster.run(10.0)
-        (line,) = self.told(f"node {survivor.node_id} has had no quorum")
+        (line,) = self.logged(f"node {survivor.node_id} has had no quorum")
         self.assertIn("and refuses writes. Enough voters respond, but no leader is confirmed", line)
 
-    def test_an_election_is_no_headline(self) -> None:
+    def test_successful_election_logs_no_loss_of_quorum(self) -> None:
         old = self.lead.node_id
         self.cluster.crash(old)
         self.cluster.leader()
         self.cluster.run(30.0)
-        self.assertEqual([line for line in self.told("quorum") if f"node {old} has" not in line], [])
+        self.assertEqual([line for line in self.logged("quorum") if f"node {old} has" not in line], [])
 
-    def test_a_suspended_machine_is_no_headline(self) -> None:
-        """Nobody can say what was while it slept; time has passed for this process, not for the cluster."""
+    def test_suspended_machine_logs_no_loss_of_quorum(self) -> None:
+        """A jump of this process's clock is no evidence that the cluster had no quorum."""
         self.cluster.clock.advance(3600.0)
         self.cluster.run(20.0)
-        self.assertEqual(self.told("has had no quorum"), [])
+        self.assertEqual(self.logged("has had no quorum"), [])
 
-    def test_nobody_waits_for_the_quorum_of_a_cluster_that_has_not_begun(self) -> None:
+    def test_node_without_cluster_logs_no_loss_of_quorum(self) -> None:
         self.cluster.make(4)
         self.cluster.run(60.0)
-        self.assertEqual(self.told("quorum"), [])
+        self.assertEqual(self.logged("quorum"), [])
 
 
-class UnderWayTests(HeadlineTests):
-    """What is only not there yet, or no longer, is nobody's fault."""
+class StartAndStopTests(LogTestCase):
+    """Failures that are normal while a node joins or stops are not logged."""
 
-    def test_a_new_node_does_not_know_yet_where_its_leader_is(self) -> None:
+    def test_new_node_does_not_log_its_leader_as_unresponsive(self) -> None:
         node = self.cluster.make(4)
         with mock.patch.object(node, "handle", self.without_entries(node.handle)):
             self.cluster.result(self.lead.add_learner(4, node.address, blocking=False))
             self.cluster.run(15.0)
             self.assertEqual(node.leader_id, self.lead.node_id)
-        self.assertEqual(self.told("has not responded"), [])
+        self.assertEqual(self.logged("has not responded"), [])
 
     def without_entries(self, handle: Callable[..., Deferred[Any]]) -> Callable[..., Deferred[Any]]:
         def held(envelope: Any, request: Any) -> Deferred[Any]:
@@ -147,130 +149,128 @@ class UnderWayTests(HeadlineTests):
 
         return held
 
-    def test_what_a_stop_gives_up_was_refused_by_nobody(self) -> None:
-        """A node that stops while others do not answer has questions under way."""
+    def test_requests_cancelled_by_shutdown_are_not_logged_as_refused(self) -> None:
+        """A node that stops while its peers do not respond has requests in flight."""
         node_id = self.follower.node_id
         self.cluster.isolate(self.follower)
         self.cluster.crash(node_id)
         node = self.cluster.make(node_id)
         self.cluster.run(0.1)
         self.cluster.result(node.shutdown())
-        self.assertEqual(self.told("refuses this node's messages"), [])
+        self.assertEqual(self.logged("refuses this node's messages"), [])
 
 
-class SteppingDownTests(HeadlineTests):
-    """Why a leader no longer leads."""
+class SteppingDownTests(LogTestCase):
+    """A leader logs why it steps down."""
 
-    def test_it_hands_over(self) -> None:
-        heir = self.follower
-        self.cluster.result(self.lead.transfer_leadership(heir.node_id))
+    def test_step_down_message_names_transfer_target(self) -> None:
+        target = self.follower
+        self.cluster.result(self.lead.transfer_leadership(target.node_id))
         self.cluster.run(1.0)
         self.assertEqual(
-            self.told("no longer leads"),
+            self.logged("no longer leads"),
             [
                 f"info node {self.lead.node_id} no longer leads: it is handing over to "
-                f"node {heir.node_id} at {heir.address}"
+                f"node {target.node_id} at {target.address}"
             ],
         )
 
-    def test_another_was_elected(self) -> None:
-        """It hears of the newer term before it misses its majority, as after a short pause of its machine."""
+    def test_step_down_message_names_node_with_newer_term(self) -> None:
+        """The leader learns of the newer term before it notices the loss of its quorum, as after a short pause."""
         lead = self.lead
         self.cluster.isolate(lead)
-        heir = self.follower
-        heir.trigger("elect")  # type: ignore[unused-awaitable]
+        target = self.follower
+        target.trigger("elect")  # type: ignore[unused-awaitable]
         self.cluster.until(lambda: any(node.is_leader for node in self.cluster.nodes.values() if node is not lead))
         self.cluster.network.heal()
         self.cluster.run(2.0)
-        (line,) = self.told("no longer leads")
+        (line,) = self.logged("no longer leads")
         self.assertRegex(
             line,
             rf"warn node {lead.node_id} no longer leads: node \d at node\d:7000 is in a newer term, "
             rf"{lead.metrics().term}",
         )
 
-    def test_it_was_removed(self) -> None:
+    def test_step_down_message_says_that_leader_was_removed(self) -> None:
         self.cluster.result(self.lead.remove_voter(self.lead.node_id))
         self.cluster.run(2.0)
         self.assertEqual(
-            self.told("no longer leads"), [f"info node {self.lead.node_id} no longer leads: it no longer has a vote"]
+            self.logged("no longer leads"), [f"info node {self.lead.node_id} no longer leads: it no longer has a vote"]
         )
 
-    def test_its_disk_stands_still(self) -> None:
+    def test_step_down_message_says_that_disk_has_stalled(self) -> None:
         self.patch(self.cluster.logs[self.lead.node_id], "write", lambda _: Deferred())
         _ = self.lead.propose(["set", "a", 1]).addErrback(lambda _: None)
         self.cluster.run(5.0)
-        (line,) = self.told("no longer leads")
+        (line,) = self.logged("no longer leads")
         self.assertIn("its disk has not completed a write for 3 s, and the others are ahead", line)
 
 
-class MembershipTests(HeadlineTests):
-    """Each change stands in the log of each member, once it is committed."""
+class MembershipTests(LogTestCase):
+    """Every member logs each membership change once it is committed."""
 
-    def everywhere(self, text: str, times: int) -> None:
+    def assert_logged(self, text: str, times: int) -> None:
         self.cluster.run(1.0)
-        self.assertEqual(len(self.told(text)), times, self.lines)
-        self.assertTrue(all(line.startswith("info ") for line in self.told(text)))
+        self.assertEqual(len(self.logged(text)), times, self.lines)
+        self.assertTrue(all(line.startswith("info ") for line in self.logged(text)))
 
-    def test_a_node_comes_and_another_goes(self) -> None:
+    def test_adding_promoting_and_removing_are_logged_by_every_member(self) -> None:
         self.cluster.names[4] = "delta"
         node = self.cluster.make(4)
         self.cluster.result(self.lead.add_learner(4, node.address))
-        self.everywhere("node 4 (delta) at node4:7000 was added to the cluster as a learner. Voters: 1, 2, 3", 4)
-        self.everywhere("the members are node 1 at node1:7000, node 2 at node2:7000, node 3 at node3:7000", 1)
+        self.assert_logged("node 4 (delta) at node4:7000 was added to the cluster as a learner. Voters: 1, 2, 3", 4)
+        self.assert_logged("the members are node 1 at node1:7000, node 2 at node2:7000, node 3 at node3:7000", 1)
         self.cluster.result(self.lead.add_voter(4))
-        self.everywhere("node 4 (delta) at node4:7000 is a voter now. Voters: 1, 2, 3, 4", 4)
+        self.assert_logged("node 4 (delta) at node4:7000 is a voter now. Voters: 1, 2, 3, 4", 4)
         gone = self.follower.node_id
         left = ", ".join(str(node_id) for node_id in (1, 2, 3, 4) if node_id != gone)
         self.cluster.result(self.lead.remove_voter(gone))
-        self.everywhere(f"node {gone} at node{gone}:7000 was removed from the cluster. Voters: {left}", 4)
+        self.assert_logged(f"node {gone} at node{gone}:7000 was removed from the cluster. Voters: {left}", 4)
 
-    def test_a_member_moves(self) -> None:
-        """Nobody says that it was where it was only to come to."""
+    def test_address_change_is_logged_with_previous_address(self) -> None:
+        """An address that was only planned is never reported as the previous one."""
         node = self.follower
         self.cluster.result(self.lead.change_address(node.node_id, "planned:7000", force=True))
-        self.everywhere(f"node {node.node_id} at {node.address} is to move to planned:7000", 3)
+        self.assert_logged(f"node {node.node_id} at {node.address} is to move to planned:7000", 3)
         self.cluster.network.attach("elsewhere:7000", node)
         self.cluster.result(self.lead.change_address(node.node_id, "elsewhere:7000"))
-        self.everywhere(f"node {node.node_id} at elsewhere:7000 was at {node.address} before", 3)
+        self.assert_logged(f"node {node.node_id} at elsewhere:7000 was at {node.address} before", 3)
 
-    def test_who_starts_says_who_is_a_member(self) -> None:
+    def test_restarted_node_logs_the_members(self) -> None:
         node_id = self.follower.node_id
         self.cluster.crash(node_id)
         self.cluster.make(node_id)
         self.cluster.run(3.0)
-        (line,) = self.told("the members are")
+        (line,) = self.logged("the members are")
         self.assertEqual(re.findall(r"node (\d) at", line), ["1", "2", "3"])
 
 
-class PeerTests(HeadlineTests):
-    def test_a_peer_that_is_down_is_named_once(self) -> None:
-        """Operators learn that a member is away, and that it is back; a minute of it is one line."""
+class PeerTests(LogTestCase):
+    def test_unreachable_peer_is_logged_once_and_again_when_it_returns(self) -> None:
         away, address = self.follower.node_id, self.follower.address
         self.cluster.isolate(self.follower)
         self.cluster.run(60.0)
-        told = self.told(f"node {away} at {address} has not responded for 3 s: no reply within")
-        self.assertEqual((len(told), told[0].split()[0]), (1, "warn"))
+        logged = self.logged(f"node {away} at {address} has not responded for 3 s: no reply within")
+        self.assertEqual((len(logged), logged[0].split()[0]), (1, "warn"))
         self.cluster.network.heal()
         self.cluster.run(5.0)
-        self.assertEqual(len(self.told(f"node {away} responds again")), 1)
-        self.assertEqual(len(self.told("has not responded")), 3, "the one that was cut off missed two")
+        self.assertEqual(len(self.logged(f"node {away} responds again")), 1)
+        self.assertEqual(len(self.logged("has not responded")), 3, "the isolated node logs both of its peers")
 
-    def test_a_short_silence_is_nobodys_business(self) -> None:
+    def test_brief_unreachability_is_not_logged(self) -> None:
         self.cluster.isolate(self.follower)
         self.cluster.run(1.0)
         self.cluster.network.heal()
         self.cluster.run(5.0)
-        self.assertEqual(self.told("respond"), [])
+        self.assertEqual(self.logged("respond"), [])
 
-    def test_who_leads_is_told(self) -> None:
-        """Each follower names the leader of the new term."""
+    def test_follower_logs_new_leader_and_term(self) -> None:
         old = self.lead.node_id
         self.cluster.crash(old)
         new = self.cluster.leader()
         self.cluster.run(1.0)
         other = next(i for i in (1, 2, 3) if i not in (old, new.node_id))
-        self.assertTrue(self.told(f"node {other} follows node {new.node_id} in term {new.metrics().term}"))
+        self.assertTrue(self.logged(f"node {other} follows node {new.node_id} in term {new.metrics().term}"))
 
 
 class WaitingTests(SynchronousTestCase):
@@ -280,17 +280,17 @@ class WaitingTests(SynchronousTestCase):
     def waits(self, node_id: int) -> list[str]:
         return [line for line in self.lines if f"node {node_id} has waited for" in line]
 
-    def test_whom_a_bootstrap_waits_for(self) -> None:
-        """Two of three are up: after a few seconds their logs say who is missing, and the error of the last attempt."""
+    def test_bootstrap_logs_which_initial_members_it_waits_for(self) -> None:
+        """After a few seconds, the log names the missing member and the error of the last attempt."""
         cluster = NodeCluster(self)
         members = [cluster.member(node_id) for node_id in (1, 2, 3)]
         waiting = [cluster.make(node_id).bootstrap(members) for node_id in (1, 2)]
         cluster.run(2.0)
         self.assertEqual(self.waits(1) + self.waits(2), [])
         cluster.run(28.0)
-        told = "warn node 1 has waited for the other initial members for "
+        logged = "warn node 1 has waited for the other initial members for "
         self.assertEqual(len(self.waits(1)), 1, "no line for each attempt")
-        self.assertTrue(self.waits(1)[0].startswith(told), self.waits(1))
+        self.assertTrue(self.waits(1)[0].startswith(logged), self.waits(1))
         self.assertTrue(self.waits(1)[0].endswith("node 3 at node3:7000 does not respond (the connection was refused)"))
         self.assertEqual(len(self.waits(2)), 1)
         cluster.make(3)
@@ -302,8 +302,8 @@ class WaitingTests(SynchronousTestCase):
         for each in waiting:
             cluster.result(each)
 
-    def test_what_a_joining_node_waits_for(self) -> None:
-        """An address that does not respond is named with the reason; and what is missing when one does."""
+    def test_joining_node_logs_what_it_waits_for(self) -> None:
+        """It names an address that does not respond, or else the command that adds it to the cluster."""
         cluster = NodeCluster(self)
         cluster.begin(1)
         node = cluster.make(4)
@@ -317,8 +317,8 @@ class WaitingTests(SynchronousTestCase):
         waits = "info node 5 is not a member: it waits to be added to the cluster"
         self.assertIn(f"{waits}. What to do: zconsensus member add 5 node5:7000", self.lines)
 
-    def test_two_nodes_that_would_join_each_other(self) -> None:
-        """Neither belongs to a cluster, so both would wait for ever without a word."""
+    def test_nodes_that_join_each_other_log_that_there_is_no_cluster(self) -> None:
+        """Otherwise both would wait forever without an explanation."""
         cluster = NodeCluster(self)
         for one, other in ((4, 5), (5, 4)):
             _ = cluster.make(one).join([cluster.address(other)]).addErrback(lambda _: None)

@@ -1,4 +1,4 @@
-"""The probe of the event loop: on a clock that a test moves, and on the real reactor."""
+"""The probe that measures event loop lag, on a manual clock and on the real reactor."""
 
 from __future__ import annotations
 
@@ -28,17 +28,16 @@ class ProbeTests(SynchronousTestCase):
         assert found is not None
         return found
 
-    def test_a_loop_that_turns(self) -> None:
+    def test_punctual_loop_has_no_stalls(self) -> None:
         self.clock.pump([0.25] * 8)
         self.assertEqual(self.metrics(), LoopStatus(0.5, 0.0, 0.0, 0))
 
-    def test_delays(self) -> None:
-        """The longest one stays, and all above 50 ms are counted."""
+    def test_probe_keeps_longest_delay_and_counts_those_above_50_ms(self) -> None:
         for seconds in (0.53125, 0.75, 1.5, 0.5625):
             self.clock.advance(seconds)
         self.assertEqual(self.metrics(), LoopStatus(0.5, 1.0, 1.0, 3))
 
-    def test_the_last_minute(self) -> None:
+    def test_longest_recent_delay_covers_only_the_last_minute(self) -> None:
         self.clock.advance(2.5)
         self.clock.advance(0.625)
         self.clock.pump([0.5] * 100)
@@ -48,16 +47,15 @@ class ProbeTests(SynchronousTestCase):
         self.clock.advance(0.75)
         self.assertEqual(self.metrics().longest_recent, 0.25)
 
-    def test_a_clock_that_is_ahead_of_the_reactors(self) -> None:
-        """The call may come too soon by the other clock; that is no delay."""
+    def test_early_timer_is_not_counted_as_delay(self) -> None:
+        """The probe's clock may run slower than the reactor's."""
         slow: Any = SimpleNamespace(callLater=self.clock.callLater, seconds=lambda: self.clock.seconds() / 2)
         probe = LoopProbe(slow, None, 0.5)
         probe.start()
         self.clock.pump([0.5] * 4)
         self.assertEqual(probe.metrics(), LoopStatus(0.5, 0.0, 0.0, 0))
 
-    def test_own_work(self) -> None:
-        """What the loop's thread did itself, from one look to the next, however long that took."""
+    def test_probe_measures_cpu_time_of_loop_thread_between_checks(self) -> None:
         spent = iter([7.0, 7.25, 7.75, 7.78125])
         probe = LoopProbe(self.clock, lambda: next(spent), 0.5)
         self.clock.advance(3.0)
@@ -66,27 +64,27 @@ class ProbeTests(SynchronousTestCase):
             self.clock.advance(seconds)
         self.assertEqual(probe.metrics(), LoopStatus(0.5, 9.5, 9.5, 1, 0.5, 2))
 
-    def idle_then(self, *looks: tuple[float, float]) -> tuple[LoopProbe, list[float]]:
-        """Probe a loop that is idle at first; return the seconds for which the probe waits before each of the looks."""
+    def idle_then(self, *checks: tuple[float, float]) -> tuple[LoopProbe, list[float]]:
+        """Probe a loop that starts idle, and return the probe and its interval before each check."""
         spent = 0.0
         self.clock = Clock()
         probe = LoopProbe(self.clock, lambda: spent, 0.02)
         probe.start()
         self.clock.advance(0.02)
         intervals = []
-        for seconds, worked in looks:
+        for seconds, worked in checks:
             [call] = self.clock.getDelayedCalls()
             intervals.append(round(call.getTime() - self.clock.seconds(), 6))
             spent += worked
             self.clock.advance(seconds)
         return probe, intervals
 
-    def test_an_idle_loop_is_woken_less_often(self) -> None:
+    def test_idle_loop_is_probed_less_often(self) -> None:
         _, intervals = self.idle_then((0.25, 0.002), (0.25, 0.2), (0.02, 0.015), (0.02, 0.001), (0.25, 0.0))
         self.assertEqual(intervals, [0.25, 0.25, 0.02, 0.02, 0.25])
 
-    def test_work_that_begins_in_an_idle_loop(self) -> None:
-        """Many short turns fit into the longer interval, and are no stall; a turn that ends long after it is one."""
+    def test_work_in_idle_loop_is_a_stall_only_if_it_overruns_interval(self) -> None:
+        """Many short turns fit into the longer interval of an idle loop."""
         probe, _ = self.idle_then((0.25, 0.25))
         found = probe.metrics()
         assert found is not None
@@ -98,16 +96,15 @@ class ProbeTests(SynchronousTestCase):
         self.assertEqual((found.stalls, found.own_stalls), (1, 1))
         self.assertAlmostEqual(found.longest_work, 0.22)
 
-    def test_off(self) -> None:
-        """With an interval of 0 there is nothing, not even a timer."""
+    def test_interval_of_zero_disables_probe(self) -> None:
         clock = Clock()
         probe = LoopProbe(clock, None, 0.0)
         probe.start()
         self.assertEqual(clock.getDelayedCalls(), [])
         self.assertIsNone(probe.metrics())
 
-    def test_of_a_node(self) -> None:
-        """Its settings and its clock are what the probe uses; that it leaves no timer, the cluster checks."""
+    def test_node_runs_probe_with_its_own_interval_and_clock(self) -> None:
+        """The cluster's cleanup checks that the probe leaves no timer behind."""
         cluster = NodeCluster(self, _loop_probe_interval_ms=10)
         lead = cluster.begin(1)
         cluster.clock.advance(0.25)
@@ -119,8 +116,7 @@ class ProbeTests(SynchronousTestCase):
 
 
 class ReactorTests(TestCase):
-    async def test_a_loop_that_is_held_up(self) -> None:
-        """Whatever holds it up is seen, though it says nothing of itself."""
+    async def test_probe_detects_blocked_real_reactor(self) -> None:
         from twisted.internet import reactor
 
         clock: Any = reactor
@@ -137,5 +133,5 @@ class ReactorTests(TestCase):
         loop: Any = probe.metrics()
         self.assertGreaterEqual(loop.longest, 0.07)
         self.assertGreaterEqual(loop.stalls, 1)
-        # A machine that is busy may let it have less of the time, but not none.
+        # On a busy machine the thread may get less CPU time, but never none.
         self.assertGreater(loop.longest_work, 0.0)

@@ -1,4 +1,4 @@
-"""A node is ready when it can replace another: when it has what the cluster has, and counts."""
+"""A node is ready when it has caught up and counts towards a quorum, so that another node can be stopped."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ class ReadinessTests(NodeTestCase):
     def fill(self, count: int = 200) -> None:
         self.cluster.result(self.lead.propose_many([["set", str(n), "x" * 1000] for n in range(count)]))
 
-    def test_a_blank_node_is_not(self) -> None:
+    def test_node_without_cluster_is_not_ready(self) -> None:
         node = self.cluster.make(4)
         self.cluster.run(5.0)
         self.assertEqual(
             (node.metrics().ready, node.metrics().not_ready), (False, "the node is not a member of a cluster yet")
         )
 
-    def test_one_that_lacks_entries_is_not(self) -> None:
-        """It knows its leader and has applied all that it knew at its start, but not what was written meanwhile."""
+    def test_node_is_not_ready_until_it_has_caught_up(self) -> None:
+        """Knowing the leader and applying its own log is not enough while it lacks newer entries."""
         victim = self.follower.node_id
         self.cluster.crash(victim)
         self.fill()
@@ -48,8 +48,8 @@ class ReadinessTests(NodeTestCase):
         self.assertGreaterEqual(node.metrics().last_applied, acknowledged)
         self.assertTrue([reason for reason in seen if "entries that the cluster" in reason], set(seen))
 
-    def test_without_a_majority_nobody_is(self) -> None:
-        """Neither the leader that still takes itself for one, nor a follower that is cut off."""
+    def test_no_node_is_ready_without_a_quorum(self) -> None:
+        """This includes an isolated node that still considers itself the leader."""
         for node in list(self.cluster.nodes.values()):
             self.cluster.isolate(node)
         self.cluster.run(2 * 3.0 + 0.1)
@@ -57,8 +57,8 @@ class ReadinessTests(NodeTestCase):
         self.cluster.network.heal()
         self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()), 12.0)
 
-    def test_an_election_changes_nothing(self) -> None:
-        """A load balancer that goes by it must not drop everybody because one node was stopped in order."""
+    def test_followers_stay_ready_while_leader_shuts_down(self) -> None:
+        """A load balancer must not drop every node because one was shut down."""
         rest = self.cluster.followers()
         stopped = self.lead.shutdown()
         for _ in range(600):
@@ -67,16 +67,16 @@ class ReadinessTests(NodeTestCase):
         self.successResultOf(stopped)
         self.assertEqual(self.lead.metrics().not_ready, "the node has stopped")
 
-    def test_a_disk_that_stands_still(self) -> None:
-        """What is only in memory there is nothing that a majority could rely on."""
+    def test_node_with_stalled_disk_is_not_ready(self) -> None:
+        """Entries that are only in memory do not count towards a quorum."""
         node = self.follower
         self.patch(self.cluster.logs[node.node_id], "write", lambda _: Deferred())
         self.fill(10)
         self.cluster.run(7.0)
         self.assertFalse(node.metrics().ready)
 
-    def test_one_that_the_leader_distrusts(self) -> None:
-        """It has every entry again, and still counts for nothing."""
+    def test_node_that_lost_its_log_is_not_ready_after_catching_up(self) -> None:
+        """It has every entry again, but the leader does not count it towards a quorum."""
         self.fill(10)
         self.cluster.settle()
         node = self.follower
@@ -86,13 +86,13 @@ class ReadinessTests(NodeTestCase):
         self.assertEqual(again.metrics().last_applied, self.lead.metrics().last_applied)
         self.assertIn("does not count towards a quorum", again.metrics().not_ready)
 
-    def test_a_learner_that_stays_one_is(self) -> None:
+    def test_permanent_learner_becomes_ready(self) -> None:
         node = self.cluster.make(4)
         self.cluster.result(self.lead.add_learner(4, node.address))
         self.cluster.result(node.wait.ready(timeout=5.0))
 
-    def test_a_new_voter_is_once_it_is_one(self) -> None:
-        """From the first entry on that names it, it knows what it is to be; so also if its leader dies meanwhile."""
+    def test_future_voter_is_not_ready_until_it_is_promoted(self) -> None:
+        """The first entry that names the node already says that it will be promoted."""
         self.fill()
         self.cluster.network.default.delay = (0.05, 0.05)
         for node_id, add in ((4, self.lead.add_voter), (5, self._add_learner_for_promotion)):
@@ -106,8 +106,8 @@ class ReadinessTests(NodeTestCase):
     def _add_learner_for_promotion(self, node_id: int, address: str) -> Any:
         return self.lead.add_learner(node_id, address, auto_promote=True, blocking=False)
 
-    def test_it_costs_an_idle_cluster_next_to_nothing(self) -> None:
-        """One small message a second from each follower; the heartbeats are the usual ones."""
+    def test_readiness_checks_send_few_messages_in_idle_cluster(self) -> None:
+        """Each follower sends one small request per second, in addition to the usual heartbeats."""
         self.cluster.settle()
         sent: Counter[type] = Counter()
         self.cluster.network.watch = lambda what, _source, _target, message: sent.update(
@@ -117,8 +117,8 @@ class ReadinessTests(NodeTestCase):
         self.assertLessEqual(sent[ReadIndexRequest], 2 * 21)
         self.assertLessEqual(sent[HeartbeatRequest], 2 * 5 * 21)
 
-    def test_a_rolling_restart_that_waits_for_it_never_loses_the_majority(self) -> None:
-        """Under load, with members that lack much when they come back: there is a leader that commits all the time."""
+    def test_rolling_restart_that_waits_for_readiness_keeps_quorum(self) -> None:
+        """Writes keep committing under load, although each restarted member has much to catch up on."""
         cluster = self.cluster
         cluster.network.default.delay = (0.01, 0.02)
         written: list[int] = []
@@ -132,7 +132,7 @@ class ReadinessTests(NodeTestCase):
                 _ = done.addCallbacks(lambda _: written.__setitem__(number, 1), lambda _: None)
 
         def load(seconds: float) -> int:
-            """Returns how many of the writes of this time succeeded."""
+            """Write for this long, and return how many writes succeeded."""
             first = len(written)
             for _ in range(round(seconds / 0.02)):
                 write()
@@ -142,7 +142,7 @@ class ReadinessTests(NodeTestCase):
         for node_id in (1, 2, 3):
             cluster.result(cluster.nodes[node_id].shutdown())
             cluster.dead.append(cluster.nodes.pop(node_id))
-            self.assertGreater(load(8.0), 300, "two are left, and are enough")
+            self.assertGreater(load(8.0), 300, "the two remaining nodes are a quorum")
             node = cluster.make(node_id)
             for _ in range(100):
                 if node.metrics().ready:

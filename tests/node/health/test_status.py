@@ -1,4 +1,4 @@
-"""What members say of themselves to people who watch the cluster."""
+"""The status that members report to each other for monitoring."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ...kits.node_cluster import NodeTestCase, parts
 
 
 class StatusTests(NodeTestCase):
-    def test_each_member_answers_for_itself(self) -> None:
+    def test_ask_status_returns_status_of_each_member(self) -> None:
         cluster, leader = self.cluster, self.lead
         for number in range(3):
             cluster.result(leader.propose(["set", str(number), number]))
@@ -49,8 +49,7 @@ class StatusTests(NodeTestCase):
             self.patch(parts(self.follower).status, "reply", lambda _, data=data: StatusReply(data, ()))
             self.cluster.error(self.lead.ask_status(self.follower.node_id), InvalidMessage)
 
-    def test_events(self) -> None:
-        """Each is asked for once."""
+    def test_ask_status_returns_only_events_after_given_time(self) -> None:
         cluster, leader = self.cluster, self.lead
         _, before = cluster.result(leader.ask_status(leader.node_id))
         led = f"node {leader.node_id} is leader in term {leader.metrics().term}"
@@ -59,14 +58,14 @@ class StatusTests(NodeTestCase):
         _, after = cluster.result(leader.ask_status(leader.node_id, before[-1].at_ms))
         self.assertIn("no longer leads", after[0].text)
 
-    def test_a_clock_that_is_put_back(self) -> None:
-        """Events stay in order, so that none is missed."""
+    def test_event_times_keep_increasing_when_clock_is_set_back(self) -> None:
+        """Otherwise a client that polls for newer events would miss some."""
         events = EventLog()
         for time in (5.0, 1.0, 1.0, 7.0):
             events({"log_level": LogLevel.info, "log_format": "at {time}", "log_time": time, "time": time})
         self.assertEqual([each.at_ms for each in events.since(0)], [5000, 5001, 5002, 7000])
 
-    def test_no_answer(self) -> None:
+    def test_ask_status_fails_for_unreachable_peer_or_stopped_node(self) -> None:
         leader = self.lead
         silent = self.cluster.followers()[0]
         self.cluster.crash(silent.node_id)

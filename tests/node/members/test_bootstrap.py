@@ -1,4 +1,4 @@
-"""How nodes come to their cluster, and who may speak to them."""
+"""Bootstrapping and joining a cluster, and the checks on the envelope of each request."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ class BootstrapTests(SynchronousTestCase):
     def members(self, *ids: int) -> list[InitialMember]:
         return [self.cluster.member(node_id) for node_id in ids]
 
-    def test_alone(self) -> None:
+    def test_single_node_bootstraps_its_own_cluster(self) -> None:
         node = self.cluster.make(1)
         self.assertEqual((node.metrics().role, node.cluster_id), ("learner", b""))
         self.cluster.result(node.bootstrap())
         self.cluster.leader()
         self.assertEqual((node.voter_ids, len(node.cluster_id)), ({1}, 16))
 
-    def test_a_blank_node_is_passive(self) -> None:
+    def test_node_without_cluster_starts_no_election(self) -> None:
         node = self.cluster.make(1)
         self.cluster.run(10.0)
         self.assertEqual((node.metrics().role, node.metrics().term, node.leader_id), ("learner", 0, None))
 
-    def test_all_members_compute_the_same_cluster(self) -> None:
-        """In any order of the list; and another set of disks is another cluster."""
+    def test_initial_members_compute_same_cluster_id(self) -> None:
+        """The order of the list does not matter, but other data directories give another cluster id."""
         for node_id in (1, 2, 3):
             self.cluster.make(node_id)
         orders = ((1, 2, 3), (3, 2, 1), (2, 1, 3))
@@ -56,8 +56,8 @@ class BootstrapTests(SynchronousTestCase):
         other = NodeCluster(self, seed=2)
         self.assertNotEqual(ids, {other.begin(1, 2, 3).cluster_id})
 
-    def test_nobody_writes_before_all_have_answered(self) -> None:
-        """And nothing else is needed once the last one comes."""
+    def test_bootstrap_waits_for_all_initial_members(self) -> None:
+        """No node writes to its log before the last member has called ``bootstrap``."""
         for node_id in (1, 2):
             self.cluster.make(node_id)
         waiting = [self.cluster.nodes[i].bootstrap(self.members(1, 2, 3)) for i in (1, 2)]
@@ -73,8 +73,8 @@ class BootstrapTests(SynchronousTestCase):
             self.cluster.result(each)
         self.cluster.leader()
 
-    def test_different_lists_are_refused(self) -> None:
-        """Neither writes anything; each is told what the other was given."""
+    def test_different_member_lists_are_refused(self) -> None:
+        """Nothing is written, and the error shows the other node's list."""
         for node_id in (1, 2):
             self.cluster.make(node_id)
         first = self.cluster.nodes[1].bootstrap(self.members(1, 2))
@@ -85,7 +85,7 @@ class BootstrapTests(SynchronousTestCase):
         second.cancel()
         _ = second.addErrback(lambda _: None)
 
-    def test_different_names_are_refused(self) -> None:
+    def test_different_cluster_names_are_refused(self) -> None:
         self.cluster.make(1, cluster_name="red")
         self.cluster.make(2, cluster_name="blue")
         waiting = [self.cluster.nodes[i].bootstrap(self.members(1, 2)) for i in (1, 2)]
@@ -93,8 +93,7 @@ class BootstrapTests(SynchronousTestCase):
         waiting[1].cancel()
         _ = waiting[1].addErrback(lambda _: None)
 
-    def test_another_name_later(self) -> None:
-        """The cluster's name is for its beginning: a node that is given another one later stays what it is."""
+    def test_cluster_name_is_ignored_after_bootstrap(self) -> None:
         node = self.cluster.make(1, cluster_name="red")
         self.cluster.result(node.bootstrap(self.members(1)))
         self.cluster.leader()
@@ -105,15 +104,15 @@ class BootstrapTests(SynchronousTestCase):
         self.assertEqual(again.cluster_id, node.cluster_id)
         self.assertEqual(again.cluster_name, "red")
 
-    def test_a_cluster_does_not_grow_by_a_longer_list(self) -> None:
-        """The new node is told what to do instead."""
+    def test_bootstrap_with_longer_list_does_not_add_a_member(self) -> None:
+        """The error tells the new node to use ``join``."""
         self.cluster.begin(1)
         newcomer = self.cluster.make(2)
         error = self.cluster.error(newcomer.bootstrap(self.members(1, 2)), BootstrapMismatch)
         self.assertIn("has no member 2: start this node with 'join'", error.detail)
 
-    def test_impossible_lists_are_refused(self) -> None:
-        """H-50: at once, and nothing is asked."""
+    def test_invalid_member_lists_are_refused(self) -> None:
+        """They are refused immediately, without contacting any peer (H-50)."""
         node = self.cluster.make(1)
         for members in (
             self.members(2, 3),
@@ -127,16 +126,16 @@ class BootstrapTests(SynchronousTestCase):
             with self.subTest(members):
                 self.failureResultOf(node.bootstrap(members), BootstrapMismatch)
 
-    def test_the_wrong_node_at_an_address(self) -> None:
-        """J-12."""
+    def test_bootstrap_fails_if_wrong_node_responds_at_an_address(self) -> None:
+        """The error names the node that responded and the expected one (J-12)."""
         for node_id in (1, 2):
             self.cluster.make(node_id)
         self.cluster.network.attach("node3:7000", self.cluster.nodes[2])
         error = self.cluster.error(self.cluster.nodes[1].bootstrap(self.members(1, 3)), BootstrapMismatch)
         self.assertIn("node 2 responds at node3:7000, not node 3", error.detail)
 
-    def test_again_is_no_change(self) -> None:
-        """It may be called at every start, with any list: the node follows its log, and takes addresses as hints."""
+    def test_repeated_bootstrap_changes_nothing(self) -> None:
+        """It may be called at every start with any list, whose addresses are only used as hints."""
         lead = self.cluster.begin(1, 2, 3)
         last = lead.metrics().last
         lists = ((3, 1, 2), (1, 2), (lead.node_id, 7, 8), (7, 8), ())
@@ -148,11 +147,11 @@ class BootstrapTests(SynchronousTestCase):
         self.assertEqual((lead.metrics().last, lead.voter_ids), (last, {1, 2, 3}))
 
     def late_member(self) -> ConsensusNode:
-        """Node 3 had answered 1 and 2, which began; it died before it wrote anything, and is back."""
+        """Return node 3, restarted after it had responded to the others' bootstrap but had written nothing."""
         for node_id in (1, 2, 3):
             self.cluster.make(node_id)
         dying = self.cluster.nodes[3].bootstrap(self.members(1, 2, 3))
-        self.cluster.run(0.005, step=0.001)  # it has asked, and nobody there was told yet
+        self.cluster.run(0.005, step=0.001)  # it has sent its requests, but the others are not bootstrapping yet
         starts = [self.cluster.nodes[i].bootstrap(self.members(1, 2, 3)) for i in (1, 2)]
         while not all(each.called for each in starts):
             self.cluster.clock.advance(0.001)
@@ -165,16 +164,14 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.leader()
         return self.cluster.make(3)
 
-    def test_a_member_that_was_down_at_the_end_finds_its_way(self) -> None:
-        """It comes back to a running cluster that knows it."""
+    def test_late_initial_member_catches_up_with_running_cluster(self) -> None:
         late = self.late_member()
         self.cluster.result(late.bootstrap(self.members(1, 2, 3)))
         self.cluster.result(self.cluster.leader().propose(["set", "a", 1]))
         self.cluster.settle()
         self.assertEqual(late.machine.state, {"a": 1})
 
-    def test_a_member_that_was_down_while_others_came(self) -> None:
-        """The configuration is not the initial one any more; what has happened comes from the leader."""
+    def test_late_initial_member_learns_of_later_membership_changes(self) -> None:
         late = self.late_member()
         new = self.cluster.make(4)
         self.cluster.result(self.cluster.leader().add_learner(4, new.address))
@@ -207,16 +204,16 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.network.heal()
         self.cluster.settle()
 
-    def test_a_late_member_with_another_list(self) -> None:
-        """The cluster knows it by id and incarnation; its file may have been brought up to date meanwhile."""
+    def test_late_initial_member_is_accepted_with_a_different_list(self) -> None:
+        """The cluster knows it by id and incarnation, and its configuration file may have been updated."""
         late = self.late_member()
         self.cluster.result(late.bootstrap(self.members(2, 3)))
         self.cluster.settle()
         self.assertEqual(late.voter_ids, {1, 2, 3})
         self.assertEqual(self.cluster.logs[3].identity.origin, self.cluster.logs[1].identity.origin)
 
-    def test_adopted_but_nothing_written(self) -> None:
-        """The power failed between the two: it goes on with the list that it has stored, whatever it is given."""
+    def test_interrupted_bootstrap_resumes_with_stored_list(self) -> None:
+        """The power failed after the node stored its cluster identity, but before it wrote the first entry."""
         node = self.cluster.make(1)
         self.cluster.result(node.bootstrap())
         cluster_id = node.cluster_id
@@ -230,8 +227,8 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.leader()
         self.assertEqual(again.voter_ids, {1})
 
-    def test_stop_ends_a_bootstrap(self) -> None:
-        """J-47: it waits for as long as it takes, but not longer than the node lives."""
+    def test_pending_bootstrap_fails_when_node_stops(self) -> None:
+        """A bootstrap has no timeout, so only the stop can end it (J-47)."""
         node = self.cluster.make(1)
         waiting = node.bootstrap(self.members(1, 2))
         self.cluster.run(1.0)
@@ -240,7 +237,7 @@ class BootstrapTests(SynchronousTestCase):
 
 
 class JoinTests(NodeTestCase):
-    def test_join_and_be_added(self) -> None:
+    def test_join_completes_when_node_is_added(self) -> None:
         node = self.cluster.make(4)
         joining = node.join(["nowhere:1", self.lead.address])
         self.cluster.run(1.0)
@@ -250,8 +247,7 @@ class JoinTests(NodeTestCase):
         self.cluster.result(joining)
         self.cluster.result(node.join(["nowhere:1"]))
 
-    def test_join_waits_for_a_cluster(self) -> None:
-        """Those who are asked may belong to none yet."""
+    def test_join_waits_until_contacted_node_has_a_cluster(self) -> None:
         first, second = self.cluster.make(5), self.cluster.make(6)
         joining = second.join([first.address])
         self.cluster.run(1.0)
@@ -262,8 +258,8 @@ class JoinTests(NodeTestCase):
         self.cluster.result(first.add_learner(6, second.address))
         self.cluster.result(joining)
 
-    def test_one_cluster_only(self) -> None:
-        """H-30: a node that is pinned to a cluster waits for that one, whatever it is told later."""
+    def test_joining_node_stays_with_first_cluster_it_finds(self) -> None:
+        """Later calls of ``join`` or ``bootstrap`` cannot move it to another cluster (H-30)."""
         node = self.cluster.make(4)
         joining = node.join([self.lead.address])
         self.cluster.run(1.0)
@@ -278,8 +274,8 @@ class JoinTests(NodeTestCase):
         self.cluster.result(again)
         self.cluster.result(joining)
 
-    def test_removed_ids_cannot_join(self) -> None:
-        """H-49."""
+    def test_removed_id_cannot_join_again(self) -> None:
+        """Node ids are never reused (H-49)."""
         node = self.cluster.make(4)
         self.cluster.result(self.lead.add_learner(4, node.address))
         self.cluster.result(self.lead.remove_learner(4))
@@ -289,7 +285,7 @@ class JoinTests(NodeTestCase):
 
 
 class EnvelopeTests(NodeTestCase):
-    """A-08: what does not fit is refused, and changes nothing, its term included."""
+    """A request with a wrong envelope is refused and changes nothing, not even the term (A-08)."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -307,44 +303,46 @@ class EnvelopeTests(NodeTestCase):
             run_id,
         )
 
-    def give(self, node: ConsensusNode | None = None, request: Any = None, **changes: Any) -> Any:
+    def deliver(self, node: ConsensusNode | None = None, request: Any = None, **changes: Any) -> Any:
         request = request or HeartbeatRequest(1_000_000, 0, 1)
         return (node or self.node).handle(dataclasses.replace(self.envelope, **changes), request)
 
     def refused(self, kind: type[Exception], **changes: Any) -> Any:
         before = self.node.metrics()
-        error = self.failureResultOf(self.give(**changes), kind).value
+        error = self.failureResultOf(self.deliver(**changes), kind).value
         self.assertEqual(self.node.metrics(), before)
         return error
 
-    def test_a_term_that_no_election_explains_is_counted(self) -> None:
-        """H-15: it is legal, so it is adopted; but it is told."""
+    def test_large_term_jump_is_adopted_and_counted(self) -> None:
+        """The term is legal, but too high for elections to explain it (H-15)."""
         term = self.node.metrics().term + 2_000_000
-        self.give(request=HeartbeatRequest(term, 0, 1))
+        self.deliver(request=HeartbeatRequest(term, 0, 1))
         self.cluster.run(0.1)
         metrics = self.node.metrics()
         self.assertEqual((metrics.term, metrics.term_jumps), (term, 1))
 
-    def test_other_cluster(self) -> None:
-        """H-30: both ids are named."""
+    def test_request_from_another_cluster_is_refused(self) -> None:
+        """The error has both cluster ids (H-30)."""
         error = self.refused(ClusterMismatch, cluster_id=bytes(16))
         self.assertEqual((error.expected, error.found), (self.node.cluster_id.hex(), bytes(16).hex()))
 
-    def test_other_ends(self) -> None:
-        """H-28, H-29, H-31, J-11, J-12: another node, another data directory of either, or the receiver itself."""
+    def test_request_with_wrong_sender_or_target_is_refused(self) -> None:
+        """The id or the data directory of either side is wrong, or the sender claims to be the receiver (H-28, H-29,
+        H-31, J-11, J-12).
+        """
         self.refused(TargetMismatch, target_id=9)
         self.refused(InvalidMessage, sender_id=self.node.node_id)
         self.assertIn("wiped or replaced", str(self.refused(IncarnationMismatch, target_incarnation=bytes(16))))
         error = self.refused(IncarnationMismatch, sender_incarnation=bytes(16))
         self.assertEqual(error.node_id, self.lead.node_id)
 
-    def test_unknown_sender_of_the_cluster(self) -> None:
-        """It is listened to: the receiver's configuration may be the one that is behind."""
-        reply = self.give(sender_id=77, sender_incarnation=bytes(16), request=HeartbeatRequest(0, 0, 1))
+    def test_unknown_sender_from_same_cluster_is_accepted(self) -> None:
+        """The receiver's membership may be out of date."""
+        reply = self.deliver(sender_id=77, sender_incarnation=bytes(16), request=HeartbeatRequest(0, 0, 1))
         self.assertIsInstance(self.cluster.result(reply), HeartbeatReply)
 
-    def test_removed_sender(self) -> None:
-        """H-47, J-65: once that is committed here."""
+    def test_request_from_removed_member_is_refused(self) -> None:
+        """This applies once the receiver has committed the removal (H-47, J-65)."""
         gone = next(node for node in self.cluster.followers() if node is not self.node)
         incarnation = bytes.fromhex(gone.metrics().incarnation)
         self.cluster.result(self.lead.remove_voter(gone.node_id))
@@ -353,51 +351,48 @@ class EnvelopeTests(NodeTestCase):
         error = self.refused(NodeRemoved, sender_id=gone.node_id, sender_incarnation=incarnation)
         self.assertEqual(error.node_id, gone.node_id)
 
-    def test_garbage_terms(self) -> None:
-        """H-15, A-24: refused without effect, and the node goes on."""
+    def test_out_of_range_term_is_refused(self) -> None:
+        """The request has no effect, and the node keeps running (H-15, A-24)."""
         self.refused(InvalidMessage, request=HeartbeatRequest(1 << 62, 0, 1))
         self.refused(InvalidMessage, request=VoteRequest(-1, LogId(0, 0), 1))
         self.cluster.result(self.lead.propose(["set", "a", 1]))
 
-    def test_a_node_that_does_not_run(self) -> None:
+    def test_stopped_node_refuses_requests(self) -> None:
         node = self.node
         self.cluster.result(node.shutdown())
-        self.failureResultOf(self.give(), NodeStopped)
+        self.failureResultOf(self.deliver(), NodeStopped)
 
-    def test_first_contact(self) -> None:
-        """A blank node accepts a cluster from a leader that knows its incarnation, and from nobody else."""
+    def test_blank_node_adopts_cluster_only_from_leader_that_knows_its_incarnation(self) -> None:
         blank = self.cluster.make(4)
         there: dict[str, Any] = {"target_id": 4, "target_incarnation": bytes.fromhex(blank.metrics().incarnation)}
         vote = VoteRequest(5, LogId(5, 5), 1)
-        self.failureResultOf(self.give(blank, vote, **there), ClusterMismatch)
-        self.failureResultOf(self.give(blank, **{**there, "target_incarnation": bytes(16)}), IncarnationMismatch)
-        self.failureResultOf(self.give(blank, **there, cluster_id=b""), InvalidMessage)
+        self.failureResultOf(self.deliver(blank, vote, **there), ClusterMismatch)
+        self.failureResultOf(self.deliver(blank, **{**there, "target_incarnation": bytes(16)}), IncarnationMismatch)
+        self.failureResultOf(self.deliver(blank, **there, cluster_id=b""), InvalidMessage)
         self.assertEqual((blank.cluster_id, blank.metrics().term), (b"", 0))
-        both = [self.give(blank, HeartbeatRequest(5, 0, n), **there) for n in (1, 2)]
+        both = [self.deliver(blank, HeartbeatRequest(5, 0, n), **there) for n in (1, 2)]
         for each in both:
             self.assertIsInstance(self.cluster.result(each), HeartbeatReply)
         self.assertEqual(blank.cluster_id, self.envelope.cluster_id)
         self.assertEqual(self.cluster.logs[4].identity.cluster_id, self.envelope.cluster_id)
-        self.failureResultOf(self.give(blank, **there, cluster_id=bytes(16)), ClusterMismatch)
+        self.failureResultOf(self.deliver(blank, **there, cluster_id=bytes(16)), ClusterMismatch)
 
-    def test_no_first_contact_while_bootstrapping(self) -> None:
-        """A node that waits for its own cluster does not fall for another."""
+    def test_bootstrapping_node_does_not_adopt_another_cluster(self) -> None:
         blank = self.cluster.make(4)
         waiting = blank.bootstrap([self.cluster.member(4), self.cluster.member(5)])
         self.cluster.run(0.5)
         there: dict[str, Any] = {"target_id": 4, "target_incarnation": bytes.fromhex(blank.metrics().incarnation)}
-        self.failureResultOf(self.give(blank, **there), ClusterMismatch)
+        self.failureResultOf(self.deliver(blank, **there), ClusterMismatch)
         waiting.cancel()
         _ = waiting.addErrback(lambda _: None)
 
-    def test_identify(self) -> None:
-        """Who asks may leave open what it asks for, and nothing else."""
+    def test_identify_request_may_omit_cluster_and_target_but_not_misstate_them(self) -> None:
         request = IdentifyRequest(b"")
         open_one: dict[str, Any] = {"cluster_id": b"", "target_id": 0, "target_incarnation": b""}
-        reply = self.cluster.result(self.give(request=request, **open_one))
+        reply = self.cluster.result(self.deliver(request=request, **open_one))
         assert isinstance(reply, IdentifyReply)
         self.assertEqual((reply.node_id, reply.cluster_id), (self.node.node_id, self.envelope.cluster_id))
         self.assertEqual(reply.leader_id, self.lead.node_id)
-        self.failureResultOf(self.give(request=request, target_id=9), TargetMismatch)
-        self.failureResultOf(self.give(request=request, cluster_id=bytes(16)), ClusterMismatch)
-        self.failureResultOf(self.give(request=request, target_incarnation=bytes(16)), IncarnationMismatch)
+        self.failureResultOf(self.deliver(request=request, target_id=9), TargetMismatch)
+        self.failureResultOf(self.deliver(request=request, cluster_id=bytes(16)), ClusterMismatch)
+        self.failureResultOf(self.deliver(request=request, target_incarnation=bytes(16)), IncarnationMismatch)

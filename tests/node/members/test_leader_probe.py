@@ -11,7 +11,7 @@ from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.network import Envelope, IRaftService, ProbeReply, ProbeRequest, RpcReply, RpcRequest
 
 SOON = 0.5
-"""Seconds; the shortest election timeout is three times as long."""
+"""In seconds. This is a third of the minimum election timeout."""
 
 
 class LeaderProbeTests(SynchronousTestCase):
@@ -31,23 +31,23 @@ class LeaderProbeTests(SynchronousTestCase):
         self.cluster.run(SOON)
         self.assertEqual({each.metrics().leader_id for each in self.followers}, {self.leader.node_id})
 
-    def test_a_write_during_the_failover_is_applied_soon(self) -> None:
+    def test_write_succeeds_before_election_timeout_after_leader_crash(self) -> None:
         self.cluster.crash(self.leader.node_id)
         self.cluster.result(self.followers[0].propose(["set", "key", 1]), SOON)
 
-    def test_a_leader_that_replies_is_kept(self) -> None:
+    def test_leader_that_replies_to_probe_is_kept(self) -> None:
         self.reset_connections()
         self.assert_leader_kept()
 
-    def test_silence_is_no_evidence(self) -> None:
+    def test_leader_is_kept_if_probe_gets_no_reply(self) -> None:
         self.cluster.isolate(self.leader)
         self.reset_connections()
         self.assert_leader_kept()
 
-    def test_a_member_that_no_longer_leads_says_so(self) -> None:
+    def test_leader_is_replaced_if_it_replies_that_it_no_longer_leads(self) -> None:
         self.assert_replaced(Deposed())
 
-    def test_a_node_that_has_stopped_behind_an_open_port_does_not_lead(self) -> None:
+    def test_leader_is_replaced_if_its_node_has_stopped_behind_an_open_port(self) -> None:
         self.assert_replaced(Stopped())
 
     def assert_replaced(self, service: Deposed) -> None:

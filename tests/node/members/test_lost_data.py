@@ -1,4 +1,4 @@
-"""Members that come back with an empty data directory: they wait, and can be replaced (H-29, J-11)."""
+"""A member that restarts with an empty data directory waits, and can be replaced (H-29, J-11)."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from zlayer_consensus.storage import MemLogStore
 from ...kits.node_cluster import NodeTestCase, log_lines
 
 
-class LostData(NodeTestCase):
-    def lose(self, node_id: int) -> ConsensusNode:
+class LostDataTestCase(NodeTestCase):
+    def restart_empty(self, node_id: int) -> ConsensusNode:
         """Start a member again with an empty disk."""
         if node_id in self.cluster.nodes:
             self.cluster.crash(node_id)
@@ -20,16 +20,16 @@ class LostData(NodeTestCase):
 
     def bootstrap(self, node: ConsensusNode) -> None:
         self.waiting = waiting = node.bootstrap([self.cluster.member(node_id) for node_id in self.ids])
-        self.addCleanup(lambda: waiting.addErrback(lambda _: None))  # many wait until the test ends
+        self.addCleanup(lambda: waiting.addErrback(lambda _: None))  # often still pending when the test ends
 
 
-class LostDataTests(LostData):
-    def test_it_waits_and_says_what_to_do(self) -> None:
-        """Nobody replaces it by itself, and it takes no part; its data may come back."""
+class LostDataTests(LostDataTestCase):
+    def test_empty_member_waits_and_logs_what_to_do(self) -> None:
+        """It is not replaced automatically, because its data may come back."""
         lines = log_lines(self)
         victim = self.follower.node_id
         log = self.cluster.logs[victim]
-        node = self.lose(victim)
+        node = self.restart_empty(victim)
         self.bootstrap(node)
         self.cluster.run(30.0)
         self.assertNoResult(self.waiting)
@@ -45,11 +45,11 @@ class LostDataTests(LostData):
         self.cluster.settle()
         self.assertEqual(back.machine.state, {"a": 1})
 
-    def test_an_operator_replaces_it(self) -> None:
-        """Asked at a follower: the leader gives it a new id, and makes it a voter when it has caught up."""
+    def test_replace_member_gives_empty_member_a_new_id(self) -> None:
+        """The request may go to a follower. The node becomes a voter once it has caught up."""
         self.cluster.result(self.lead.propose(["set", "a", 1]))
         victim = self.follower.node_id
-        node = self.lose(victim)
+        node = self.restart_empty(victim)
         self.bootstrap(node)
         self.cluster.run(5.0)
         other = next(each for each in self.cluster.followers() if each is not node)
@@ -64,13 +64,13 @@ class LostDataTests(LostData):
         self.cluster.settle()
         self.assertEqual(node.machine.state, {"a": 1})
 
-    def test_one_that_comes_back_at_another_address(self) -> None:
-        """The node's log says what to do. Its old address stays free for the old machine until it is replaced."""
+    def test_empty_member_can_be_replaced_at_a_new_address(self) -> None:
+        """The node logs the command to run, which must name the new address."""
         lines = log_lines(self)
         victim = self.follower.node_id
         self.cluster.crash(victim)
         self.cluster.addresses[victim] = "new:7000"
-        node = self.lose(victim)
+        node = self.restart_empty(victim)
         waiting = node.join([self.lead.address])
         self.cluster.run(5.0)
         self.assertTrue([line for line in lines if f"zconsensus member replace {victim} new:7000" in line])
@@ -82,8 +82,8 @@ class LostDataTests(LostData):
         self.cluster.until(lambda: victim + 1000 in self.lead.voter_ids and victim not in self.lead.voter_ids)
         self.assertEqual(self.lead.membership.members[victim + 1000].peer_address, "new:7000")
 
-    def test_one_that_runs_with_its_data_is_not_replaced_by_an_empty_one(self) -> None:
-        """Somebody has started a second machine with its configuration."""
+    def test_member_running_with_its_data_is_not_replaced(self) -> None:
+        """A second machine was started with the same configuration."""
         victim = self.follower.node_id
         second = self.cluster.make(9)
         error = self.cluster.error(self.lead.replace_member(victim, second.address), MembershipRefused)
@@ -91,11 +91,11 @@ class LostDataTests(LostData):
         self.assertIn("has its data, and runs at", error.detail)
         self.assertEqual(self.lead.voter_ids, set(self.ids))
 
-    def test_one_that_has_moved_with_its_data_is_not_replaced_at_its_old_address(self) -> None:
-        """The leader has its new address from the configuration, but has not looked there yet."""
+    def test_member_that_moved_with_its_data_is_not_replaced_at_old_address(self) -> None:
+        """The leader has the new address from its configuration, but has not tried it yet."""
         victim = self.follower.node_id
         log = self.cluster.logs[victim]
-        blank = self.lose(victim)
+        blank = self.restart_empty(victim)
         self.addCleanup(lambda: self.cluster.result(blank.shutdown()))
         self.cluster.run(5.0)
         self.cluster.addresses[victim] = "new:7000"
@@ -103,33 +103,32 @@ class LostDataTests(LostData):
         self.bootstrap(self.lead)
         self.assertIn("has its data", self.cluster.error(self.lead.replace_member(victim), MembershipRefused).detail)
 
-    def test_refused_replacements(self) -> None:
-        """A member with its data, a silent one, and one that the others cannot do without."""
+    def test_unknown_running_or_unreachable_member_is_not_replaced(self) -> None:
         victim = self.follower.node_id
         self.assertEqual(self.cluster.error(self.lead.replace_member(9), MembershipRefused).reason, "unknown_member")
         self.assertEqual(self.cluster.error(self.lead.replace_member(victim), MembershipRefused).reason, "invalid")
         self.cluster.crash(victim)
         self.assertEqual(self.cluster.error(self.lead.replace_member(victim), MembershipRefused).reason, "unreachable")
         self.cluster.make(victim, log=MemLogStore(victim))
-        # The member may still run elsewhere: its last answer is recent.
+        # The member may still be running elsewhere, because it responded recently.
         self.assertEqual(self.cluster.error(self.lead.replace_member(victim), MembershipRefused).reason, "invalid")
         self.assertEqual(self.lead.voter_ids, set(self.ids))
 
-    def test_an_id_that_belongs_to_another_member(self) -> None:
-        """It is no lost member: nobody may take the other one's place."""
+    def test_node_cannot_join_with_id_of_a_replacement_member(self) -> None:
+        """The id is in use, so this node is not a member that lost its data."""
         victim = self.follower.node_id
-        node = self.lose(victim)
+        node = self.restart_empty(victim)
         self.bootstrap(node)
         self.cluster.run(5.0)
         self.cluster.result(self.lead.replace_member(victim))
         self.cluster.result(self.waiting)
-        stranger = self.cluster.make(victim + 1000, log=MemLogStore(victim + 1000))
-        error = self.cluster.error(stranger.join([self.lead.address]), BootstrapMismatch)
+        intruder = self.cluster.make(victim + 1000, log=MemLogStore(victim + 1000))
+        error = self.cluster.error(intruder.join([self.lead.address]), BootstrapMismatch)
         self.assertIn(f"the id {victim + 1000} belongs to node-{victim}", error.detail)
 
 
-class ReplaceLost(LostData):
-    """With ``replace_lost``, the leader does it by itself."""
+class ReplaceLostTestCase(LostDataTestCase):
+    """With ``replace_lost``, the leader replaces empty members automatically."""
 
     settings: ClassVar[dict[str, Any]] = {
         "replace_lost": True,
@@ -140,18 +139,18 @@ class ReplaceLost(LostData):
     }
 
     def settled(self, *ids: int) -> bool:
-        """Return whether these are the voters, and no change is under way."""
+        """Return whether these are the voters and no change is in progress."""
         membership = self.cluster.leader().membership
         return membership.voters == set(ids) == set(membership.members)
 
 
-class ReplaceLostTests(ReplaceLost):
-    def test_lost_again(self) -> None:
-        """Each time it gets the next id, also if the second disk is lost before the first successor knows its id."""
+class ReplaceLostTests(ReplaceLostTestCase):
+    def test_member_that_loses_its_data_twice_gets_next_id_each_time(self) -> None:
+        """This holds even if the second disk is lost before the first replacement has learned its id."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
         for generation in (1, 2):
-            node = self.lose(victim)
+            node = self.restart_empty(victim)
             self.bootstrap(node)
             if generation == 1:
                 self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
@@ -159,85 +158,85 @@ class ReplaceLostTests(ReplaceLost):
         self.cluster.until(lambda: self.settled(*rest, victim + 2000), 60.0)
         self.assertEqual(self.lead.membership.tombstones, {victim, victim + 1000})
 
-    def test_restarts_before_it_knows_its_id(self) -> None:
-        """It finds itself in the configuration by the incarnation of its directory."""
+    def test_replacement_survives_restart_before_it_learns_its_id(self) -> None:
+        """It finds itself in the membership by the incarnation of its data directory."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
-        self.bootstrap(self.lose(victim))
+        self.bootstrap(self.restart_empty(victim))
         self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
         self.cluster.crash(victim)
         self.bootstrap(self.cluster.make(victim))
         self.cluster.until(lambda: self.settled(*rest, victim + 1000))
 
-    def test_the_old_disk_comes_back_too_late(self) -> None:
-        """Its id was removed: the node ends, and its data does no harm."""
+    def test_old_data_directory_stops_after_member_was_replaced(self) -> None:
+        """Its id was removed, so its data can do no harm."""
         victim = self.follower.node_id
         log = self.cluster.logs[victim]
-        self.bootstrap(self.lose(victim))
+        self.bootstrap(self.restart_empty(victim))
         rest = set(self.ids) - {victim}
         self.cluster.until(lambda: self.settled(*rest, victim + 1000))
         self.cluster.crash(victim)
         back = self.cluster.make(victim, log=log.reopened())
         self.assertIsInstance(self.cluster.result(back.when_stopped()), NodeRemoved)
 
-    def test_a_learner(self) -> None:
-        """It stays a learner. Nobody is asked to add it: it is a member already."""
+    def test_replaced_learner_stays_a_learner(self) -> None:
+        """It is already a member, so its log does not ask the operator to add it."""
         self.cluster.make(6)
         self.cluster.result(self.lead.add_learner(6, self.cluster.address(6)))
         lines = log_lines(self)
-        joining = self.lose(6).join([self.lead.address])
+        joining = self.restart_empty(6).join([self.lead.address])
         self.cluster.result(joining)
         self.assertFalse([line for line in lines if "waits to be added" in line])
         self.assertEqual((self.lead.learner_ids, self.lead.voter_ids), ({1006}, set(self.ids)))
 
-    def not_replaced(self, victim: int, reason: str) -> None:
-        """Expect that the member stays, whoever has taken its address, and that the leader says why."""
+    def assert_not_replaced(self, victim: int, reason: str) -> None:
+        """Check that the member stays, and that the leader logs and returns the reason."""
         lines = log_lines(self)
         self.cluster.run(5.0)
         self.assertTrue(self.settled(*self.ids))
         self.assertIn(reason, next(line for line in lines if f"node {victim} is not replaced" in line))
         self.assertIn(reason, self.cluster.error(self.lead.replace_member(victim), MembershipRefused).detail)
 
-    def test_a_blank_node_with_another_name(self) -> None:
+    def test_blank_node_with_another_name_does_not_replace_member(self) -> None:
         victim = self.follower.node_id
         self.cluster.names[victim] = "trial"
-        self.lose(victim)
-        self.not_replaced(victim, f"is not called node-{victim}")
+        self.restart_empty(victim)
+        self.assert_not_replaced(victim, f"is not called node-{victim}")
 
-    def test_a_blank_node_with_another_id(self) -> None:
+    def test_blank_node_with_another_id_does_not_replace_member(self) -> None:
         victim = self.follower.node_id
         self.cluster.crash(victim)
         self.cluster.names[9], self.cluster.addresses[9] = f"node-{victim}", self.cluster.address(victim)
         self.cluster.make(9)
-        self.not_replaced(victim, "has another id")
+        self.assert_not_replaced(victim, "has another id")
 
-    def test_a_blank_node_with_another_cluster_name(self) -> None:
+    def test_blank_node_with_another_cluster_name_does_not_replace_member(self) -> None:
         victim = self.follower.node_id
         self.cluster.crash(victim)
         self.cluster.make(victim, log=MemLogStore(victim), cluster_name="trial")
-        self.not_replaced(victim, "has another cluster_name than 'zlayer'")
+        self.assert_not_replaced(victim, "has another cluster_name than 'zlayer'")
 
-    def test_a_blank_node_that_begins_another_cluster(self) -> None:
+    def test_node_bootstrapping_another_cluster_does_not_replace_member(self) -> None:
         """All names are the defaults, and only its list of members differs."""
         victim = self.follower.node_id
-        waiting = self.lose(victim).bootstrap([self.cluster.member(victim), self.cluster.member(9)])
+        waiting = self.restart_empty(victim).bootstrap([self.cluster.member(victim), self.cluster.member(9)])
         self.addCleanup(lambda: waiting.addErrback(lambda _: None))
-        self.not_replaced(victim, "is waiting to bootstrap")
+        self.assert_not_replaced(victim, "is waiting to bootstrap")
 
-    def test_a_partition_is_no_loss(self) -> None:
+    def test_partitioned_member_is_not_replaced(self) -> None:
         self.cluster.isolate(self.follower)
         self.cluster.run(10.0)
         self.assertEqual(self.lead.membership.tombstones, set())
 
 
-class SeveralLostTests(ReplaceLost):
+class SeveralLostTests(ReplaceLostTestCase):
     ids = (1, 2, 3, 4, 5)
 
-    def test_one_after_the_other(self) -> None:
-        """Two have lost their disks. The second one waits until the first has its vote back."""
+    def test_two_empty_members_are_replaced_one_at_a_time(self) -> None:
+        """The second waits until the first is a voter again."""
         one, two = (node.node_id for node in self.cluster.followers()[:2])
         rest = set(self.ids) - {one, two}
-        both = [self.lose(one), self.lose(two)]
+        both = [self.restart_empty(one), self.restart_empty(two)]
         waiting = [node.bootstrap([self.cluster.member(i) for i in self.ids]) for node in both]
         seen: list[tuple[int, int]] = []
 
@@ -251,40 +250,38 @@ class SeveralLostTests(ReplaceLost):
         for each in waiting:
             self.cluster.result(each)
 
-    def test_one_after_a_replacement(self) -> None:
-        """Every file still lists the first one by its old id, which nobody has any more."""
+    def test_second_member_is_replaced_although_lists_name_a_replaced_id(self) -> None:
+        """Every configuration file still lists the first member by its old id."""
         one, two = sorted(node.node_id for node in self.cluster.followers())[:2]
         rest = set(self.ids) - {one, two}
-        self.bootstrap(self.lose(one))
+        self.bootstrap(self.restart_empty(one))
         self.cluster.until(lambda: self.settled(*rest, two, one + 1000), 60.0)
         self.cluster.result(self.waiting)
-        self.bootstrap(self.lose(two))
+        self.bootstrap(self.restart_empty(two))
         self.cluster.until(lambda: self.settled(*rest, one + 1000, two + 1000), 60.0)
         self.cluster.result(self.waiting)
 
-    def test_a_successor_that_is_lost_for_good(self) -> None:
-        """The next member does not wait for it for ever."""
+    def test_crashed_replacement_does_not_block_next_replacement(self) -> None:
         one, two = (node.node_id for node in self.cluster.followers()[:2])
-        self.bootstrap(self.lose(one))
+        self.bootstrap(self.restart_empty(one))
         self.cluster.until(lambda: one + 1000 in self.lead.membership.members)
         self.cluster.crash(one)
-        self.bootstrap(self.lose(two))
+        self.bootstrap(self.restart_empty(two))
         self.cluster.until(lambda: two + 1000 in self.lead.voter_ids, 20.0)
 
-    def test_no_majority_without_them(self) -> None:
-        """Three of five: nothing is replaced, nobody votes, and nobody begins a new cluster."""
+    def test_nothing_is_replaced_if_majority_lost_its_data(self) -> None:
+        """With three of five empty, no leader is elected and no new cluster is bootstrapped."""
         victims = [node.node_id for node in self.cluster.followers()[:3]]
         for victim in victims:
-            self.bootstrap(self.lose(victim))
+            self.bootstrap(self.restart_empty(victim))
         self.cluster.run(10.0)
         self.assertEqual(self.lead.voter_ids, set(self.ids))
         self.assertEqual([n.metrics().leads for n in self.cluster.nodes.values()], [False] * 5)
         self.assertEqual({self.cluster.nodes[victim].metrics().last.index for victim in victims}, {0})
 
-    def test_the_leader_fails_in_the_middle(self) -> None:
-        """What it has begun is finished, or begun again, by the next one."""
+    def test_next_leader_completes_interrupted_replacement(self) -> None:
         victim = self.follower.node_id
-        self.bootstrap(self.lose(victim))
+        self.bootstrap(self.restart_empty(victim))
         self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
         self.cluster.isolate(self.lead)
         old = self.lead

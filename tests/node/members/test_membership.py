@@ -1,4 +1,4 @@
-"""Learners, voters, removals, addresses and leadership: the operations of whole nodes."""
+"""Adding, promoting and removing members, and transferring leadership."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from ...kits.node_cluster import NodeTestCase, envelope_from, parts
 
 class MembershipTests(NodeTestCase):
     def blank(self, node_id: int = 4) -> ConsensusNode:
-        """A running node that belongs to nothing."""
+        """Return a running node that belongs to no cluster."""
         return self.cluster.make(node_id)
 
     def fill(self, count: int = 50) -> None:
         self.cluster.result(self.lead.propose_many([["set", str(n), n] for n in range(count)]))
 
-    def test_a_learner_gets_everything_and_has_no_vote(self) -> None:
-        """The blank node accepts the cluster by first contact: the leader knows its incarnation."""
+    def test_new_learner_gets_all_data_but_no_vote(self) -> None:
+        """The blank node adopts the cluster on first contact, because the leader knows its incarnation."""
         self.fill()
         node = self.blank()
         membership = self.cluster.result(self.lead.add_learner(4, node.address, "client4:8000"))
@@ -41,8 +41,8 @@ class MembershipTests(NodeTestCase):
         self.assertEqual((node.metrics().role, node.learner_ids), ("learner", {4}))
         self.assertEqual(self.cluster.result(node.read_state(lambda state: len(state))), 50)
 
-    def test_a_voter_is_a_learner_first(self) -> None:
-        """H-44."""
+    def test_add_voter_makes_blank_node_a_voter(self) -> None:
+        """The node is added as a learner, and promoted once it has caught up (H-44)."""
         self.fill()
         node = self.blank()
         membership = self.cluster.result(self.lead.add_voter(4, node.address))
@@ -50,7 +50,7 @@ class MembershipTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(node.metrics().role, "follower")
 
-    def test_operations_are_forwarded(self) -> None:
+    def test_membership_changes_are_forwarded_to_leader(self) -> None:
         node = self.blank()
         membership = self.cluster.result(self.follower.add_voter(4, node.address))
         self.assertEqual(membership.voters, {1, 2, 3, 4})
@@ -60,15 +60,15 @@ class MembershipTests(NodeTestCase):
         membership = self.cluster.result(self.follower.remove_voter(4, retain=True))
         self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
 
-    def test_a_node_is_added_by_its_name(self) -> None:
-        """The call may be repeated, and forwarded, like one with an id."""
+    def test_node_can_be_added_by_name(self) -> None:
+        """The call can be repeated and forwarded, like one with an id."""
         node = self.blank()
         for _ in range(2):
             self.assertEqual(self.cluster.result(self.follower.add_learner("node-4", node.address)).learners, {4})
         self.assertEqual(self.cluster.result(self.follower.add_voter("node-4")).voters, {1, 2, 3, 4})
         self.assertIn(5, self.cluster.result(self.lead.add_voter("node-5", self.blank(5).address)).voters)
 
-    def test_a_node_with_another_name_is_not_added(self) -> None:
+    def test_node_with_another_name_is_not_added(self) -> None:
         node = self.blank()
         refused = self.cluster.error(self.lead.add_voter("db-d", node.address), MembershipRefused)
         self.assertEqual(refused.reason, "wrong_node")
@@ -76,8 +76,8 @@ class MembershipTests(NodeTestCase):
         self.assertEqual(self.cluster.error(self.lead.add_voter("db-d"), MembershipRefused).reason, "unknown_member")
         self.assertEqual(self.lead.learner_ids, set())
 
-    def test_promotion_at_a_follower_that_lags(self) -> None:
-        """A member is promoted where the leader knows it to be, whatever the node that was asked has heard."""
+    def test_learner_can_be_promoted_through_follower_that_does_not_know_it(self) -> None:
+        """The leader uses its own record of the learner's address."""
         node = self.cluster.make(4)
         lagging = self.follower
         self.cluster.isolate(lagging)
@@ -90,24 +90,23 @@ class MembershipTests(NodeTestCase):
         self.assertEqual((member.peer_address, member.client_address), (node.address, "client4:8000"))
         self.assertEqual(self.cluster.error(lagging.add_voter(9), MembershipRefused).reason, "unknown_member")
 
-    def test_operations_may_be_repeated(self) -> None:
-        """After an unknown outcome one may try again."""
+    def test_adding_a_member_is_idempotent(self) -> None:
+        """A caller may retry after an unknown outcome."""
         node = self.blank()
         for _ in range(2):
             self.assertEqual(self.cluster.result(self.lead.add_learner(4, node.address)).learners, {4})
         for _ in range(2):
             self.assertEqual(self.cluster.result(self.lead.add_voter(4, node.address)).voters, {1, 2, 3, 4})
 
-    def test_not_blocking(self) -> None:
-        """It fires although the learner gets nothing yet."""
+    def test_non_blocking_add_learner_does_not_wait_for_catch_up(self) -> None:
         node = self.blank()
         adding = self.lead.add_learner(4, node.address, blocking=False)
         self.cluster.until(lambda: node.node_id in self.lead.learner_ids)
         self.cluster.network.partition([node.address], [self.lead.address])
         self.assertEqual(self.cluster.result(adding).learners, {4})
 
-    def test_a_node_that_answers_late(self) -> None:
-        """One that has just started may need longer than a heartbeat may take, and is added or moved all the same."""
+    def test_slowly_responding_node_can_be_added_and_moved(self) -> None:
+        """A node that has just started may take longer to respond than the heartbeat timeout allows."""
         node = self.blank()
         self.cluster.network.link(self.lead.address, node.address).delay = (2.0, 2.0)
         for _ in range(2):
@@ -115,7 +114,7 @@ class MembershipTests(NodeTestCase):
             self.assertEqual(self.cluster.result(adding).learners, {4})
         self.cluster.result(self.lead.change_address(4, node.address))
 
-    def test_promotion_waits_for_a_silent_learner(self) -> None:
+    def test_promotion_waits_for_unreachable_learner(self) -> None:
         node = self.blank()
         self.cluster.result(self.lead.add_learner(4, node.address))
         self.cluster.isolate(node)
@@ -126,8 +125,8 @@ class MembershipTests(NodeTestCase):
         self.cluster.network.heal()
         self.assertEqual(self.cluster.result(promoting).voters, {1, 2, 3, 4})
 
-    def test_catching_up_has_its_time(self) -> None:
-        """J-47: the learner was added, and lacks everything; the error says so, and that it becomes a voter yet."""
+    def test_add_voter_times_out_but_promotes_learner_once_it_catches_up(self) -> None:
+        """The error says that the promotion is still pending (J-47)."""
         node = self.blank()
         adding = self.lead.add_voter(4, node.address, timeout=3.0)
         self.cluster.until(lambda: node.node_id in self.lead.learner_ids)
@@ -137,8 +136,8 @@ class MembershipTests(NodeTestCase):
         self.cluster.network.heal()
         self.cluster.result(self.lead.wait.voter_ids({1, 2, 3, 4}, timeout=10.0))
 
-    def test_the_wrong_node_is_not_added(self) -> None:
-        """J-12: whoever answers there must be the one that was meant, and free."""
+    def test_wrong_or_unreachable_node_is_not_added(self) -> None:
+        """The node at the address must have the given id, and must not belong to another cluster (J-12)."""
         other = self.blank(4)
         self.cluster.result(other.bootstrap())
         cases = (
@@ -153,52 +152,52 @@ class MembershipTests(NodeTestCase):
                 self.assertIn(detail, error.detail)
         self.assertEqual(self.lead.learner_ids, frozenset())
 
-    def test_removed_voter_stops(self) -> None:
-        """H-47, J-65: it stops with its own cause, and its id is used up (H-49)."""
+    def test_removed_voter_stops_and_its_id_cannot_be_reused(self) -> None:
+        """The node stops with ``NodeRemoved`` as the cause (H-47, J-65, H-49)."""
         node = self.follower
-        told = node.when_stopped()
+        stopped = node.when_stopped()
         membership = self.cluster.result(self.lead.remove_voter(node.node_id))
         self.assertEqual(membership.voters, {1, 2, 3} - {node.node_id})
-        self.assertIsInstance(self.cluster.result(told), NodeRemoved)
+        self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         del self.cluster.nodes[node.node_id]
         back = self.cluster.make(node.node_id, log=MemLogStore(node.node_id))
-        for address in (back.address, "nowhere:1"):  # whoever is there, it is never asked
+        for address in (back.address, "nowhere:1"):  # the address is never contacted
             error = self.cluster.error(self.lead.add_learner(node.node_id, address), MembershipRefused)
             self.assertEqual(error.reason, "tombstoned")
             self.assertIn("was used by a former member and can never be used again; 4 is free", error.detail)
         self.cluster.result(self.lead.propose(["set", "a", 1]))
 
-    def test_removed_leader_hands_over_and_stops(self) -> None:
-        """H-42: it manages until the change is committed, and answers it."""
-        told = self.lead.when_stopped()
+    def test_removed_leader_commits_its_removal_and_then_stops(self) -> None:
+        """It stays the leader until the change is committed, and responds to the request (H-42)."""
+        stopped = self.lead.when_stopped()
         membership = self.cluster.result(self.lead.remove_voter(self.lead.node_id))
         self.assertEqual(membership.voters, {1, 2, 3} - {self.lead.node_id})
-        self.assertIsInstance(self.cluster.result(told), NodeRemoved)
+        self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         del self.cluster.nodes[self.lead.node_id]
         new = self.cluster.leader()
         self.cluster.result(new.propose(["set", "a", 1]))
 
-    def test_removed_while_cut_off(self) -> None:
-        """H-47: it learns of its removal from the refusal of its RPCs."""
+    def test_member_removed_while_isolated_stops_when_it_reconnects(self) -> None:
+        """It learns of its removal when its requests are refused (H-47)."""
         node = self.follower
         self.cluster.isolate(node)
-        told = node.when_stopped()
+        stopped = node.when_stopped()
         self.cluster.result(self.lead.remove_voter(node.node_id))
         self.cluster.run(10.0)
-        self.assertNoResult(told)
+        self.assertNoResult(stopped)
         self.cluster.network.heal()
-        self.assertIsInstance(self.cluster.result(told), NodeRemoved)
+        self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
 
-    def test_removed_node_does_not_start_again(self) -> None:
-        """H-47: also if its own snapshot has the removal, so that nobody would ever tell it."""
+    def test_removed_node_refuses_to_start(self) -> None:
+        """Its own snapshot has the removal, so it cannot rely on a peer to report it (H-47)."""
         node = self.follower
-        told = node.when_stopped()
+        stopped = node.when_stopped()
         removing = self.lead.remove_voter(node.node_id)
         self.cluster.until(lambda: node.node_id in parts(node).core.committed_membership.tombstones)
         self.cluster.until(lambda: node.metrics().last_applied >= node.metrics().commit_index)
         self.cluster.result(node.trigger("snapshot"))
         self.cluster.result(removing)
-        self.assertIsInstance(self.cluster.result(told), NodeRemoved)
+        self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         self.cluster.dead.append(self.cluster.nodes.pop(node.node_id))
         log, machine = self.cluster.logs[node.node_id].reopened(), node._store.reopened()  # type: ignore[attr-defined]
         with self.assertRaises(NodeRemoved):
@@ -208,8 +207,8 @@ class MembershipTests(NodeTestCase):
         self.assertIsInstance(self.cluster.result(again.when_stopped()), NodeRemoved)
         self.cluster.error(again.propose(["time"]), NodeStopped)
 
-    def test_wiped_node_counts_for_nothing(self) -> None:
-        """H-29, J-11, S-19: the same id with another data directory is refused, by both sides, and changes nothing."""
+    def test_wiped_member_is_refused_and_does_not_disturb_cluster(self) -> None:
+        """Both sides refuse the same id with another data directory (H-29, J-11, S-19)."""
         node = self.follower
         self.cluster.crash(node.node_id)
         self.cluster.network.heal()
@@ -220,8 +219,8 @@ class MembershipTests(NodeTestCase):
         self.assertEqual((wiped.metrics().last.index, wiped.cluster_id), (0, b""))
         self.cluster.result(self.lead.propose(["set", "a", 1]))
 
-    def test_forwarded_nonsense_is_refused(self) -> None:
-        """A-21: unknown operations, missing, extra and wrong arguments change nothing."""
+    def test_malformed_forwarded_requests_are_refused(self) -> None:
+        """Unknown operations, and missing, extra or mistyped arguments, change nothing (A-21)."""
         envelope = envelope_from(self.follower, self.lead)
         good = b"\xa1gnode_id\x09"
         cases = (
@@ -255,8 +254,8 @@ class MembershipTests(NodeTestCase):
 
 
 class QuorumTests(NodeTestCase):
-    def test_a_voter_that_died_just_now_counts_for_nothing(self) -> None:
-        """H-45: removing one of the two that are left, right after the third died, would stop the cluster for ever."""
+    def test_removal_that_needs_a_just_crashed_voter_is_refused(self) -> None:
+        """Removing one of the two live voters would leave the cluster without a quorum (H-45)."""
         alive, dead = (node.node_id for node in self.cluster.followers())
         self.cluster.crash(dead)
         self.cluster.run(0.6)
@@ -267,8 +266,8 @@ class QuorumTests(NodeTestCase):
         self.assertEqual(self.cluster.result(self.lead.remove_voter(dead)).voters, {self.lead.node_id, alive})
         self.cluster.result(self.lead.propose(["set", "a", 1]))
 
-    def test_a_learner_that_died_just_now_gets_no_vote(self) -> None:
-        """H-44: of two voters, both are needed."""
+    def test_just_crashed_learner_is_not_promoted(self) -> None:
+        """A cluster of two voters needs both for a quorum (H-44)."""
         for follower in self.cluster.followers():
             self.cluster.result(self.lead.remove_voter(follower.node_id))
         node = self.cluster.make(4)
@@ -281,17 +280,17 @@ class QuorumTests(NodeTestCase):
 
 
 class TransferTests(NodeTestCase):
-    def test_transfer_to_a_certain_node(self) -> None:
+    def test_transfer_to_given_target_makes_it_leader(self) -> None:
         target = self.follower
         self.assertEqual(self.cluster.result(self.lead.transfer_leadership(target.node_id)), target.node_id)
         self.cluster.until(lambda: target.is_leader)
         self.assertFalse(self.lead.is_leader)
 
-    def test_transfer_to_whoever_lacks_least(self) -> None:
+    def test_transfer_without_target_returns_new_leader(self) -> None:
         taken = self.cluster.result(self.lead.transfer_leadership())
         self.cluster.until(lambda: self.cluster.nodes[taken].is_leader)
 
-    def test_transfer_asked_for_at_a_follower(self) -> None:
+    def test_transfer_can_be_requested_at_follower(self) -> None:
         node = self.follower
         self.assertEqual(self.cluster.result(node.transfer_leadership(node.node_id)), node.node_id)
         self.cluster.until(lambda: node.is_leader)

@@ -1,4 +1,4 @@
-"""Members that are not where the log has them: each node finds them by itself, and the leader puts the log right."""
+"""Nodes find members whose addresses in the log are outdated, and the leader corrects the log."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ class MoveTestCase(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.lines = log_lines(self)
-        self.cluster = NodeCluster(self, digest_interval=0)  # so that every entry after a move is one of its addresses
+        # No digest entries, so that only address changes are appended.
+        self.cluster = NodeCluster(self, digest_interval=0)
         self.cluster.begin(1, 2, 3)
         self.write("before")
 
@@ -34,7 +35,7 @@ class MoveTestCase(SynchronousTestCase):
             self.cluster.crash(node_id)
 
     def listed(self, *ids: int) -> list[InitialMember]:
-        """Return today's list of these members, as it may stand in a configuration file."""
+        """Return the members with their current addresses, as a configuration file would list them."""
         return [self.cluster.member(node_id) for node_id in ids]
 
     def start(self, node_id: int, known: list[InitialMember]) -> ConsensusNode:
@@ -43,7 +44,7 @@ class MoveTestCase(SynchronousTestCase):
         return node
 
     def move_all(self, *addresses: str) -> None:
-        """Stop all three, and start them at these addresses, of which their files know; the log is put right."""
+        """Restart all three at these addresses with updated lists, and wait until the log has the addresses."""
         self.stop(1, 2, 3)
         self.cluster.addresses = dict(zip((1, 2, 3), addresses, strict=True))
         for node_id in (1, 2, 3):
@@ -53,7 +54,7 @@ class MoveTestCase(SynchronousTestCase):
         self.cluster.settle()
 
     def logged(self, node_id: int) -> Member:
-        """Return what the leader's log says of a member."""
+        """Return a member as the leader's log records it."""
         return self.cluster.leader().membership.members[node_id]
 
     def until_logged(self, **addresses: str) -> None:
@@ -62,8 +63,8 @@ class MoveTestCase(SynchronousTestCase):
 
 
 class AllMovedTests(MoveTestCase):
-    def test_all_at_new_addresses(self) -> None:
-        """The log is wrong for all: they find each other by their files, and the log is put right, and stays so."""
+    def test_cluster_recovers_after_all_members_move(self) -> None:
+        """The members find each other through their configured lists, and the log is corrected once."""
         self.move_all("new1:7000", "new2:7000", "new3:7000")
         self.assertEqual(self.logged(1).former_address, "node1:7000")
         self.assertEqual(self.cluster.states(), [{"before": 1, "after": 1}] * 3)
@@ -71,8 +72,7 @@ class AllMovedTests(MoveTestCase):
         self.cluster.run(30.0)
         self.assertEqual(self.cluster.leader().metrics().last, last)
 
-    def test_old_addresses_that_never_answer(self) -> None:
-        """A range of addresses that leads nowhere costs as long as one attempt at most, and no member waits for it."""
+    def test_unresponsive_old_addresses_do_not_delay_recovery(self) -> None:
         for node_id in (1, 2, 3):
             for other in (1, 2, 3):
                 self.cluster.network.cut(f"new{node_id}:7000", f"node{other}:7000")
@@ -80,13 +80,13 @@ class AllMovedTests(MoveTestCase):
         self.move_all("new1:7000", "new2:7000", "new3:7000")
         self.assertLess(self.cluster.clock.seconds() - began, 10.0)
 
-    def test_members_in_each_others_place(self) -> None:
-        """At each one's address in the log answers another member: nobody takes it for the one that it is not."""
+    def test_cluster_recovers_after_members_swap_addresses(self) -> None:
+        """Another member responds at each recorded address, and must not be mistaken for the expected one."""
         self.move_all("node2:7000", "node1:7000", "node3:7000")
         self.move_all("node1:7000", "node3:7000", "node2:7000")
 
-    def test_one_file_knows(self) -> None:
-        """The others were given old lists; whoever knows leads them, and tells the log."""
+    def test_one_up_to_date_member_list_is_enough_after_a_move(self) -> None:
+        """The node with that list becomes the leader and corrects the log."""
         old = self.listed(1, 2, 3)
         self.stop(1, 2, 3)
         self.cluster.addresses = {2: "new2:7000", 3: "new3:7000"}
@@ -96,8 +96,8 @@ class AllMovedTests(MoveTestCase):
         self.write("after")
         self.until_logged(_2="new2:7000", _3="new3:7000")
 
-    def test_names_that_are_newer_than_the_cluster(self) -> None:
-        """It began without any, so the log has other names than the files: whose an address is, is found out."""
+    def test_moved_members_are_found_although_their_configured_names_changed(self) -> None:
+        """The cluster was bootstrapped without names, so the names in the log differ from those in the lists."""
         self.stop(1, 2, 3)
         self.cluster.addresses = {1: "new1:7000", 2: "new2:7000", 3: "new3:7000"}
         named = [replace(each, name=f"db{each.node_id}") for each in self.listed(1, 2, 3)]
@@ -108,8 +108,8 @@ class AllMovedTests(MoveTestCase):
         self.until_logged(_1="new1:7000", _2="new2:7000", _3="new3:7000")
         self.assertEqual(self.logged(1).name, "node-1")
 
-    def test_a_member_that_joined_finds_the_others_where_it_was_to_join(self) -> None:
-        """Its file names addresses, and not whose they are. Here nobody else could say where the leader is."""
+    def test_joined_member_finds_moved_leader_at_its_join_addresses(self) -> None:
+        """The join list has only addresses, without ids, and no other node knows where the leader is."""
         cluster = NodeCluster(self, seed=2)
         lead = cluster.begin(1)
         cluster.result(lead.add_learner(4, cluster.make(4).address))
@@ -124,8 +124,8 @@ class AllMovedTests(MoveTestCase):
         cluster.settle()
         cluster.result(node.propose(["time"]))
 
-    def test_only_the_addresses_for_clients_are_new(self) -> None:
-        """Each member knows its own, and says it."""
+    def test_changed_client_addresses_are_recorded(self) -> None:
+        """Each member reports its own client address."""
         self.stop(1, 2, 3)
         self.cluster.client_port = 9000
         for node_id in (1, 2, 3):
@@ -142,8 +142,8 @@ class OneMovedTests(MoveTestCase):
         lead = self.cluster.leader().node_id
         return lead if leads else min({1, 2, 3} - {lead})
 
-    def test_an_address_that_only_the_moved_node_announces_is_not_taken(self) -> None:
-        """It may be a copy. The node says what to do; any other member's file is enough."""
+    def test_address_announced_only_by_moved_node_is_not_accepted(self) -> None:
+        """The node might be a copy. It logs what to do, and any other member's list is enough to confirm the move."""
         moved = self.victim()
         old = self.cluster.address(moved)
         self.stop(moved)
@@ -162,8 +162,8 @@ class OneMovedTests(MoveTestCase):
         self.until_logged(**{f"_{moved}": "new:7000"})
         self.cluster.settle()
 
-    def test_the_file_of_a_new_member_says_where_it_is(self) -> None:
-        """Nobody else knows, and the new one has not been started again since it joined."""
+    def test_join_list_of_new_member_confirms_address_of_moved_member(self) -> None:
+        """No other node knows the address, and the new member has not restarted since it joined."""
         moved, leader = self.cluster.followers()[0].node_id, self.cluster.leader()
         self.stop(moved)
         self.cluster.addresses = {moved: "new:7000"}
@@ -174,8 +174,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.result(joined)
         self.until_logged(**{f"_{moved}": "new:7000"})
 
-    def test_nobody_is_looked_for_at_the_address_of_another_member(self) -> None:
-        """A new member knows an address from its file, and whose it is from the log."""
+    def test_member_is_not_sought_at_address_of_another_member(self) -> None:
+        """A new member knows the address from its join list, and its owner from the log."""
         leader, known = self.cluster.leader(), self.cluster.followers()[0]
         new = self.cluster.make(4)
         joined = new.join([known.address])
@@ -197,8 +197,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.run(10.0)
         self.assertEqual(sought, {f"node-{known.node_id}"})
 
-    def test_a_member_that_answers_where_it_was_stays_there(self) -> None:
-        """Also if it answers elsewhere, too, and files say so: a copy, or a second address of the same machine."""
+    def test_member_that_responds_at_its_recorded_address_is_not_moved(self) -> None:
+        """A second address in the lists may be a copy, or another interface of the same machine."""
         node_id = self.victim()
         self.cluster.network.attach("second:7000", self.cluster.nodes[node_id])
         hint = InitialMember(node_id, "second:7000")
@@ -208,8 +208,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.run(30.0)
         self.assertEqual(self.cluster.leader().metrics().last, last)
 
-    def test_a_member_that_moves_later_than_the_files(self) -> None:
-        """The list is changed first, the machine moves while the others run: a follower's list is enough."""
+    def test_member_is_found_if_it_moves_after_lists_were_updated(self) -> None:
+        """The list of one running follower is enough."""
         moved = self.victim()
         self.cluster.addresses[moved] = "new:7000"
         for node in self.cluster.followers():
@@ -223,8 +223,7 @@ class OneMovedTests(MoveTestCase):
         self.start(moved, [])
         self.until_logged(**{f"_{moved}": "new:7000"})
 
-    def test_a_member_that_moves_back(self) -> None:
-        """Where it was before is tried without being told."""
+    def test_member_is_found_when_it_moves_back_to_former_address(self) -> None:
         moved = self.victim()
         node, old = self.cluster.nodes[moved], self.cluster.address(moved)
         self.cluster.network.attach("new:7000", node)
@@ -234,8 +233,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.network.attach(old, node)
         self.until_logged(**{f"_{moved}": old})
 
-    def test_a_planned_address_stays_until_the_member_is_there(self) -> None:
-        """For a follower and for the leader; meanwhile it is reached where it was."""
+    def test_planned_address_stays_pending_until_member_responds_there(self) -> None:
+        """Until then the member, whether follower or leader, is reached at its old address."""
         for leads in (False, True):
             with self.subTest(leads=leads):
                 moving, where = self.victim(leads=leads), f"planned{leads}:7000"
@@ -253,11 +252,11 @@ class OneMovedTests(MoveTestCase):
                 self.assertEqual(self.logged(moving).peer_address, where)
 
     def plans(self, moving: int) -> list[bool]:
-        """Return what each node knows of a planned address."""
+        """Return whether each node has the member's address as planned."""
         return [node.membership.members[moving].planned for node in self.cluster.nodes.values()]
 
-    def test_a_member_that_moved_to_another_place_than_was_planned(self) -> None:
-        """The plan was wrong, or is out of date: the file of any other member is enough, as without a plan."""
+    def test_member_is_found_at_another_address_than_planned(self) -> None:
+        """The list of any other member is enough, as it is without a plan."""
         moved = self.victim()
         self.cluster.result(self.cluster.leader().change_address(moved, "planned:7000", force=True))
         other = next(each.node_id for each in self.cluster.followers() if each.node_id != moved)
@@ -269,8 +268,8 @@ class OneMovedTests(MoveTestCase):
         self.assertFalse(self.logged(moved).planned)
         self.cluster.settle()
 
-    def test_the_leader_is_found_by_the_others(self) -> None:
-        """By their files, while the log has another address: what is forwarded to it arrives."""
+    def test_followers_reach_moved_leader_through_their_lists(self) -> None:
+        """Forwarding works while the log still has the old address."""
         moved = self.victim(leads=True)
         self.stop(1, 2, 3)
         self.cluster.addresses[moved] = "new:7000"
@@ -283,8 +282,8 @@ class OneMovedTests(MoveTestCase):
             self.cluster.result(node.propose(["time"]))
         self.until_logged(**{f"_{moved}": "new:7000"})
 
-    def test_a_member_that_only_its_own_file_knows_to_have_moved_gets_no_votes(self) -> None:
-        """It may be a copy. It is elected as soon as the file of another member says where it is."""
+    def test_moved_member_gets_no_votes_until_another_list_confirms_it(self) -> None:
+        """It might be a copy."""
         moved, old = self.victim(), self.cluster.leader().node_id
         other = self.cluster.nodes[({1, 2, 3} - {moved, old}).pop()]
         self.stop(moved, old)
@@ -303,8 +302,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.result(other.propose(["time"]))
         self.cluster.until(lambda: other.metrics().ready)
 
-    def test_an_elected_member_that_came_up_at_another_place_than_was_planned(self) -> None:
-        """The plan is void: peers and clients are sent to where the member is."""
+    def test_new_leader_replaces_its_planned_address_with_actual_one(self) -> None:
+        """Peers and clients must be sent to where the member really is."""
         moved, old = self.victim(), self.cluster.leader().node_id
         self.cluster.result(self.cluster.leader().change_address(moved, "planned:7000", "planned:8000", force=True))
         self.cluster.until(lambda: all(self.plans(moved)))
@@ -320,7 +319,7 @@ class OneMovedTests(MoveTestCase):
         self.cluster.result(other.propose(["time"]))
 
     def elected(self, node: ConsensusNode) -> bool:
-        """Have a node campaign, or another one hand over to it, until it leads."""
+        """Start an election or a transfer to the node, and return whether it is the leader."""
         if node.metrics().role == "follower":
             leader = next((each for each in self.cluster.nodes.values() if each.is_leader), None)
             if leader is None:
@@ -329,8 +328,8 @@ class OneMovedTests(MoveTestCase):
                 self.cluster.outcome(leader.transfer_leadership(node.node_id))
         return node.leader_id == node.node_id
 
-    def test_an_elected_member_that_does_not_find_itself_at_its_new_address(self) -> None:
-        """A mistake in its file is not written into the log."""
+    def test_new_leader_does_not_record_address_where_it_cannot_reach_itself(self) -> None:
+        """A mistake in its configuration must not get into the log."""
         moved, old = self.victim(), self.cluster.leader().node_id
         other = self.cluster.nodes[({1, 2, 3} - {moved, old}).pop()]
         self.stop(moved, old)
@@ -344,8 +343,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.run(20.0)
         self.assertEqual(self.logged(moved).peer_address, "right:7000")
 
-    def test_a_member_that_is_alone(self) -> None:
-        """There is nobody whom a copy could mislead, so its own word is enough."""
+    def test_sole_member_records_its_own_new_address(self) -> None:
+        """There is no other member that a copy could mislead."""
         cluster = NodeCluster(self, seed=2)
         cluster.begin(1)
         cluster.crash(1)
@@ -355,8 +354,8 @@ class OneMovedTests(MoveTestCase):
 
 
 class ReplacedTests(MoveTestCase):
-    def test_todays_list_for_a_member_that_was_down(self) -> None:
-        """Another one was replaced meanwhile. Its log does not know that, its file does, and both are right."""
+    def test_member_restarts_with_list_that_is_newer_than_its_log(self) -> None:
+        """Another member was replaced while it was down."""
         down, gone = (node.node_id for node in self.cluster.followers())
         self.stop(down)
         new = self.cluster.make(4)

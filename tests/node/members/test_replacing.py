@@ -1,4 +1,4 @@
-"""A state that is replaced by a leader's snapshot without two of them in memory: nobody sees what is in between."""
+"""A state that is replaced in place by the leader's snapshot is never visible while it is incomplete."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ...kits.node_cluster import NodeCluster, NodeTestCase, Pieces, envelope_fro
 
 @implementer(IStateDigest)
 class Replaceable(Pieces):
-    """Its old state is gone as soon as it begins to be replaced."""
+    """Discards its old state as soon as a restore starts."""
 
     digest_kind = "pieces"
     stops_if_diverged = True
@@ -46,10 +46,10 @@ class ReplacingTests(NodeTestCase):
         self.held: list[tuple[Any, Deferred[bytes | None]]] = []
         store = self.node._store
         self.plain = store.reader
-        self.patch(store, "reader", self.slow)
+        self.patch(store, "reader", self.held_reader)
 
-    def slow(self) -> ISnapshotReader:
-        """Open the snapshot; what is read of it comes when the test lets it."""
+    def held_reader(self) -> ISnapshotReader:
+        """Open the snapshot with a reader that returns each chunk only when the test releases it."""
         reader = self.plain()
         read = reader.next_chunk
 
@@ -61,8 +61,8 @@ class ReplacingTests(NodeTestCase):
         self.patch(reader, "next_chunk", held)
         return reader
 
-    def begin(self) -> None:
-        """Let the node get a snapshot, and begin to load it."""
+    def start_restore(self) -> None:
+        """Run until the node has received a snapshot and started to load it."""
         self.cluster.network.heal()
         self.cluster.until(lambda: bool(self.held))
 
@@ -73,15 +73,15 @@ class ReplacingTests(NodeTestCase):
             _ = read().chainDeferred(waiting)
 
     def finish(self) -> None:
-        """Let all of it through."""
+        """Release all remaining chunks."""
         while self.node.metrics().replacing:
             self.let_through(1)
             self.cluster.run(0.01)
 
-    def test_nobody_reads_what_is_in_between(self) -> None:
-        """Old reads and linearizable ones wait for the new state, also those that the old one would have had."""
+    def test_reads_wait_until_restore_is_complete(self) -> None:
+        """This includes stale reads, and reads that the old state could have served."""
         known = self.node.metrics().last_applied
-        self.begin()
+        self.start_restore()
         self.let_through(5)
         self.assertTrue(self.node.metrics().replacing)
         stale = self.node.read_state(lambda machine: dict(machine.state), linearizable=False)
@@ -97,8 +97,8 @@ class ReplacingTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(self.node.machine.state, self.lead.machine.state)
 
-    def test_a_stale_read_that_waits_keeps_its_timeout(self) -> None:
-        self.begin()
+    def test_stale_read_times_out_during_restore(self) -> None:
+        self.start_restore()
         self.let_through(5)
         seen: list[object] = []
         stale = self.node.read_state(seen.append, 0.5, linearizable=False)
@@ -107,15 +107,15 @@ class ReplacingTests(NodeTestCase):
         self.finish()
         self.assertEqual(seen, [])
 
-    def test_reads_that_are_being_answered(self) -> None:
-        """A batch of reads that is not through when the state goes: the rest sees the new one."""
+    def test_batch_of_reads_pauses_when_restore_starts(self) -> None:
+        """The remaining reads of the batch see the new state."""
         seen: list[int] = []
         reads = parts(self.node).reads
 
         def read(machine: Any) -> int:
             seen.append(len(machine.state))
             if len(seen) == 1:
-                self.cluster.clock.rightNow += 1.0  # it takes long, and the rest waits for the next turn
+                self.cluster.clock.rightNow += 1.0  # uses up the time slice, so the other reads wait for the next turn
                 parts(self.node).applied.replacing = True
             return len(machine.state)
 
@@ -133,9 +133,9 @@ class ReplacingTests(NodeTestCase):
         for each in waiting:
             self.successResultOf(each)
 
-    def test_digests_of_it_are_not_told(self) -> None:
-        """J-92: half a state would be taken for a diverged one."""
-        self.begin()
+    def test_no_digests_are_reported_during_restore(self) -> None:
+        """An incomplete state would be mistaken for a diverged one (J-92)."""
+        self.start_restore()
         self.let_through(5)
         envelope = envelope_from(self.lead, self.node)
         reply: Any = self.cluster.result(self.node.handle(envelope, DigestRequest()))
@@ -147,21 +147,21 @@ class ReplacingTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
 
-    def test_what_cannot_be_loaded(self) -> None:
-        """J-89: the node stops with what it has lost, and whoever waits is told; it answers nobody out of nothing."""
-        self.begin()
+    def test_failed_restore_stops_node_and_fails_waiting_reads(self) -> None:
+        """The old state is already gone, so the node must not serve any read (J-89)."""
+        self.start_restore()
         self.let_through(5)
         stale = self.node.read_state(lambda machine: machine.state, linearizable=False)
-        told = self.node.when_stopped()
+        stopped = self.node.when_stopped()
         _, waiting = self.held.pop()
         waiting.errback(StorageCorrupt("/data/snap/7-2/0", 5, "as the test wants"))
-        self.assertIsInstance(self.cluster.result(told), StorageCorrupt)
+        self.assertIsInstance(self.cluster.result(stopped), StorageCorrupt)
         self.cluster.error(stale, NodeStopped)
         self.cluster.error(self.node.read_state(lambda machine: machine.state, linearizable=False), NodeStopped)
         self.flushLoggedErrors(StorageCorrupt)
 
-    def test_stopped_meanwhile(self) -> None:
-        self.begin()
+    def test_shutdown_during_restore_fails_waiting_reads(self) -> None:
+        self.start_restore()
         self.let_through(5)
         stale = self.node.read_state(lambda machine: machine.state, linearizable=False)
         self.cluster.result(self.node.shutdown())

@@ -1,4 +1,4 @@
-"""Two processes never speak for one member: copies of a data directory, and old ones, are found out (H-29)."""
+"""Run ids detect copied and outdated data directories, so that two processes never act as one member (H-29)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from ...kits.node_cluster import NodeCluster, parts
 DIGEST = DigestRequest()
 
 
-class LivesTests(NodeTestCase):
+class RunIdTests(NodeTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.cluster.settle()
@@ -35,11 +35,11 @@ class LivesTests(NodeTestCase):
         """Stop the follower; return a copy of its log."""
         self.cluster.crash(self.victim)
         copied: MemLogStore = copy.deepcopy(self.cluster.logs[self.victim])
-        copied._random_bytes = Random(99).randbytes  # the ids of its lives are its own
+        copied._random_bytes = Random(99).randbytes  # the copy generates its own run ids
         return copied
 
     def start(self) -> ConsensusNode:
-        """Start the follower again, with its own log, and let it tell the others."""
+        """Restart the follower with its own log, and let it contact the others."""
         node = self.cluster.make(self.victim)
         self.cluster.run(0.1)
         return node
@@ -49,15 +49,14 @@ class LivesTests(NodeTestCase):
         return self.cluster.result(node.when_stopped())
 
     def assert_works(self, *nodes: ConsensusNode) -> None:
-        """These nodes go on, and form a majority if one is missing."""
+        """Check that these nodes are running and can commit a command."""
         self.cluster.result(self.cluster.leader(node.node_id for node in nodes).propose(["add", "n", 1]))
         self.assertEqual([False] * len(nodes), [node.metrics().stopped for node in nodes])
 
-    def test_copy_beside_the_original(self) -> None:
-        """It stops, wherever it is, and says what to do; the original goes on."""
+    def test_copy_started_after_original_stops_and_says_what_to_do(self) -> None:
         copied = self.stop()
         original = self.start()
-        impostor = self.cluster.make(9, copied.reopened())  # as its directory says, it is the member
+        impostor = self.cluster.make(9, copied.reopened())  # it takes the member's id from the data directory
         self.assertEqual(self.victim, impostor.node_id)
         error = self.cause(impostor)
         self.assertIsInstance(error, DirectoryOutdated)
@@ -66,8 +65,7 @@ class LivesTests(NodeTestCase):
         self.assert_works(*self.cluster.nodes.values())
         self.assertIs(original, self.cluster.nodes[self.victim])
 
-    def test_copy_that_speaks_first(self) -> None:
-        """Before the original has started, it is refused everywhere; afterwards it stops, and the original goes on."""
+    def test_copy_started_first_is_refused_and_stops_once_original_starts(self) -> None:
         copied = self.stop()
         impostor = self.cluster.make(9, copied.reopened())
         self.cluster.run(20.0)
@@ -78,8 +76,8 @@ class LivesTests(NodeTestCase):
         self.cluster.run(20.0)
         self.assert_works(original, self.lead)
 
-    def test_copy_of_the_only_voter(self) -> None:
-        """It elects itself. The learner follows the original, whichever speaks first."""
+    def test_copy_of_sole_voter_stops_once_original_starts(self) -> None:
+        """The copy elects itself, but the learner follows only the original."""
         cluster = NodeCluster(self, seed=2)
         lead = cluster.begin(1)
         cluster.result(lead.add_learner(4, cluster.make(4).address))
@@ -95,8 +93,8 @@ class LivesTests(NodeTestCase):
         cluster.result(original.propose(["add", "n", 1]))
         cluster.settle()
 
-    def test_copy_that_a_follower_hears_of_before_the_original(self) -> None:
-        """Its word does not count: the follower asks at the member's address."""
+    def test_follower_contacted_first_by_copy_still_accepts_original(self) -> None:
+        """The follower confirms the run id at the member's recorded address."""
         copied = self.stop()
         other = next(node for node in self.cluster.followers() if node.node_id != self.victim)
         self.cluster.network.cut(self.cluster.address(self.victim), other.address)
@@ -110,8 +108,8 @@ class LivesTests(NodeTestCase):
         self.cluster.run(20.0)
         self.assert_works(original, self.lead, other)
 
-    def test_copy_that_spoke_to_a_follower_that_did_not_know_the_member_yet(self) -> None:
-        """What it said as a stranger does not count when the follower has caught up."""
+    def test_run_id_from_sender_that_was_not_yet_known_as_member_is_ignored(self) -> None:
+        """Otherwise the follower would refuse the real member after it has caught up."""
         behind = self.cluster.nodes[self.victim]
         new = self.cluster.make(4)
         self.cluster.isolate(behind)
@@ -123,8 +121,7 @@ class LivesTests(NodeTestCase):
         self.cluster.result(behind.handle(greeting, DIGEST))
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_copy_is_never_believed_later(self) -> None:
-        """However often it is started, and also if the others have forgotten, or are away."""
+    def test_detected_copy_never_starts_again(self) -> None:
         copied = self.stop()
         self.start()
         copied = copied.reopened()
@@ -136,16 +133,16 @@ class LivesTests(NodeTestCase):
                 self.cluster.make(9, copied)
             del self.cluster.nodes[9]
 
-    def test_old_directory(self) -> None:
-        """One that was restored from before the last start is found out by the first message that it gets."""
+    def test_outdated_directory_is_detected_by_first_message_it_receives(self) -> None:
+        """The directory was restored from a backup made before the last start."""
         old = self.stop()
         self.start()
         self.stop()
         self.cluster.network.cut(self.cluster.address(self.victim), self.cluster.address(self.lead.node_id))
         self.assertIsInstance(self.cause(self.cluster.make(self.victim, old.reopened())), DirectoryOutdated)
 
-    def test_old_directory_that_was_started_unheard(self) -> None:
-        """Its life is the latest then, but it does not continue the one that the others know."""
+    def test_outdated_directory_is_detected_even_with_higher_start_counter(self) -> None:
+        """Its run does not descend from the run that the other members know."""
         old = self.stop()
         self.start()
         self.stop()
@@ -153,7 +150,7 @@ class LivesTests(NodeTestCase):
             old = old.reopened()
         self.assertIsInstance(self.cause(self.cluster.make(self.victim, old.reopened())), DirectoryOutdated)
 
-    def test_the_others_remember_over_their_own_restarts(self) -> None:
+    def test_outdated_directory_is_detected_after_peers_restart(self) -> None:
         old = self.stop()
         self.start()
         self.stop()
@@ -162,8 +159,7 @@ class LivesTests(NodeTestCase):
             self.cluster.make(node_id)
         self.assertIsInstance(self.cause(self.cluster.make(self.victim, old.reopened())), DirectoryOutdated)
 
-    def test_restarts_are_believed(self) -> None:
-        """In whatever order members stop and start, none takes another for a copy."""
+    def test_ordinary_restarts_are_never_mistaken_for_copies(self) -> None:
         random = Random(5)
         for _ in range(12):
             node_id = random.choice(list(self.cluster.nodes))
@@ -172,8 +168,8 @@ class LivesTests(NodeTestCase):
             self.cluster.make(node_id)
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_restart_of_a_member_that_does_not_answer_yet(self) -> None:
-        """The others refuse it until it does. That is no news, unless it lasts."""
+    def test_briefly_unreachable_restarted_member_is_refused_without_log_message(self) -> None:
+        """The others refuse its requests until it has confirmed its run id."""
         lines = log_lines(self)
         self.stop()
         node = self.cluster.make(self.victim)
@@ -187,28 +183,27 @@ class LivesTests(NodeTestCase):
         self.assertEqual([], [line for line in lines if "this node's messages" in line])
 
     def message(self, **changes: Any) -> Any:
-        """Hand the leader a heartbeat from the follower, changed so."""
+        """Deliver a heartbeat from the follower to the leader, with these changes to the envelope."""
         envelope = envelope_from(self.cluster.nodes[self.victim], self.lead)
         return self.lead.handle(replace(envelope, **changes), HeartbeatRequest(1, 0, 1))
 
-    def test_member_that_speaks_for_another(self) -> None:
-        """A-02: its own certificate proves its own name only. Any member may speak for a node that is not known yet."""
+    def test_certificate_of_one_member_cannot_be_used_for_another(self) -> None:
+        """Any member's certificate is accepted for a node that is not known yet (A-02)."""
         envelope, leader = envelope_from(self.cluster.nodes[self.victim], self.lead), f"node-{self.lead.node_id}"
         for sender, certified in ((self.victim, leader), (self.victim, ""), (99, "")):
             refused = self.lead.handle(replace(envelope, sender_id=sender, sender_name=certified), DIGEST)
             self.assertEqual(self.failureResultOf(refused, WrongCertificate).value.peer_status, 403)
-        stranger = replace(envelope, sender_id=99, sender_incarnation=b"9" * 16, sender_name=leader)
-        for message in (replace(envelope, sender_name=f"node-{self.victim}"), stranger):
+        non_member = replace(envelope, sender_id=99, sender_incarnation=b"9" * 16, sender_name=leader)
+        for message in (replace(envelope, sender_name=f"node-{self.victim}"), non_member):
             self.cluster.result(self.lead.handle(message, DIGEST))
 
-    def test_stranger_with_the_data_directory_of_a_member(self) -> None:
-        """It cannot say that a later life of the member has begun, which would stop the member for good."""
+    def test_non_member_with_incarnation_of_a_member_is_refused(self) -> None:
+        """Otherwise it could announce a later run, which would stop the member permanently."""
         later = self.cluster.nodes[self.victim]._log_store.run_id.next(b"x" * 8)
         self.failureResultOf(self.message(sender_id=99, sender_run_id=later), InvalidMessage)
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_late_message_of_an_earlier_life(self) -> None:
-        """It is refused, and nobody stops for it."""
+    def test_late_message_from_earlier_run_is_refused_and_stops_no_node(self) -> None:
         earlier = self.cluster.nodes[self.victim]._log_store.run_id
         self.stop()
         node = self.start()
@@ -216,8 +211,8 @@ class LivesTests(NodeTestCase):
         parts(node).run_ids.refused(error)
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_impossible_life_shuts_nobody_out(self) -> None:
-        """What a broken node says of another one's lives, or of the receiver's, is not believed."""
+    def test_absurd_run_id_is_refused_and_locks_no_member_out(self) -> None:
+        """A faulty node may send a wrong run id for the sender or for the receiver."""
         absurd = RunId(1 << 50, b"x" * 8)
         self.failureResultOf(self.message(sender_run_id=absurd), InvalidMessage)
         self.failureResultOf(self.message(target_run_id=absurd), InvalidMessage)
@@ -225,19 +220,19 @@ class LivesTests(NodeTestCase):
         self.start()
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_stranger_stops_nobody(self) -> None:
-        """It can name whatever life it wants, of the receiver or of itself. Nothing is written, and little is kept."""
+    def test_non_member_cannot_stop_a_node_with_forged_run_ids(self) -> None:
+        """Its run ids are not saved to disk, and only a few are kept in memory."""
         later = self.lead._log_store.run_id.next(b"x" * 8)
         self.patch(self.lead._log_store, "save_run_ids", self.fail)
         for n in range(1000):
-            stranger = {"sender_id": 100 + n, "sender_incarnation": n.to_bytes(16, "big")}
-            self.failureResultOf(self.message(**stranger, target_run_id=later), DirectoryOutdated)
-            _ = self.message(**stranger, sender_run_id=RunId(9, b"y" * 8)).addErrback(lambda _: None)
+            non_member = {"sender_id": 100 + n, "sender_incarnation": n.to_bytes(16, "big")}
+            self.failureResultOf(self.message(**non_member, target_run_id=later), DirectoryOutdated)
+            _ = self.message(**non_member, sender_run_id=RunId(9, b"y" * 8)).addErrback(lambda _: None)
         self.assertLess(len(parts(self.lead).run_ids.newest), 20)
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_member_that_hears_of_a_later_life_of_its_own(self) -> None:
-        """It answers nothing any more, not even the message that told it."""
+    def test_member_stops_when_a_peer_knows_a_later_run_of_it(self) -> None:
+        """It refuses every request from then on, including the one that named the later run."""
         mine = self.lead._log_store.run_id
         self.failureResultOf(self.message(target_run_id=mine.next(b"x" * 8)), DirectoryOutdated)
         self.failureResultOf(self.message(), NodeStopped)

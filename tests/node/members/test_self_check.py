@@ -1,4 +1,4 @@
-"""A node looks whether it is at the address that it gives to the others, and says it if not."""
+"""A node checks that it is reachable at its advertised address, and logs it if not."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ class OwnAddressTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.logged = log_lines(self)
         self.cluster = NodeCluster(self)
-        self.looked: list[float] = []
+        self.checks: list[float] = []
         self.cluster.network.watch = self._watch
 
     @property
     def lines(self) -> list[str]:
-        """What nodes say of their own addresses."""
+        """The log messages about the nodes' own addresses."""
         return [line.partition(" ")[2] for line in self.logged if " itself at " in line]
 
     def _watch(self, what: str, source: str, target: str, _message: Any) -> None:
         if what == "request" and source == target:
-            self.looked.append(self.cluster.clock.seconds())
+            self.checks.append(self.cluster.clock.seconds())
 
-    def test_one_call_is_enough(self) -> None:
+    def test_successful_check_is_not_repeated(self) -> None:
         self.cluster.begin(1, 2, 3)
         self.cluster.run(120.0, step=0.1)
-        self.assertEqual((len(self.looked), self.lines), (3, []))
+        self.assertEqual((len(self.checks), self.lines), (3, []))
 
-    def test_nobody_listens_there(self) -> None:
-        """It asks at a bounded rate, says it once, and says when it is over."""
+    def test_unreachable_own_address_is_logged_once_and_retried(self) -> None:
+        """The retries are rate limited, and the recovery is logged."""
         node = self.cluster.make(1)
         self.cluster.network.detach(node.address)
         self.cluster.run(600.0, step=0.1)
@@ -41,23 +41,23 @@ class OwnAddressTests(SynchronousTestCase):
         self.assertIn("node 1 cannot reach itself at node1:7000, its advertised address", line)
         self.assertIn("the connection was refused", line)
         self.assertIn("IPv4 or IPv6", line)
-        self.assertTrue(5 <= len(self.looked) <= 16, self.looked)
+        self.assertTrue(5 <= len(self.checks) <= 16, self.checks)
         self.cluster.network.attach(node.address, node)
         self.cluster.run(61.0, step=0.1)
         self.assertEqual(self.lines[1:], ["node 1 reaches itself at node1:7000 now"])
-        calls = len(self.looked)
+        calls = len(self.checks)
         self.cluster.run(200.0, step=0.1)
-        self.assertEqual(len(self.looked), calls)
+        self.assertEqual(len(self.checks), calls)
 
-    def test_another_node_answers_there(self) -> None:
-        """A name that means another machine, or the port of a neighbour."""
+    def test_another_node_at_own_address_is_logged(self) -> None:
+        """The host name may resolve to another machine, or the port may belong to another node."""
         one, two = self.cluster.make(1), self.cluster.make(2)
         self.cluster.network.attach(one.address, two)
         self.cluster.run(5.0)
         (line,) = self.lines
         self.assertIn("node 2 responds at node1:7000, not node 1", line)
 
-    def test_a_node_of_the_same_id_answers_there(self) -> None:
+    def test_node_with_same_id_at_own_address_is_logged(self) -> None:
         one = self.cluster.make(1)
         self.cluster.dead.append(one)
         twin = self.cluster.make(1, log=MemLogStore(1, random_bytes=lambda size: b"t" * size))
@@ -66,8 +66,8 @@ class OwnAddressTests(SynchronousTestCase):
         (line,) = self.lines
         self.assertIn("a node 1 with another data directory responds at node1:7000", line)
 
-    def test_a_network_that_leads_nobody_back(self) -> None:
-        """Some do not let a machine call its own public address: it is said, and nothing else comes of it."""
+    def test_cluster_works_even_if_nodes_cannot_reach_themselves(self) -> None:
+        """Some networks do not let a machine connect to its own public address."""
         for node_id in (1, 2, 3):
             self.cluster.network.cut(self.cluster.address(node_id), self.cluster.address(node_id))
         lead = self.cluster.begin(1, 2, 3)

@@ -1,4 +1,4 @@
-"""J-92: the members of a state-and-function application compare their whole states, and none of them stops."""
+"""Members of a state-and-function application compare digests of their whole states and keep running (J-92)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class DigestCase(SynchronousTestCase):
         self.cluster.result(self.lead.propose(["set", "a", value]))
 
     def wait(self, seconds: float = 11.0) -> int:
-        """Let time pass; return how many entries were appended meanwhile."""
+        """Advance the clock, and return how many entries were appended meanwhile."""
         before = self.lead.metrics().last.index
         self.cluster.run(seconds, step=0.05)
         return self.lead.metrics().last.index - before
@@ -48,14 +48,14 @@ class DigestCase(SynchronousTestCase):
 
 
 class EntryTests(DigestCase):
-    def test_a_request_and_a_record_follow_a_change_and_nothing_follows_idleness(self) -> None:
+    def test_digest_entries_are_appended_after_a_change_but_not_while_idle(self) -> None:
         self.begin()
         self.assertEqual(self.wait(25), 0)
         self.write()
         self.assertEqual(self.wait(45), 2)
         self.assert_all_agree()
 
-    def test_an_election_and_a_session_are_no_change(self) -> None:
+    def test_election_and_session_do_not_trigger_a_digest(self) -> None:
         self.begin()
         self.write()
         self.wait()
@@ -64,7 +64,7 @@ class EntryTests(DigestCase):
         self.cluster.result(self.lead.register_session())
         self.assertEqual(self.wait(25), 0)
 
-    def test_a_timer_is_a_change(self) -> None:
+    def test_fired_timer_triggers_a_digest(self) -> None:
         self.cluster = NodeCluster(self)
         self.cluster.make_machine = lambda: MemStateMachine(
             dict[str, Any](due=5000),
@@ -76,7 +76,7 @@ class EntryTests(DigestCase):
         self.wait(35)
         self.assert_all_agree()
 
-    def test_a_single_node_hashes_and_does_so_again_for_a_new_member(self) -> None:
+    def test_single_node_hashes_its_state_and_again_when_a_member_joins(self) -> None:
         self.begin(1)
         self.write()
         self.assertEqual(self.wait(25), 2)
@@ -85,26 +85,26 @@ class EntryTests(DigestCase):
         self.assertEqual(self.wait(25), 2)
         self.assert_all_agree()
 
-    def test_off(self) -> None:
+    def test_digest_interval_of_zero_appends_no_digest_entries(self) -> None:
         self.begin(digest_interval=0)
         self.write()
         self.assertEqual(self.wait(25), 0)
 
-    def test_a_restart_hashes_only_at_the_newest_record_and_gets_a_new_request(self) -> None:
+    def test_restarted_member_hashes_only_at_newest_record_and_is_compared_again(self) -> None:
         self.begin()
         for value in range(3):
             self.write(value)
             self.wait()
         node_id = self.cluster.followers()[0].node_id
         self.cluster.crash(node_id)
-        self.assertEqual(self.wait(25), 0, "a member that does not answer needs none")
+        self.assertEqual(self.wait(25), 0, "an unreachable member triggers no digest")
         node = self.cluster.make(node_id)
         self.cluster.until(lambda: node.machine.state == {"a": 2})
         self.assertEqual(len(node.machine.digests), 1)
         self.assertEqual(self.wait(35), 2)
         self.assert_all_agree()
 
-    def test_a_snapshot_from_the_leader_replaces_a_wrong_state_and_its_digests(self) -> None:
+    def test_snapshot_from_leader_replaces_wrong_state_and_clears_alarm(self) -> None:
         self.begin(max_in_snapshot_log_to_keep=0)
         node = self.cluster.followers()[0]
         node.machine.state["wrong"] = True
@@ -123,8 +123,8 @@ class EntryTests(DigestCase):
 
 
 class CostTests(DigestCase):
-    def test_it_is_of_its_entry_while_later_ones_arrive(self) -> None:
-        """One member takes longer than an election timeout, and is asked meanwhile."""
+    def test_slow_digest_covers_exactly_the_state_at_its_entry(self) -> None:
+        """One member hashes for longer than an election timeout, while later entries are committed."""
         self.begin()
         slow = self.cluster.followers()[0]
         slow.machine.seconds = 12.0
@@ -142,7 +142,7 @@ class CostTests(DigestCase):
         self.wait(60)
         self.assert_all_agree()
 
-    def test_no_other_is_asked_for_while_a_member_still_hashes(self) -> None:
+    def test_no_new_digest_is_requested_while_a_member_is_still_hashing(self) -> None:
         self.begin()
         slow = self.cluster.followers()[0]
         slow.machine.seconds = 25.0
@@ -150,7 +150,7 @@ class CostTests(DigestCase):
         run_by_turns(self.cluster.clock, lambda: slow.machine.digests and not slow.machine.busy)
         self.assertEqual(len(self.lead.machine.digests), 1)
 
-    def test_expensive_ones_get_rarer(self) -> None:
+    def test_expensive_digests_are_requested_less_often(self) -> None:
         self.begin()
         self.lead.machine.seconds = 0.3
         for value in range(16):
@@ -158,7 +158,7 @@ class CostTests(DigestCase):
             self.wait(5)
         self.assertGreater(min(second - first for first, second in pairwise(self.lead.machine.digests)), 30)
 
-    def test_a_member_that_catches_up_skips_some(self) -> None:
+    def test_member_that_catches_up_skips_old_digest_requests(self) -> None:
         self.begin(digest_interval=1.0)
         node = self.cluster.followers()[0]
         self.cluster.isolate(node)
@@ -173,7 +173,7 @@ class CostTests(DigestCase):
         self.wait()
         self.assert_all_agree()
 
-    def test_a_stop_ends_it(self) -> None:
+    def test_shutdown_cancels_digest_in_progress(self) -> None:
         self.begin()
         node = self.cluster.followers()[0]
         node.machine.seconds = 1000.0
@@ -204,21 +204,21 @@ class AlarmTests(DigestCase):
         self.wait()
         self.assertEqual(digest_of(self.lead).alarm, "")
 
-    def test_a_follower_differs(self) -> None:
+    def test_diverged_follower_raises_alarm(self) -> None:
         self.begin()
         self.check_alarm(self.cluster.followers()[0])
 
-    def test_the_leader_differs(self) -> None:
+    def test_diverged_leader_raises_alarm(self) -> None:
         self.begin()
         self.check_alarm(self.lead)
 
-    def test_a_learner_differs(self) -> None:
+    def test_diverged_learner_raises_alarm(self) -> None:
         self.begin(1, 2)
         learner = self.cluster.make(3)
         self.cluster.result(self.lead.add_learner(3, learner.address))
         self.check_alarm(learner)
 
-    def test_the_next_leader_raises_it_again(self) -> None:
+    def test_next_leader_raises_alarm_again(self) -> None:
         self.begin()
         self.lead.machine.state["count"] = 3
         self.write()
@@ -237,8 +237,8 @@ class AlarmTests(DigestCase):
         self.wait(25)
         self.assertEqual((digest_of(wrong).agreed, digest_of(right).agreed), (0, self.lead.metrics().last.index))
 
-    def test_a_state_that_cannot_be_encoded(self) -> None:
-        """At one member it is a difference. At all of them it is a failing task, and is not hashed again and again."""
+    def test_unencodable_state_is_reported_as_failing_task(self) -> None:
+        """It raises the alarm only while some members can still be hashed, and an unchanged state is not retried."""
         self.begin()
         for node, differs in zip(self.cluster.nodes.values(), (True, True, False), strict=True):
             node.machine.state["jobs"] = defaultdict(int)
@@ -300,7 +300,7 @@ class UpgradeTests(UpgradeTestCase):
         return digest_of(self.cluster.leader()).alarm
 
     def diverge(self, **settings: Any) -> None:
-        """Upgrade all members, such that their snapshots have 2, 2 and 4."""
+        """Upgrade all members so that their counts end up as 2, 2 and 4."""
         self.begin(**settings)
         self.cluster.result(self.cluster.nodes[3].trigger("snapshot"))
         self.replace(3, UNGUARDED)
@@ -319,19 +319,19 @@ class UpgradeTests(UpgradeTestCase):
         last = self.cluster.leader().metrics().last.index - 1  # the record follows
         self.assertEqual({digest_of(node).agreed for node in self.cluster.nodes.values()}, {last})
 
-    def test_the_comparison_does_not_wait_for_the_interval(self) -> None:
+    def test_comparison_before_upgrade_does_not_wait_for_digest_interval(self) -> None:
         self.begin(digest_interval=3600)
         for node_id in (1, 2, 3):
             self.replace(node_id, GUARDED)
         self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
         self.assertTrue(all(digest_of(node).index for node in self.cluster.nodes.values()))
 
-    def test_a_single_node_does_not_wait(self) -> None:
+    def test_single_node_upgrades_without_waiting_for_a_digest(self) -> None:
         self.begin(1)
         self.replace(1, GUARDED)
         self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
 
-    def test_a_single_node_can_go_back_if_the_new_version_fails_in_a_long_replay(self) -> None:
+    def test_single_node_can_roll_back_if_new_version_fails_in_long_replay(self) -> None:
         def fail_late(state: Count, step: int) -> None:
             cluster.clock.rightNow += 0.002
             state.value += step
@@ -349,7 +349,7 @@ class UpgradeTests(UpgradeTestCase):
                 self.assertEqual(cluster.read(lambda state: state.value), 1000)
         self.flushLoggedErrors(KeyError)
 
-    def test_a_change_that_is_not_guarded_raises_the_alarm_and_can_be_rolled_back(self) -> None:
+    def test_unguarded_change_raises_alarm_and_can_be_rolled_back(self) -> None:
         self.begin(snapshot_policy="never")
         self.replace(1, UNGUARDED)
         self.replace(2, UNGUARDED)
@@ -360,14 +360,14 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(self.alarm_after(25), "")
         self.assertEqual(self.cluster.states(), [Count(1)] * 3)
 
-    def test_a_difference_that_no_comparison_has_seen_yet_holds_the_version(self) -> None:
+    def test_undetected_divergence_is_found_and_blocks_upgrade(self) -> None:
         self.diverge(digest_interval=3600)
         self.assertTrue(self.alarm_after(5))
         last = self.cluster.leader().metrics().last
         self.assertTrue(self.alarm_after(30))
         self.assertEqual((self.levels(), self.cluster.leader().metrics().last), ({"2.1"}, last))
 
-    def test_it_rises_once_the_member_that_differs_is_gone(self) -> None:
+    def test_upgrade_completes_once_diverged_member_is_removed(self) -> None:
         self.diverge()
         self.assertTrue(self.alarm_after(25))
         self.assertEqual(self.levels(), {"2.1"})
@@ -376,16 +376,16 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(self.cluster.leader().remove_voter(3))
         self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
 
-    def test_an_earlier_agreement_does_not_count(self) -> None:
-        """The leader has found all equal; then the last member comes back with a state that differs."""
+    def test_agreement_before_last_restart_does_not_allow_upgrade(self) -> None:
+        """The last member comes back with a different state after the leader has found all states equal."""
         self.begin(snapshot_policy="never")
         self.replace(1, GUARDED)
         self.replace(2, GUARDED)
         self.cluster.result(self.cluster.leader().transfer_leadership(1))
         self.assertEqual(self.alarm_after(25), "")
-        self.replace(3, UNGUARDED, digest_interval=0)  # without the check at its start, which would stop it
+        self.replace(3, UNGUARDED, digest_interval=0)  # skips the check at startup, which would stop the node
         self.assertEqual((bool(self.alarm_after(5)), self.levels()), (True, {"2.1"}))
 
-    def test_without_comparisons_nothing_holds_it(self) -> None:
+    def test_divergence_does_not_block_upgrade_if_digests_are_disabled(self) -> None:
         self.diverge(digest_interval=0)
         self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)

@@ -1,4 +1,4 @@
-"""New code does not rewrite history: the snapshot at a shutdown, recorded digests, and the check at the start."""
+"""New code must not change past results. This relies on snapshots at shutdown, and on digests checked at startup."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class DeployCase(SynchronousTestCase):
         self.cluster.run(12, step=0.05)
 
     def kill(self, *ids: int) -> None:
-        """End nodes at once, so that they save nothing."""
+        """Abort the nodes, so that they take no snapshot."""
         for node_id in ids:
             node = self.cluster.nodes[node_id]
             self.stores[node_id] = parts(node).store
@@ -73,13 +73,13 @@ class DeployCase(SynchronousTestCase):
 
 
 class ShutdownTests(DeployCase):
-    def test_new_code_starts_from_the_state(self) -> None:
+    def test_new_code_starts_from_snapshot_taken_at_shutdown(self) -> None:
         self.begin(1, 2, 3)
         self.stop(1, 2, 3)
         nodes = [self.start(node_id, seats.careless) for node_id in (1, 2, 3)]
         self.assertEqual([self.holder(node) for node in nodes], ["Ann"] * 3)
 
-    def test_nothing_is_applied_after_the_snapshot_has_begun(self) -> None:
+    def test_nothing_is_applied_after_shutdown_snapshot_has_started(self) -> None:
         self.begin(1, 2, 3)
         node, published = self.cluster.followers()[0], Deferred[None]()
         self.patch(parts(node).driver, "until_durable", lambda _index: published)
@@ -90,7 +90,7 @@ class ShutdownTests(DeployCase):
         self.cluster.result(stopped)
         self.assertEqual((list(node.machine.state), bool(parts(node).store.newest())), (["A1"], True))
 
-    def test_no_member_takes_a_snapshot_if_it_knows_that_members_differ(self) -> None:
+    def test_no_shutdown_snapshot_is_taken_while_states_are_known_to_differ(self) -> None:
         self.begin(1, 2, 3)
         leader, wrong = self.cluster.leader(), self.cluster.followers()[0]
         wrong.machine.state["B2"] = ["Eve", 0]
@@ -101,7 +101,7 @@ class ShutdownTests(DeployCase):
         self.assertEqual([store.newest() for store in self.stores.values()], [None, None])
         self.assertEqual(sum("without a new snapshot: the members' states differ" in line for line in self.lines), 2)
 
-    def test_a_slow_snapshot_is_given_up(self) -> None:
+    def test_slow_shutdown_snapshot_is_abandoned(self) -> None:
         self.cluster.make_machine = lambda: MemStateMachine(SlowMachine(self.cluster.clock))
         node = self.cluster.begin(1)
         self.cluster.result(node.propose(["set", "a", 1]))
@@ -111,7 +111,7 @@ class ShutdownTests(DeployCase):
         self.assertEqual((parts(node).store.newest(), self.cluster.result(node.when_stopped())), (None, None))
         self.assertIn("it would take more than 5 s", "".join(self.lines))
 
-    def test_a_state_that_cannot_be_saved_does_not_fail_the_shutdown(self) -> None:
+    def test_unserializable_state_does_not_fail_shutdown(self) -> None:
         self.begin(1)
         node = self.cluster.nodes[1]
         node.machine.state["jobs"] = defaultdict(int)
@@ -119,7 +119,7 @@ class ShutdownTests(DeployCase):
         self.assertIsNone(self.cluster.result(node.when_stopped()))
         self.assertIn("stops without a new snapshot", "".join(self.lines))
 
-    def test_a_blank_member_gets_the_snapshot_although_the_log_is_complete(self) -> None:
+    def test_blank_member_gets_snapshot_even_if_log_is_complete(self) -> None:
         self.begin(1)
         leader = self.cluster.leader()
         self.cluster.result(leader.trigger("snapshot"))
@@ -129,7 +129,7 @@ class ShutdownTests(DeployCase):
 
 
 class RecordTests(DeployCase):
-    def test_a_digest_is_recorded_once_even_if_the_leader_changes(self) -> None:
+    def test_digest_is_recorded_once_even_if_leader_changes(self) -> None:
         self.begin(1, 2, 3)
         self.compare()
         self.cluster.result(self.cluster.leader().transfer_leadership())
@@ -137,7 +137,7 @@ class RecordTests(DeployCase):
         [own] = parts(self.cluster.leader()).digests.report().digests
         self.assertEqual(self.records(self.cluster.leader()), [(own.index, "whole state 1", own.digest)])
 
-    def test_a_new_member_counts_as_compared_only_after_it_has_joined(self) -> None:
+    def test_new_member_counts_as_compared_only_after_next_comparison(self) -> None:
         self.begin(1, 2)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(3)
@@ -155,7 +155,7 @@ class RecordTests(DeployCase):
         self.compare()
         self.assertEqual(awaited(), [])
 
-    def test_a_majority_is_not_enough(self) -> None:
+    def test_digest_is_not_recorded_if_only_a_majority_agrees(self) -> None:
         self.begin(1, 2, 3)
         wrong = self.cluster.followers()[0]
         wrong.machine.state["B2"] = ["Eve", 0]
@@ -165,13 +165,13 @@ class RecordTests(DeployCase):
         self.compare()
         self.assertEqual(self.records(self.cluster.leader()), [])
 
-    def test_a_failed_hash_is_not_recorded(self) -> None:
+    def test_failed_digest_is_not_recorded(self) -> None:
         self.begin(1)
         self.cluster.nodes[1].machine.state["jobs"] = defaultdict(int)
         self.compare()
         self.assertEqual(self.records(self.cluster.leader()), [])
 
-    def test_the_search_finds_the_newest_of_its_kind_after_the_snapshot(self) -> None:
+    def test_newest_recorded_digest_matches_kind_and_follows_snapshot(self) -> None:
         records = {10: RecordedDigest(5, "a", b"1"), 20: RecordedDigest(15, "a", b"2")}
         records[2500] = RecordedDigest(2400, "b", b"3")
         entries = tuple(
@@ -189,7 +189,7 @@ class RecordTests(DeployCase):
 
 
 class CheckTests(DeployCase):
-    def test_all_members_stop_and_the_old_code_goes_on(self) -> None:
+    def test_members_stop_if_replay_diverges_and_old_code_still_starts(self) -> None:
         self.begin(1, 2, 3)
         self.compare()
         self.kill(1, 2, 3)
@@ -201,7 +201,7 @@ class CheckTests(DeployCase):
         self.assertEqual([self.holder(node) for node in nodes], ["Ann"] * 3)
         self.assertIn("start the previous release again", "".join(self.lines))
 
-    def test_a_single_node_stops_unless_the_check_is_off(self) -> None:
+    def test_single_node_stops_if_replay_diverges_unless_check_is_disabled(self) -> None:
         self.begin(1)
         self.compare()
         self.kill(1)
@@ -216,7 +216,7 @@ class CheckTests(DeployCase):
         self.kill(1)
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
 
-    def test_a_member_that_had_just_caught_up_needs_no_leader_for_the_check(self) -> None:
+    def test_member_that_just_caught_up_passes_check_without_a_leader(self) -> None:
         self.begin(1)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(2)
@@ -226,7 +226,7 @@ class CheckTests(DeployCase):
         node = self.start(2, seats.first)
         self.assertEqual(self.cluster.result(node.read_state(list, linearizable=False)), ["A1"])
 
-    def test_killing_a_member_rolls_it_back(self) -> None:
+    def test_killed_member_can_be_rolled_back_to_old_code(self) -> None:
         self.begin(1, 2, 3)
         node_id = self.cluster.followers()[0].node_id
         self.stop(node_id)
@@ -257,7 +257,7 @@ class SlowCheckTests(DeployCase):
             self.node = cluster.make(node_id, None, self.stores[node_id].reopened(self.machine))
         run_by_turns(cluster.clock, lambda: self.machine.busy)
 
-    def test_reads_snapshots_and_later_entries_wait(self) -> None:
+    def test_reads_snapshots_and_later_entries_wait_for_startup_check(self) -> None:
         node, clock = self.node, self.cluster.clock
         stale = node.read_state(lambda state: state["a"], 60, linearizable=False)
         waits = [stale, node.read_state(dict, 60), node.wait_until(dict), node.trigger("snapshot")]
@@ -273,12 +273,12 @@ class SlowCheckTests(DeployCase):
         self.assertIn({"a": 3}, ended)
         self.assertIsNotNone(node.metrics().snapshot)
 
-    def test_it_votes_meanwhile(self) -> None:
+    def test_node_votes_during_startup_check(self) -> None:
         self.cluster.crash(self.leader.node_id)
         run_by_turns(self.cluster.clock, lambda: any(node.is_leader for node in self.cluster.nodes.values()))
         self.assertEqual(self.machine.busy, 1)
 
-    def test_a_shutdown_saves_nothing(self) -> None:
+    def test_shutdown_during_startup_check_takes_no_snapshot(self) -> None:
         stopped = self.node.shutdown()
         run_by_turns(self.cluster.clock, lambda: stopped.called)
         self.assertIsNone(parts(self.node).store.newest())

@@ -1,4 +1,4 @@
-"""J-92, H-80: members whose states went apart are found; who is known to be wrong stops, and nobody else."""
+"""Diverged states are detected, and only a member that is known to be wrong stops (J-92, H-80)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ...kits.node_cluster import NodeCluster, NodeTestCase, Pieces, envelope_fro
 
 @implementer(IStateMachine, IStateDigest)
 class Sum:
-    """Adds up what it is given; a test makes it wrong by changing the sum."""
+    """Adds up numbers. Tests make it diverge by changing ``total``."""
 
     digest_kind = "sum 1"
     stops_if_diverged = True
@@ -59,9 +59,9 @@ def report(*digests: tuple[int, bytes], kind: str = "k") -> DigestReply:
 
 
 class MajorityDigestsTests(SynchronousTestCase):
-    """J-92: which digests a majority has."""
+    """``majority_digests`` returns the digests that a majority of the voters has (J-92)."""
 
-    def test_a_member_that_lags_does_not_prevent_a_majority(self) -> None:
+    def test_lagging_member_does_not_prevent_a_majority(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((64, b"a"), (128, b"b")), 3: report((64, b"a"))}
         self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {64: b"a", 128: b"b"})
 
@@ -69,7 +69,7 @@ class MajorityDigestsTests(SynchronousTestCase):
         reports = {1: report((64, b"a")), 2: report((128, b"a")), 3: report()}
         self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {})
 
-    def test_half_of_the_voters_are_no_majority(self) -> None:
+    def test_half_of_the_voters_are_not_a_majority(self) -> None:
         reports = {1: report((64, b"a")), 2: report((64, b"a")), 3: report((64, b"b")), 4: report((64, b"b"))}
         self.assertEqual(majority_digests(members(1, 2, 3, 4), "k", reports), {})
 
@@ -79,7 +79,7 @@ class MajorityDigestsTests(SynchronousTestCase):
         reports[5] = report((64, b"a"))
         self.assertEqual(majority_digests(members(1, 2, 5, learners=[3, 4]), "k", reports), {64: b"a"})
 
-    def test_a_joint_configuration_needs_a_majority_of_each_half(self) -> None:
+    def test_joint_configuration_needs_a_majority_of_both_voter_sets(self) -> None:
         joint = members(1, 2, 3, outgoing=[3, 4, 5])
         reports = {each: report((64, b"a" if each <= 3 else b"b")) for each in range(1, 6)}
         self.assertEqual(majority_digests(joint, "k", reports), {})
@@ -90,15 +90,15 @@ class MajorityDigestsTests(SynchronousTestCase):
         reports = {1: report((64, b"a")), 2: report((64, b"a"), kind="other"), 3: report((64, b"x"))}
         self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {})
 
-    def test_failed_digests_are_no_majority(self) -> None:
+    def test_failed_digests_do_not_form_a_majority(self) -> None:
         reports = {1: report((64, FAILED)), 2: report((64, FAILED)), 3: report((64, b"a"))}
         self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {})
 
 
 class DescribeDifferenceTests(SynchronousTestCase):
-    """J-92: where members differ."""
+    """``describe_difference`` says at which entry the members differ (J-92)."""
 
-    def test_a_member_that_lags_is_compared_with_an_older_digest_of_the_leader(self) -> None:
+    def test_lagging_member_is_compared_with_older_digest_of_leader(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((128, b"b")), 3: report((64, b"x"))}
         expected = "after entry 64 the members' states have different digests: node 1 61, node 3 78"
         self.assertEqual(describe_difference(1, reports), expected)
@@ -107,7 +107,7 @@ class DescribeDifferenceTests(SynchronousTestCase):
         reports = {1: report(), 2: report((64, b"a")), 3: report((64, FAILED))}
         self.assertIn("node 2 61, node 3 none", describe_difference(1, reports))
 
-    def test_an_old_difference_does_not_count_once_the_newest_digests_agree(self) -> None:
+    def test_old_difference_is_ignored_once_newest_digests_agree(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((64, b"x"), (128, b"b"))}
         self.assertEqual(describe_difference(1, reports), "")
 
@@ -124,15 +124,15 @@ class DigestCase(NodeTestCase):
         self.lead = self.cluster.begin(*self.ids)
         self.asked: list[tuple[str, DigestRequest]] = []
         self.lines = log_lines(self)
-        self.cluster.network.watch = self.see
+        self.cluster.network.watch = self.record_request
 
-    def see(self, kind: str, source: str, target: str, message: Any) -> None:
+    def record_request(self, kind: str, source: str, target: str, message: Any) -> None:
         if kind == "request" and isinstance(message, DigestRequest):
             self.asked.append((target, message))
 
     @property
-    def said(self) -> list[str]:
-        """What was logged as critical."""
+    def critical_lines(self) -> list[str]:
+        """The messages logged at level critical."""
         return [line for line in self.lines if line.startswith("critical ")]
 
     def work(self, count: int = 70, node: ConsensusNode | None = None) -> None:
@@ -140,7 +140,7 @@ class DigestCase(NodeTestCase):
         self.cluster.run(1.0)
 
     def compare(self) -> None:
-        """Let a comparison take place."""
+        """Run for long enough that one comparison takes place."""
         self.cluster.run(self.lead._node.config.digest_interval + 1.0)
 
     def cause(self, node: ConsensusNode) -> Any:
@@ -148,10 +148,9 @@ class DigestCase(NodeTestCase):
 
 
 class ComparisonTests(DigestCase):
-    """J-92: whole nodes, one of which goes wrong."""
+    """Comparisons in a cluster in which a node diverges (J-92)."""
 
-    def test_members_that_agree(self) -> None:
-        """They know it, and up to where."""
+    def test_members_with_equal_states_report_the_agreed_index(self) -> None:
         self.work(200)
         self.compare()
         applied = self.lead.metrics().last_applied - 1  # the record follows
@@ -160,10 +159,9 @@ class ComparisonTests(DigestCase):
             digest: Any = node.metrics().digest
             self.assertEqual((digest.kind, digest.index, digest.agreed), ("sum 1", applied, applied))
             self.assertEqual(digest.alarm, "")
-        self.assertEqual(self.said, [])
+        self.assertEqual(self.critical_lines, [])
 
-    def test_follower_that_diverged(self) -> None:
-        """It stops and says why; the others go on."""
+    def test_diverged_follower_stops_and_others_continue(self) -> None:
         wrong = self.follower
         self.work()
         wrong.machine.total += 1
@@ -177,9 +175,9 @@ class ComparisonTests(DigestCase):
         del self.cluster.nodes[wrong.node_id]
         self.work()
         self.assertEqual(len({node.machine.total for node in self.cluster.nodes.values()}), 1)
-        self.assertIn(f"node {wrong.node_id} stops", "".join(self.said))
+        self.assertIn(f"node {wrong.node_id} stops", "".join(self.critical_lines))
 
-    def test_no_member_stops_unless_the_class_asks_for_it(self) -> None:
+    def test_diverged_member_keeps_running_unless_its_class_asks_to_stop(self) -> None:
         wrong = self.follower
         wrong.machine.stops_if_diverged = False
         wrong.machine.total += 1
@@ -189,7 +187,7 @@ class ComparisonTests(DigestCase):
         self.assertIn("different digests", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
 
-    def test_an_idle_cluster_appends_nothing_and_only_the_leader_asks(self) -> None:
+    def test_idle_cluster_appends_nothing_and_only_leader_requests_digests(self) -> None:
         self.work()
         self.compare()
         last = self.lead.metrics().last
@@ -198,8 +196,7 @@ class ComparisonTests(DigestCase):
         self.assertEqual(self.lead.metrics().last, last)
         self.assertEqual({target for target, _ in self.asked}, {node.address for node in self.cluster.followers()})
 
-    def test_leader_that_diverged(self) -> None:
-        """It finds that out by itself, and stops like any other."""
+    def test_diverged_leader_stops(self) -> None:
         wrong = self.lead
         wrong.machine.total += 1
         self.work()
@@ -211,8 +208,8 @@ class ComparisonTests(DigestCase):
         self.compare()
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False, False])
 
-    def test_no_majority_is_an_alarm_alone(self) -> None:
-        """All three differ: nobody stops, it is said once, and shown as long as it is so."""
+    def test_three_different_states_raise_alarm_but_stop_no_node(self) -> None:
+        """Without a majority, no member is known to be wrong. The alarm is logged once."""
         for number, node in enumerate(self.cluster.nodes.values()):
             node.machine.total += number
         self.work()
@@ -220,13 +217,13 @@ class ComparisonTests(DigestCase):
         self.compare()
         digest: Any = self.lead.metrics().digest
         self.assertIn("different digests: node 1", digest.alarm)
-        self.assertEqual(len(self.said), 1, self.said)
-        self.assertIn("version does not rise", self.said[0])
+        self.assertEqual(len(self.critical_lines), 1, self.critical_lines)
+        self.assertIn("version does not rise", self.critical_lines[0])
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
         self.cluster.result(self.lead.propose(1))
 
-    def test_the_third_decides(self) -> None:
-        """An alarm while one is away; when it is back, it is known who is wrong."""
+    def test_returning_third_member_decides_which_one_diverged(self) -> None:
+        """While the third member is unreachable, there is only an alarm."""
         wrong, away = self.cluster.followers()
         self.cluster.isolate(away)
         wrong.machine.total += 1
@@ -241,8 +238,7 @@ class ComparisonTests(DigestCase):
         self.assertEqual(self.lead.metrics().digest.alarm, "")  # type: ignore[union-attr]
         self.assertFalse(away.metrics().stopped)
 
-    def test_learner_that_diverged(self) -> None:
-        """It is compared like a voter."""
+    def test_diverged_learner_stops(self) -> None:
         learner = self.cluster.make(4)
         self.cluster.result(self.lead.add_learner(4, learner.address))
         self.work()
@@ -252,7 +248,7 @@ class ComparisonTests(DigestCase):
         self.assertIsInstance(self.cause(learner), StateDiverged)
         self.assertEqual([self.cluster.nodes[i].metrics().stopped for i in self.ids], [False] * 3)
 
-    def test_a_member_that_cannot_reach_a_majority_stops_once_it_can(self) -> None:
+    def test_diverged_member_stops_only_once_it_can_reach_a_majority(self) -> None:
         wrong, other = self.cluster.followers()
         self.cluster.network.link(wrong.address, other.address).cut = True
         wrong.machine.total += 1
@@ -265,8 +261,7 @@ class ComparisonTests(DigestCase):
         self.compare()
         self.assertIsInstance(self.cause(wrong), StateDiverged)
 
-    def test_lost_and_doubled_messages(self) -> None:
-        """Nobody is condemned who is right, and who is wrong does not get away."""
+    def test_only_diverged_member_stops_despite_lost_and_duplicated_messages(self) -> None:
         self.cluster.network.default.loss = self.cluster.network.default.duplicate = 0.2
         for _ in range(5):
             self.work(40, self.cluster.leader())
@@ -278,8 +273,7 @@ class ComparisonTests(DigestCase):
         self.cluster.until(lambda: wrong.metrics().stopped, seconds=120.0)
         self.assertIsInstance(wrong._lifecycle.cause, StateDiverged)
 
-    def test_a_leader_that_is_deposed_meanwhile_judges_nobody(self) -> None:
-        """What it was told stays true, but it is not its business any more."""
+    def test_deposed_leader_raises_no_alarm_from_late_replies(self) -> None:
         judged: list[str] = []
         self.patch(parts(self.lead).digests, "_set_alarm", judged.append)
         self.work()
@@ -297,7 +291,7 @@ class KeptDigestsTests(DigestCase):
         reply: Any = self.cluster.result(node.handle(envelope_from(self.lead, node), DigestRequest()))
         return [each.index for each in reply.digests]
 
-    def test_a_member_does_not_stop_for_a_state_that_a_snapshot_has_replaced(self) -> None:
+    def test_member_does_not_stop_for_state_that_a_snapshot_has_replaced(self) -> None:
         node, other = self.cluster.followers()
         self.cluster.network.link(node.address, other.address).cut = True
         node.machine.total += 1
@@ -327,19 +321,18 @@ class KeptDigestsTests(DigestCase):
 
 
 class TwoNodesTests(DigestCase):
-    """J-92: of two, nobody can say who is right."""
+    """With two voters, no majority can decide which state is right (J-92)."""
 
     ids = (1, 2)
 
-    def test_alarm_only(self) -> None:
-        """Two that differ: nobody knows who is right. It ends when they agree again."""
+    def test_difference_raises_alarm_until_states_agree_again(self) -> None:
         self.follower.machine.total += 1
         self.work()
         self.compare()
         digest: Any = self.lead.metrics().digest
         self.assertIn("node 1", digest.alarm)
         self.assertIn("node 2", digest.alarm)
-        self.assertEqual(len(self.said), 1)
+        self.assertEqual(len(self.critical_lines), 1)
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False, False])
         self.follower.machine.total -= 1
         self.work()
@@ -347,7 +340,7 @@ class TwoNodesTests(DigestCase):
         self.compare()
         self.assertEqual(self.lead.metrics().digest.alarm, "")  # type: ignore[union-attr]
 
-    def test_the_version_does_not_rise_while_they_differ(self) -> None:
+    def test_version_does_not_rise_while_states_differ(self) -> None:
         self.cluster.version = 2
         self.cluster.crash(self.follower.node_id)
         [other] = {1, 2} - self.cluster.nodes.keys()
@@ -369,7 +362,7 @@ class TwoNodesTests(DigestCase):
         self.cluster.make(other)
         self.cluster.until(lambda: self.cluster.leader().membership.levels.application == 2)
 
-    def test_learner_cannot_decide(self) -> None:
+    def test_learner_does_not_break_a_tie(self) -> None:
         learner = self.cluster.make(3)
         self.cluster.result(self.lead.add_learner(3, learner.address))
         self.work()
@@ -381,10 +374,9 @@ class TwoNodesTests(DigestCase):
 
 
 class OtherApplicationsTests(DigestCase):
-    def test_without_digest(self) -> None:
-        """Nothing is asked, and nothing is shown."""
+    def test_state_machine_without_digest_is_never_compared(self) -> None:
         cluster = NodeCluster(self)
-        cluster.network.watch = self.see
+        cluster.network.watch = self.record_request
         cluster.make_machine = lambda: MemStateMachine(Pieces())
         lead = cluster.begin(1, 2, 3)
         cluster.result(lead.propose_many([["time"]] * 70))
@@ -392,8 +384,8 @@ class OtherApplicationsTests(DigestCase):
         self.assertEqual(self.asked, [])
         self.assertIsNone(lead.metrics().digest)
 
-    def test_another_version_of_the_digest(self) -> None:
-        """A member in an upgrade: its digests are others by right."""
+    def test_member_with_another_digest_kind_raises_no_alarm(self) -> None:
+        """During an upgrade, members may compute their digests differently."""
         node = self.follower
 
         class Newer(Sum):
@@ -409,11 +401,11 @@ class OtherApplicationsTests(DigestCase):
         self.compare()
         self.compare()
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
-        self.assertEqual([line for line in self.said if "digest" in line], [])
+        self.assertEqual([line for line in self.critical_lines if "digest" in line], [])
         kinds = {node_id: each.metrics().digest for node_id, each in self.cluster.nodes.items()}
         self.assertEqual(kinds[node.node_id].kind, "sum 2")  # type: ignore[union-attr]
 
-    def test_a_digest_that_raises_is_reported_and_stops_nobody(self) -> None:
+    def test_exception_in_state_digest_is_reported_and_stops_no_node(self) -> None:
         node = self.follower
         self.patch(node.machine, "state_digest", Mock(side_effect=ZeroDivisionError("a bug")))
         for _ in range(2):
@@ -424,7 +416,7 @@ class OtherApplicationsTests(DigestCase):
         self.assertIn(f"node {node.node_id} none", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
 
-    def test_an_invalid_digest_is_reported_and_stops_nobody(self) -> None:
+    def test_invalid_digest_is_reported_and_stops_no_node(self) -> None:
         node = self.follower
         for wrong in (b"", b"x" * 65, "text", None):
             self.patch(node.machine, "state_digest", Mock(return_value=wrong))
@@ -434,24 +426,23 @@ class OtherApplicationsTests(DigestCase):
             self.assertFalse(node.metrics().stopped)
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
 
-    def test_kind_that_is_none(self) -> None:
-        """A mistake of who wrote the application, told when the node is made."""
+    def test_invalid_digest_kind_is_refused_when_node_is_created(self) -> None:
         for wrong in ("", "x" * 65, "two\nlines", 1):
             machine = Sum()
             machine.digest_kind = wrong  # type: ignore[assignment]
             with self.assertRaises(TypeError):
                 NodeCluster(self).make(9, machine=MemStateMachine(machine))
 
-    def test_off(self) -> None:
+    def test_digest_interval_of_zero_disables_comparisons(self) -> None:
         cluster = NodeCluster(self, digest_interval=0)
         cluster.make_machine = lambda: MemStateMachine(Sum())
-        cluster.network.watch = self.see
+        cluster.network.watch = self.record_request
         lead = cluster.begin(1, 2, 3)
         cluster.result(lead.propose_many([1] * 70))
         cluster.run(25.0)
         self.assertEqual(self.asked, [])
         self.assertEqual(lead.metrics().digest.index, 0)  # type: ignore[union-attr]
 
-    def test_key_value_store(self) -> None:
+    def test_key_value_store_provides_digests_and_stops_if_diverged(self) -> None:
         self.assertTrue(verifyObject(IStateDigest, KeyValueMachine()))
         self.assertTrue(KeyValueMachine.stops_if_diverged)

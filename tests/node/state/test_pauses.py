@@ -1,4 +1,4 @@
-"""While the state of a function is encoded, nothing is applied, and everything else goes on."""
+"""While a state-and-function application is serialized, applying pauses and everything else continues."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ...kits.slow_states import SlowMachine, run_by_turns
 
 class PauseTests(SynchronousTestCase):
     def begin(self, *ids: int, **settings: Any) -> ConsensusNode:
-        self.said = log_lines(self)
+        self.lines = log_lines(self)
         self.cluster = NodeCluster(self, digest_interval=0, **settings)
         self.cluster.make_machine = lambda: MemStateMachine(SlowMachine(self.cluster.clock))
         self.lead = self.cluster.begin(*ids)
@@ -30,8 +30,8 @@ class PauseTests(SynchronousTestCase):
     def write(self, count: int, value: Any = 0) -> None:
         self.cluster.result(self.lead.propose_many([["set", "b", value]] * count))
 
-    def test_heartbeats_and_replication_go_on(self) -> None:
-        """The snapshot takes longer than an election timeout, and has the state of its beginning."""
+    def test_heartbeats_and_replication_continue_during_slow_snapshot(self) -> None:
+        """The snapshot takes longer than an election timeout, and has the state from when it started."""
         lead = self.begin(1, 2, 3)
         before = lead.metrics()
         lead.machine.seconds = 4.0
@@ -53,7 +53,7 @@ class PauseTests(SynchronousTestCase):
         saved.start_from(b"zstate" + b"".join(chunks).partition(b"zstate")[2])
         self.assertEqual(saved.state, {"a": 1})
 
-    def test_a_snapshot_that_a_callback_begins_among_other_entries(self) -> None:
+    def test_snapshot_triggered_from_a_callback_pauses_later_entries(self) -> None:
         lead = self.begin(1)
         lead.machine.seconds = 0.1
         snapshot = lead.propose(["set", "a", 2]).addCallback(lambda _: lead.trigger("snapshot"))
@@ -80,7 +80,7 @@ class PauseTests(SynchronousTestCase):
         self.assertNoResult(snapshot)
         _ = snapshot.addErrback(lambda _: None)
 
-    def test_applying_goes_on_after_a_failure(self) -> None:
+    def test_applying_resumes_after_failed_snapshot(self) -> None:
         lead = self.begin(1)
         lead.machine.seconds = 0.1
         lead.machine.cluster_shape = FunctionStateMachine({}, apply, state_type=dict[str, str]).state_shape
@@ -89,7 +89,7 @@ class PauseTests(SynchronousTestCase):
         error = self.cluster.error(snapshot, SnapshotFailed)
         self.assertIn("state['a'] (int) is too new for the cluster's version; apply has to guard it", str(error))
 
-    def test_a_stop_ends_it(self) -> None:
+    def test_shutdown_cancels_slow_snapshot(self) -> None:
         lead = self.begin(1)
         lead.machine.seconds = 1000.0
         _ = lead.trigger("snapshot").addErrback(lambda _: None)
@@ -99,7 +99,7 @@ class PauseTests(SynchronousTestCase):
         self.assertLess(self.cluster.clock.seconds() - began, 10)
         self.assertEqual(parts(lead).applied.holds, 0)
 
-    def test_a_snapshot_from_the_leader_ends_it(self) -> None:
+    def test_snapshot_from_leader_cancels_slow_local_snapshot(self) -> None:
         lead = self.begin(1, 2, 3, max_in_snapshot_log_to_keep=0)
         node = self.cluster.followers()[0]
         self.cluster.isolate(node)
@@ -116,7 +116,7 @@ class PauseTests(SynchronousTestCase):
         self.assertLess(self.cluster.clock.seconds(), 100)
         self.cluster.result(snapshot)
 
-    def test_expensive_snapshots_get_rarer(self) -> None:
+    def test_expensive_snapshots_are_taken_less_often(self) -> None:
         self.patch(_snapshots, "_DEFAULT_ENTRIES", 10)
         lead = self.begin(1)
         lead.machine.seconds = 0.5
@@ -126,7 +126,7 @@ class PauseTests(SynchronousTestCase):
             self.cluster.run(0.5, step=0.1)
         self.assertEqual(len(lead.machine.snapshots), 4)
 
-    def test_but_not_those_that_protect_the_disk(self) -> None:
+    def test_expensive_snapshots_still_follow_the_byte_limit(self) -> None:
         lead = self.begin(1, snapshot_bytes_since_last=1 << 20)
         lead.machine.seconds = 0.5
         for _ in range(3):
@@ -139,6 +139,6 @@ class PauseTests(SynchronousTestCase):
         for lead.machine.seconds in (0.8, 1.2, 1.6, 2.6):
             self.write(1)
             self.cluster.result(lead.trigger("snapshot"))
-        first, second = (line for line in self.said if "use zlayer_consensus.sqlite" in line)
+        first, second = (line for line in self.lines if "use zlayer_consensus.sqlite" in line)
         self.assertIn("node 1 applied no commands for 1.2 s, while it encoded the state for a snapshot", first)
         self.assertIn("2.6 s", second)

@@ -1,4 +1,4 @@
-"""Full disks of which other programs have taken all: what is held for log and snapshots has to do (S-10)."""
+"""On disks that other programs have filled completely, the space reserved for log and snapshots must suffice (S-10)."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ SETTINGS: dict[str, Any] = {
 
 
 class NothingLeftTests(SynchronousTestCase):
-    """S-10: somebody else has the last byte of every disk. Deletions get through, and the nodes make space of them."""
+    """No disk has a free byte. Deletions still succeed, and the nodes turn them into free space (S-10)."""
 
     def filled(self, kind: type[SmallDisks], size: int, *, snapshot: bool = True, **settings: Any) -> SmallDisks:
-        """Return a cluster with some keys on disks without any space.
+        """Return a cluster with some keys, on disks without any free space.
 
-        :param snapshot: whether there is one, which no policy asked for.
+        :param snapshot: whether each node takes a snapshot first.
         """
         c = kind(self, **SETTINGS | settings)
         c.begin(1, 2, 3)
@@ -53,13 +53,13 @@ class NothingLeftTests(SynchronousTestCase):
         for node in c.nodes.values() if snapshot else ():
             c.result(node.trigger("snapshot"))
         c.run(3.0)
-        c.limit(1, 2, 3, room=0)
+        c.limit(1, 2, 3, free=0)
         return c
 
     def delete_all(self, c: SmallDisks, then: Callable[[], object] = lambda: None) -> None:
-        """Delete every key, as fast as it goes; none may be refused.
+        """Delete every key as fast as possible, and check that no deletion is refused for lack of space.
 
-        :param then: called after each.
+        :param then: called after each deletion.
         """
         values = isinstance(c, SmallStoreDisks)
         for number in range(KEYS):
@@ -75,20 +75,20 @@ class NothingLeftTests(SynchronousTestCase):
             then()
         self.assertEqual([False] * 3, [node.metrics().stopped for node in c.nodes.values()])
 
-    def take(self, c: SmallDisks) -> None:
-        """Somebody else takes what has come free."""
+    def take_free_space(self, c: SmallDisks) -> None:
+        """Let another program use up all space that has become free."""
         for disk in c.disks.values():
             disk.capacity = min(disk.capacity or 0, disk.used())
 
-    def test_large_values(self) -> None:
+    def test_deleting_large_values_makes_cluster_writable_again(self) -> None:
         c = self.filled(SmallDisks, 1000)
         self.delete_all(c)
         c.until(lambda: not any(node.metrics().full for node in c.nodes.values()), 300.0)
         self.assertEqual(1, c.result(c.leader().propose(["set", "again", "v"])))
 
     @pytest.mark.slow
-    def test_somebody_takes_all_that_comes_free(self) -> None:
-        """What a node makes free goes to its own reserves first."""
+    def test_deletions_succeed_although_others_take_all_freed_space(self) -> None:
+        """A node refills its own reserves first."""
         for kind, size, snapshot in (
             (SmallDisks, 1000, True),
             (SmallDisks, 1000, False),
@@ -98,15 +98,13 @@ class NothingLeftTests(SynchronousTestCase):
         ):
             c = self.filled(kind, size, snapshot=snapshot)
 
-            self.delete_all(c, lambda c=c: self.take(c))  # type: ignore[misc]
+            self.delete_all(c, lambda c=c: self.take_free_space(c))  # type: ignore[misc]
 
-    def test_much_room_for_the_log_is_none_for_others(self) -> None:
-        """The state is smaller than what is to stay free."""
+    def test_deletions_succeed_if_state_is_smaller_than_low_space_bytes(self) -> None:
         c = self.filled(SmallDisks, 1000, snapshot=False, low_space_bytes=1_000_000)
-        self.delete_all(c, lambda: self.take(c))
+        self.delete_all(c, lambda: self.take_free_space(c))
 
-    def test_who_is_refused_may_ask_again_at_once(self) -> None:
-        """Deletions that wait beside it are not refused with it."""
+    def test_refused_writes_that_retry_at_once_do_not_fail_deletions(self) -> None:
         c = self.filled(SmallDisks, 100)
         c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
         c.run(2.0)
@@ -125,7 +123,7 @@ class NothingLeftTests(SynchronousTestCase):
         c.run(5.0)
         self.assertEqual((100, [True] * 20), (min(asked, 100), deleted))
 
-    def test_burst_of_deletions_that_is_larger_than_the_reserve(self) -> None:
+    def test_burst_of_deletions_larger_than_reserve_succeeds(self) -> None:
         c = self.filled(SmallDisks, 100)
         c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
         c.run(2.0)
@@ -134,8 +132,8 @@ class NothingLeftTests(SynchronousTestCase):
         self.assertEqual([False] * 400, c.outcome(gatherResults(burst, consumeErrors=True), 60.0))
         self.assertEqual([False] * 3, [node.metrics().stopped for node in c.nodes.values()])
 
-    def test_transaction_that_is_larger_than_the_reserve(self) -> None:
-        """It is refused, although it only deletes. The largest single deletion is not."""
+    def test_deleting_transaction_larger_than_reserve_is_refused(self) -> None:
+        """The largest single deletion is still accepted."""
         c = self.filled(SmallStoreDisks, 100)
         c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
         c.run(2.0)
@@ -144,8 +142,8 @@ class NothingLeftTests(SynchronousTestCase):
         c.error(service.execute(ANYBODY, large), OutOfSpace)
         c.result(service.execute(ANYBODY, Delete(b"a" * MAX_KEY_BYTES, b"b" * MAX_KEY_BYTES)))
 
-    def test_a_new_leader_whose_followers_have_next_to_no_space(self) -> None:
-        """They take its first entry: without that nothing would be committed, nothing purged, no space come back."""
+    def test_full_followers_accept_first_entry_of_new_leader(self) -> None:
+        """Otherwise nothing could be committed or purged, and no space would be freed."""
         c = self.filled(SmallDisks, 100)
         leader, others = c.leader(), c.followers()
         wanted = leader.metrics().last.index + 50
@@ -155,11 +153,11 @@ class NothingLeftTests(SynchronousTestCase):
             c.clock.advance(0.0002)
         self.assertTrue(any(node.metrics().commit_index < wanted for node in others))
         c.crash(leader.node_id)
-        heir = c.leader({node.node_id for node in others})
-        self.assertIs(True, c.outcome(heir.propose(["delete", "k1"], frees_space=True, timeout=60.0), 60.0))
+        new_leader = c.leader({node.node_id for node in others})
+        self.assertIs(True, c.outcome(new_leader.propose(["delete", "k1"], frees_space=True, timeout=60.0), 60.0))
 
-    def test_what_waits_for_space_has_its_deadline(self) -> None:
-        """And what does not free space is refused at once, also behind it."""
+    def test_deletion_waiting_for_space_fails_at_its_deadline(self) -> None:
+        """A write that frees no space is refused immediately, even behind the waiting deletion."""
         c = self.filled(SmallDisks, 100)
         c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
         c.run(2.0)

@@ -1,4 +1,4 @@
-"""Client sessions: a retried command is answered, not repeated."""
+"""Client sessions: a retried command gets the stored result and is not executed again."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from zlayer_consensus.node.state._sessions import SessionLoader, SessionSettings
 from ...kits.node_cluster import NodeCluster, NodeTestCase, parts
 
 
-def loaded(pieces: list[bytes]) -> SessionTable:
+def loaded(chunks: list[bytes]) -> SessionTable:
     loader = SessionLoader()
-    for piece in pieces:
+    for chunk in chunks:
         assert not loader.done
-        loader.feed(piece)
+        loader.feed(chunk)
     assert loader.done and loader.table is not None
     return loader.table
 
@@ -44,14 +44,14 @@ class SessionTableTests(SynchronousTestCase):
             return "new"
         return type(known) if isinstance(known, ConsensusError) else known
 
-    def test_a_retry_gets_the_kept_reply(self) -> None:
-        """H-82."""
+    def test_retry_gets_stored_reply(self) -> None:
+        """The command is not executed again (H-82)."""
         self.register(7)
         self.assertEqual(self.command(7, 1), "new")
         self.assertEqual(self.command(7, 1), b"reply to 1")
 
-    def test_an_owner_with_many_sessions_displaces_its_own(self) -> None:
-        """Also on a replica that has loaded a snapshot."""
+    def test_owner_with_many_sessions_evicts_only_its_own(self) -> None:
+        """This also holds on a replica that has loaded a snapshot."""
         self.table.register(1, 0, self.settings.encode("victim"))
         for session in range(2, 20):
             self.table.register(session, session, self.settings.encode("greedy"))
@@ -60,20 +60,20 @@ class SessionTableTests(SynchronousTestCase):
         owners = {session: owner for session in range(20) if (owner := self.table.owner_of(session))}
         self.assertEqual(owners, {1: "victim", 2: "greedy", 19: "greedy"})
 
-    def test_of_equal_owners_the_longest_idle_loses(self) -> None:
+    def test_longest_idle_session_is_evicted_if_owners_are_tied(self) -> None:
         for session, owner in enumerate("bcad", 1):
             self.table.register(session, session, self.settings.encode(owner))
             self.command(1, 1, session)
         self.assertEqual([self.table.owner_of(session) for session in range(1, 5)], ["b", None, "a", "d"])
 
-    def test_unknown_sessions_are_refused(self) -> None:
-        """H-83: the command is not executed."""
+    def test_unknown_session_is_refused(self) -> None:
+        """The command is not executed (H-83)."""
         self.assertIs(self.command(7, 1), SessionExpired)
         self.register(7)
         self.assertIs(self.command(8, 1), SessionExpired)
 
-    def test_idle_sessions_expire_by_the_logs_time(self) -> None:
-        """H-83: only times in entries count, and use prolongs."""
+    def test_idle_sessions_expire_by_time_in_log_entries(self) -> None:
+        """Each use of a session extends its lifetime (H-83)."""
         self.register(7, 0)
         self.register(8, 0)
         self.assertEqual(self.command(8, 1, 600), "new")
@@ -82,8 +82,8 @@ class SessionTableTests(SynchronousTestCase):
         self.assertEqual(self.command(8, 3, 2001), "new")
         self.assertIs(self.command(8, 4, 3002), SessionExpired)
 
-    def test_the_least_recently_used_goes_first(self) -> None:
-        """H-83."""
+    def test_least_recently_used_session_is_evicted_first(self) -> None:
+        """Every replica must evict the same session when the table is full (H-83)."""
         for session in (1, 2, 3):
             self.register(session)
         self.assertEqual(self.command(1, 1), "new")
@@ -92,22 +92,22 @@ class SessionTableTests(SynchronousTestCase):
         self.assertEqual([self.command(session, 2) for session in (1, 3, 4)], ["new"] * 3)
         self.assertEqual(len(self.table), 3)
 
-    def test_a_session_that_was_registered_twice_costs_nothing_but_time(self) -> None:
-        """H-86: a retried registration leaves a session that nobody uses; it expires, the used one stays."""
+    def test_unused_duplicate_session_expires_and_used_one_stays(self) -> None:
+        """A retried registration leaves a session that no client uses (H-86)."""
         self.register(7, 0)
         self.register(8, 0)
         self.assertEqual([self.command(8, n, 500 * n) for n in range(1, 4)], ["new"] * 3)
         self.assertEqual(len(self.table), 1)
         self.assertIs(self.command(7, 1, 1500), SessionExpired)
 
-    def test_concurrent_commands_come_in_any_order(self) -> None:
-        """H-84: within the window."""
+    def test_sequence_numbers_within_window_may_arrive_in_any_order(self) -> None:
+        """A client may have several commands in flight (H-84)."""
         self.register(7)
         self.assertEqual([self.command(7, n) for n in (3, 1, 4, 2)], ["new"] * 4)
         self.assertEqual([self.command(7, n) for n in (1, 2, 3, 4)], [b"reply to %d" % n for n in (1, 2, 3, 4)])
 
-    def test_what_left_the_window_is_stale(self) -> None:
-        """H-84: its reply is gone, and it is not executed a second time."""
+    def test_sequence_number_below_window_is_refused_as_stale(self) -> None:
+        """Its reply is gone, and it must not be executed a second time (H-84)."""
         self.register(7)
         for n in range(1, 7):
             self.assertEqual(self.command(7, n), "new")
@@ -119,8 +119,8 @@ class SessionTableTests(SynchronousTestCase):
         self.assertEqual(self.command(7, 1000), "new")
         self.assertIs(self.command(7, 6), SessionSequenceStale)
 
-    def test_a_larger_window_does_not_forget_what_was_forgotten(self) -> None:
-        """H-84: settings from a newer leader must not make an old command new."""
+    def test_larger_window_does_not_revive_stale_sequence_numbers(self) -> None:
+        """The settings of a newer leader must not make an old command look new (H-84)."""
         self.register(7)
         for n in range(1, 7):
             self.command(7, n)
@@ -129,15 +129,15 @@ class SessionTableTests(SynchronousTestCase):
         self.assertIs(self.command(7, 2), SessionSequenceStale)
         self.assertEqual(self.command(7, 7), "new")
 
-    def test_another_payload_under_the_same_sequence_is_refused(self) -> None:
-        """H-85."""
+    def test_reused_sequence_number_with_another_payload_is_refused(self) -> None:
+        """Returning the stored reply would hide the client's mistake (H-85)."""
         self.register(7)
         self.command(7, 1, payload=b"one")
         self.assertIs(self.command(7, 1, payload=b"other"), SessionSequenceReused)
         self.assertEqual(self.command(7, 1, payload=b"one"), b"reply to 1")
 
-    def test_the_largest_replies_are_dropped_when_they_exceed_their_budget(self) -> None:
-        """H-84: the fact that a command was applied is never dropped, nor is a session."""
+    def test_largest_replies_are_dropped_when_over_budget(self) -> None:
+        """The sessions, and the fact that each command was applied, are kept (H-84)."""
         self.settings = SessionSettings(1000, 3, 100, reply_bytes=1000)
         self.register(7)
         self.register(8)
@@ -158,7 +158,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertIs(self.command(8, 1, payload=b"other"), SessionSequenceReused)
 
     def test_replicas_drop_the_same_replies(self) -> None:
-        """Also if one of them has restored a snapshot, at any time, and sessions expire meanwhile."""
+        """This holds even if some replicas restore a snapshot and sessions expire meanwhile."""
         random = Random(5)
         self.settings = SessionSettings(1000, 30, 5, reply_bytes=5000)
         replicas, now, sessions, total = [self.table], 0, [1], 0
@@ -171,60 +171,62 @@ class SessionTableTests(SynchronousTestCase):
                     table.register(index, now, self.settings.encode())
             session, sequence = random.choice(sessions[-40:]), random.randint(1, 30)
             reply = bytes(random.choice((10, 100, 100, 1000, 7000)))
-            answers = [table.look_up(session, sequence, now, b"p") for table in replicas]
-            self.assertEqual(len({repr(each) for each in answers}), 1)
-            if answers[0] is None:
+            results = [table.look_up(session, sequence, now, b"p") for table in replicas]
+            self.assertEqual(len({repr(each) for each in results}), 1)
+            if results[0] is None:
                 for table in replicas:
                     table.keep(session, sequence, b"p", index, reply)
             if index % 500 == 0:
                 replicas.append(loaded(list(replicas[0].snapshot())))
-                pieces = [list(table.snapshot()) for table in replicas]
-                self.assertEqual(pieces, pieces[:1] * len(replicas))
-                total = max(total, len(b"".join(pieces[0])))
+                chunks = [list(table.snapshot()) for table in replicas]
+                self.assertEqual(chunks, chunks[:1] * len(replicas))
+                total = max(total, len(b"".join(chunks[0])))
         self.assertLess(total, 5000 + 30 * (5 * 100 + 20))
 
-    def test_a_snapshot_is_as_of_its_call(self) -> None:
-        """H-82: whatever is applied while it is written, it shows the table as it was."""
+    def test_snapshot_ignores_changes_made_while_it_is_written(self) -> None:
+        """It must match the state at the snapshot's index (H-82)."""
         self.register(1)
         self.register(2)
         self.command(1, 1)
-        pieces = self.table.snapshot()
-        first = next(pieces)
+        chunks = self.table.snapshot()
+        first = next(chunks)
         self.command(1, 2)
         self.register(3)
         self.register(4)
-        copy = loaded([first, *pieces])
+        copy = loaded([first, *chunks])
         self.assertEqual(len(copy), 2)
         self.assertEqual(copy.look_up(1, 1, 0, b"p"), b"reply to 1")
         self.assertIsNone(copy.look_up(1, 2, 0, b"p"))
         self.assertEqual(self.command(1, 2), b"reply to 2")
 
-    def test_a_snapshot_keeps_everything(self) -> None:
-        """H-82, H-84: order of use, floors and settings included; large replies come in bounded pieces."""
+    def test_snapshot_round_trip_keeps_whole_table(self) -> None:
+        """This includes order of use, window positions and settings. Large replies are split into bounded chunks (H-82,
+        H-84).
+        """
         self.settings = SessionSettings(1000, 1000, 50, 2 << 20)
         for session in range(1, 400):
             self.register(session, session)
         for n in range(1, 61):
             self.table.look_up(5, n, 500, b"p")
             self.table.keep(5, n, b"p", n, bytes(20_000))
-        pieces = list(self.table.snapshot())
-        self.assertGreater(len(pieces), 10)
-        self.assertLess(max(map(len, pieces)), 100_000)
-        copy = loaded(pieces)
-        self.assertEqual(list(copy.snapshot()), pieces)
+        chunks = list(self.table.snapshot())
+        self.assertGreater(len(chunks), 10)
+        self.assertLess(max(map(len, chunks)), 100_000)
+        copy = loaded(chunks)
+        self.assertEqual(list(copy.snapshot()), chunks)
         self.assertIsInstance(copy.look_up(5, 10, 500, b"p"), SessionSequenceStale)
         self.assertEqual(copy.look_up(5, 11, 500, b"p"), bytes(20_000))
 
-    def test_damaged_pieces_are_refused(self) -> None:
-        """A-37: only ValueError."""
+    def test_corrupt_snapshot_chunks_raise_value_error(self) -> None:
+        """No other kind of exception may escape (A-37)."""
         self.register(1)
         self.command(1, 1)
         head, rows, end = self.table.snapshot()
-        for pieces in ([b"\xff"], [rows], [head, b"\xa0"], [head, b"\x81\x01"], [head, rows[:-1]], [end]):
-            with self.subTest(pieces), self.assertRaises(ValueError):
-                loaded(pieces)
+        for chunks in ([b"\xff"], [rows], [head, b"\xa0"], [head, b"\x81\x01"], [head, rows[:-1]], [end]):
+            with self.subTest(chunks), self.assertRaises(ValueError):
+                loaded(chunks)
 
-    def test_settings_are_checked(self) -> None:
+    def test_invalid_registration_payload_is_refused(self) -> None:
         for payload in (b"", b"\x80", b"\x83\x01\x02\x03", b"\x84\x01\x02\x03\x00", b"\x84\x01\x02\x03\xf5"):
             with self.subTest(payload), self.assertRaises(ValueError):
                 decode_registration(payload)
@@ -233,8 +235,8 @@ class SessionTableTests(SynchronousTestCase):
 class SessionTests(NodeTestCase):
     settings: ClassVar[dict[str, Any]] = {"session_ttl_ms": 60_000, "_session_window": 8}
 
-    def test_a_retry_at_the_next_leader_is_answered(self) -> None:
-        """H-82, J-43: executed once, whoever leads when it is retried."""
+    def test_retry_at_next_leader_gets_stored_result(self) -> None:
+        """The command is executed once, whichever node is the leader at the retry (H-82, J-43)."""
         session = self.cluster.result(self.lead.register_session())
         self.assertEqual(self.cluster.result(self.lead.propose(["add", "n", 1], session=session, sequence=1)), 1)
         self.cluster.crash(self.lead.node_id)
@@ -244,8 +246,8 @@ class SessionTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"n": 2}] * 2)
 
-    def test_every_member_knows_the_owner(self) -> None:
-        """Even one that has not heard of the session when it is asked."""
+    def test_every_member_returns_owner_of_a_session(self) -> None:
+        """A member that has not applied the registration yet waits for it."""
         cluster = self.cluster
         asking, late = cluster.followers()
         cluster.network.clog(self.lead.address, late.address)
@@ -257,17 +259,17 @@ class SessionTests(NodeTestCase):
         self.assertEqual(self.successResultOf(late.session_owner(session)), "shop")
         self.assertIsNone(cluster.result(late.session_owner(session + 1)))
 
-    def test_an_owner_that_is_no_string_stays_out_of_the_log(self) -> None:
+    def test_owner_that_is_not_a_string_is_refused(self) -> None:
         self.failureResultOf(self.lead.register_session(owner=7), ValueError)  # type: ignore[arg-type]
 
-    def test_the_same_command_twice_at_once(self) -> None:
-        """Both are in the log; the second gets the first one's reply."""
+    def test_concurrent_duplicates_are_executed_once(self) -> None:
+        """Both are in the log, and the second gets the reply of the first."""
         session = self.cluster.result(self.lead.register_session())
         waiting = [self.lead.propose(["add", "n", 1], session=session, sequence=1) for _ in range(2)]
         self.assertEqual([self.cluster.result(each) for each in waiting], [1, 1])
 
-    def test_errors_have_their_types_at_followers_too(self) -> None:
-        """A-31: definite errors, with attributes, over the wire as well."""
+    def test_session_errors_keep_their_types_when_forwarded(self) -> None:
+        """Their attributes also survive the trip from the leader (A-31)."""
         session = self.cluster.result(self.lead.register_session())
         for node in (self.lead, self.follower):
             self.cluster.outcome(node.propose(["add", "n", 1], session=session, sequence=1))
@@ -280,8 +282,8 @@ class SessionTests(NodeTestCase):
         stale = self.cluster.error(self.follower.propose(["time"], session=session, sequence=2), SessionSequenceStale)
         self.assertEqual(stale.oldest, 13)
 
-    def test_reply_that_cannot_be_decoded_any_more(self) -> None:
-        """After a change of the response's type: one caller is told, and no replica stops."""
+    def test_undecodable_stored_reply_fails_only_the_retry(self) -> None:
+        """The response type may have changed since the reply was stored."""
         follower = self.follower
         session = self.cluster.result(self.lead.register_session())
         self.cluster.result(self.lead.propose(["add", "a", 1], session=session, sequence=1))
@@ -299,8 +301,8 @@ class SessionTests(NodeTestCase):
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
         self.assertEqual(self.cluster.states(), [{"a": 1}] * 3)
 
-    def test_few_requests_with_large_results_do_not_fill_the_memory(self) -> None:
-        """Of every replica. A retry is still not executed twice, wherever it is sent."""
+    def test_memory_for_stored_replies_is_bounded_on_every_replica(self) -> None:
+        """A retry whose reply was dropped is still not executed again."""
         cluster = NodeCluster(self, _session_reply_bytes=100_000)
         members = [cluster.member(node_id) for node_id in (1, 2, 3)]
         for each in [cluster.make(node_id).bootstrap(members) for node_id in (1, 2, 3)]:
@@ -319,8 +321,8 @@ class SessionTests(NodeTestCase):
             self.assertIn("no longer keeps it", str(cluster.error(waiting, ResultUnavailable)))
             self.assertEqual(cluster.result(node.propose(["add", "n", 1], session=session, sequence=41)), one)
 
-    def test_a_wrong_wall_clock_ends_no_session_and_keeps_none(self) -> None:
-        """One write with a clock that is hours or centuries off, and the sessions live on, and end when it is time."""
+    def test_wrong_wall_clock_does_not_affect_session_expiry(self) -> None:
+        """One write is made with a clock that is wrong by hours or centuries."""
         for error in (2 * 3600.0, 300 * 365 * 86_400.0, -300 * 365 * 86_400.0):
             lead = self.cluster.leader()
             used = self.cluster.result(lead.register_session())
@@ -334,8 +336,8 @@ class SessionTests(NodeTestCase):
             self.cluster.error(lead.propose(["set", "a", 3], session=idle, sequence=1), SessionExpired)
             self.cluster.result(lead.propose(["set", "a", 3], session=used, sequence=2))
 
-    def test_an_outage_ends_no_session(self) -> None:
-        """Nobody could have used it: there was no majority for longer than its time to live."""
+    def test_sessions_do_not_expire_during_an_outage(self) -> None:
+        """No client could use its session while the cluster had no quorum."""
         session = self.cluster.result(self.lead.register_session())
         self.cluster.network.partition(*([self.cluster.address(node_id)] for node_id in self.cluster.nodes))
         self.cluster.run(600.0, step=0.05)
@@ -343,8 +345,8 @@ class SessionTests(NodeTestCase):
         lead = self.cluster.leader()
         self.assertEqual(1, self.cluster.result(lead.propose(["add", "n", 1], session=session, sequence=1)))
 
-    def test_a_refused_repetition_does_not_deny_what_the_first_attempt_did(self) -> None:
-        """Session and window are gone, and the replies with them: the errors speak of this attempt only."""
+    def test_refused_retry_says_that_earlier_outcome_is_unknown(self) -> None:
+        """The stored reply is gone, so the error must not claim that the command was never executed."""
         session = self.cluster.result(self.lead.register_session())
         self.cluster.result(self.lead.propose(["add", "n", 1], session=session, sequence=1))
         self.cluster.result(self.lead.propose(["set", "m", 1], session=session, sequence=20))
@@ -358,8 +360,8 @@ class SessionTests(NodeTestCase):
             self.assertIn("not executed now, and whether an earlier attempt executed it is no longer known", str(error))
         self.assertEqual(self.lead.machine.state["n"], 1)
 
-    def test_the_log_decides_not_the_configuration(self) -> None:
-        """H-83: replicas with other settings of their own expire the same sessions."""
+    def test_session_limits_come_from_log_not_local_settings(self) -> None:
+        """Replicas with different settings must expire the same sessions (H-83)."""
         cluster = NodeCluster(self, session_ttl_ms=60_000)
         members = [cluster.member(node_id) for node_id in (1, 2, 3)]
         for node_id in (1, 2, 3):

@@ -14,7 +14,7 @@ from zlayer_consensus.storage import ApplyContext, MemStateMachine
 from ...kits.node_cluster import NodeCluster, Pieces
 
 ENTRIES, LARGE = 20, 100_000
-"""They stand for 10,000 entries and 16 MiB."""
+"""Scaled down from 10,000 entries and 16 MiB."""
 
 
 class Costly(Pieces):
@@ -58,7 +58,7 @@ class SnapshotPolicyTests(SynchronousTestCase):
             self.cluster.result(self.node.propose(["set", "b", bytes(size)]))
         return self.machine.snapshots - before
 
-    def test_small_state_is_saved_by_the_number_of_entries(self) -> None:
+    def test_small_state_is_snapshotted_by_number_of_entries(self) -> None:
         self.start(LARGE - 5000)
         self.assertEqual([self.snapshots_during(ENTRIES - 1), self.snapshots_during(1)], [0, 1])
 

@@ -1,4 +1,4 @@
-"""Snapshots of whole nodes: taken, sent, received, loaded; and what is made of a disk at a start."""
+"""Taking, sending, receiving and loading snapshots."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ class SnapshotTests(NodeTestCase):
             self.assertGreaterEqual(metrics.snapshot.index, 200)
             self.assertEqual(metrics.purged, metrics.snapshot.index - 10)
 
-    def test_snapshot_by_bytes(self) -> None:
+    def test_snapshot_is_taken_when_log_reaches_byte_limit(self) -> None:
         cluster = NodeCluster(self, snapshot_bytes_since_last=5000)
         lead = cluster.begin(1)
         cluster.result(lead.propose_many([["set", str(n), "x" * 500] for n in range(11)]))
         cluster.result(lead.wait.metrics(lambda m: m.snapshot is not None and m.snapshot.index >= 10, timeout=1.0))
 
-    def test_never(self) -> None:
+    def test_policy_never_leaves_snapshots_and_purging_to_triggers(self) -> None:
         cluster = NodeCluster(self, snapshot_policy="never", snapshot_logs_since_last=1)
         lead = cluster.begin(1)
         cluster.result(lead.propose_many([["time"]] * 20))
@@ -72,31 +72,33 @@ class SnapshotTests(NodeTestCase):
         cluster.result(lead.trigger("purge"))
         self.assertEqual(lead.metrics().purged, lead.metrics().last_applied)
 
-    def test_a_follower_that_was_away_at_the_election_gets_entries(self) -> None:
-        """The new leader's first append to it is lost, and tells nothing: what it lacks is in the log."""
+    def test_follower_that_missed_an_election_gets_entries_not_a_snapshot(self) -> None:
+        """The new leader's first append to it is lost, which is no evidence that it needs a snapshot."""
         self.fill()
         self.cluster.settle()
-        away, heir = self.cluster.followers()
+        away, target = self.cluster.followers()
         self.cluster.isolate(away)
-        self.cluster.result(self.cluster.leader().transfer_leadership(heir.node_id))
-        self.cluster.until(lambda: heir.metrics().leads)
-        self.cluster.result(heir.propose(["set", "late", "x"]))
-        self.assertTrue(0 < heir.metrics().purged < away.metrics().last.index)
+        self.cluster.result(self.cluster.leader().transfer_leadership(target.node_id))
+        self.cluster.until(lambda: target.metrics().leads)
+        self.cluster.result(target.propose(["set", "late", "x"]))
+        self.assertTrue(0 < target.metrics().purged < away.metrics().last.index)
         self.cluster.run(5.0)
         chunks: list[SnapshotChunk] = []
 
-        def see(kind: str, source: str, target: str, message: Any) -> None:
+        def record_chunk(kind: str, source: str, target: str, message: Any) -> None:
             if isinstance(message, SnapshotChunk):
                 chunks.append(message)
 
-        self.cluster.network.watch = see
+        self.cluster.network.watch = record_chunk
         self.cluster.network.heal()
         self.cluster.settle()
-        self.assertEqual(away.machine.state, heir.machine.state)
+        self.assertEqual(away.machine.state, target.machine.state)
         self.assertEqual([], chunks)
 
     def test_lagging_follower_gets_a_snapshot(self) -> None:
-        """H-60, H-65, J-32: state, sessions and configuration arrive, and the log goes on behind it."""
+        """It receives the state, the sessions and the membership, and then the entries after the snapshot (H-60, H-65,
+        J-32).
+        """
         node = self.follower
         session = self.cluster.result(self.lead.register_session())
         self.cluster.isolate(node)
@@ -113,8 +115,8 @@ class SnapshotTests(NodeTestCase):
         self.cluster.until(lambda: node.metrics().leads)
         self.assertEqual(self.cluster.result(node.propose(["add", "n", 1], session=session, sequence=1)), 1)
 
-    def test_stop_while_a_snapshot_is_loaded(self) -> None:
-        """H-66: giving up says nothing against the snapshot."""
+    def test_shutdown_while_loading_a_snapshot_is_not_an_error(self) -> None:
+        """A cancelled load does not mean that the snapshot is corrupt (H-66)."""
         node = self.follower
         self.cluster.isolate(node)
         self.fill()
@@ -140,8 +142,8 @@ class SnapshotTests(NodeTestCase):
         self.assertIsNone(self.successResultOf(stopped))
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_a_new_member_gets_a_snapshot(self) -> None:
-        """H-67: with the tombstones of those who left before."""
+    def test_new_member_gets_snapshot_with_tombstones(self) -> None:
+        """It must know the ids of the members that were removed earlier (H-67)."""
         self.fill()
         gone = self.follower
         self.cluster.result(self.lead.remove_voter(gone.node_id))
@@ -156,8 +158,8 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(node.machine.state, self.lead.machine.state)
         self.assertEqual(node.membership.tombstones, {gone.node_id})
 
-    def test_a_receiver_that_is_busy_for_ever(self) -> None:
-        """Given up after ``snapshot_timeout`` like one that does not answer, and tried again."""
+    def test_transfer_to_permanently_busy_receiver_times_out(self) -> None:
+        """It is abandoned after ``snapshot_timeout``, like one to a receiver that does not respond."""
         node, ended = self.follower, []
         self.cluster.isolate(node)
         self.fill()
@@ -179,8 +181,8 @@ class SnapshotTests(NodeTestCase):
         self.cluster.run(20.0, step=0.1)
         self.assertEqual(ended, [None])
 
-    def test_proposals_that_a_snapshot_supersedes_are_unknown(self) -> None:
-        """J-45: an old leader's waiting proposal ends when it gets a snapshot in place of the log."""
+    def test_proposal_superseded_by_snapshot_has_unknown_outcome(self) -> None:
+        """The old leader gets a snapshot, which does not show whether its entry was committed (J-45)."""
         old = self.lead
         others = [i for i in self.ids if i != old.node_id]
         self.cluster.network.partition([old.address], [self.cluster.address(i) for i in others])
@@ -195,19 +197,19 @@ class SnapshotTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(old.machine.state, new.machine.state)
 
-    def test_pieces_that_a_thread_makes(self) -> None:
-        """The node waits for a Deferred among the pieces, and applies commands meanwhile."""
+    def test_snapshot_iterator_may_yield_deferreds(self) -> None:
+        """The node waits for each Deferred, and applies commands meanwhile."""
         waits: list[Deferred[None]] = []
 
         class Machine(Pieces):
             def snapshot(self, version: int = 1) -> Iterator[Any]:
                 return self.later(list(super().snapshot()))
 
-            def later(self, pieces: list[bytes]) -> Iterator[Any]:
-                for piece in pieces:
+            def later(self, chunks: list[bytes]) -> Iterator[Any]:
+                for chunk in chunks:
                     waits.append(Deferred())
                     yield waits[-1]
-                    yield piece
+                    yield chunk
 
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(Machine())
@@ -236,8 +238,8 @@ class SnapshotTests(NodeTestCase):
         cluster.leader()
         self.assertEqual(cluster.nodes[1].machine.state, {"a": 1, "b": 2})
 
-    def test_snapshot_that_is_given_up_before_its_first_piece_is_closed(self) -> None:
-        """What the machine keeps for it, it keeps no longer."""
+    def test_snapshot_abandoned_before_first_chunk_closes_its_iterator(self) -> None:
+        """The state machine can then release what it holds for the snapshot."""
         closed: list[object] = []
 
         class Iterating(Iterator[bytes]):
@@ -264,8 +266,8 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(len(closed), 1)
         self.assertFalse(lead.metrics().stopped)
 
-    def test_one_that_waits_until_the_former_is_removed_can_be_given_up(self) -> None:
-        """A removal goes on; the next one waits for it, too, and a node that stops meanwhile has no failure to tell."""
+    def test_snapshot_waits_for_removal_of_failed_one_even_if_abandoned(self) -> None:
+        """Abandoning the waiting snapshot does not cancel the removal, so the next attempt waits for it too."""
         cluster = NodeCluster(self)
         lead = cluster.begin(1)
         cluster.result(lead.propose(["time"]))
@@ -274,7 +276,7 @@ class SnapshotTests(NodeTestCase):
         begun: list[SnapshotPoint] = []
 
         class Full:
-            def write(self, piece: bytes) -> Deferred[None]:
+            def write(self, chunk: bytes) -> Deferred[None]:
                 raise StorageFull("write", "/snap", "No space left on device")
 
             def abort(self) -> Deferred[None]:
@@ -296,7 +298,7 @@ class SnapshotTests(NodeTestCase):
         cluster.result(waiting)
         self.assertEqual((len(begun), lead.metrics().snapshot), (2, lead.metrics().last))
 
-    def test_a_snapshot_that_is_being_published_is_not_cancelled(self) -> None:
+    def test_snapshot_being_published_is_not_cancelled(self) -> None:
         """The store finishes it in any case, so the node must learn of it, and purge its log."""
         cluster = NodeCluster(self, max_in_snapshot_log_to_keep=0)
         lead = cluster.begin(1)
@@ -328,7 +330,7 @@ class SnapshotTests(NodeTestCase):
 
 
 class ReceiverTests(NodeTestCase):
-    """Chunks that no correct leader sends."""
+    """Snapshot chunks that a correct leader would not send."""
 
     settings = {"snapshot_policy": "never"}  # noqa: RUF012
 
@@ -343,11 +345,11 @@ class ReceiverTests(NodeTestCase):
         self.data = b"part"
         self.point = SnapshotPoint(LogId(self.lead.metrics().term, 1000), membership)
         self.announce(self.data * 4)
-        self.addCleanup(self.went_on)
+        self.addCleanup(self.assert_node_unaffected)
         self.envelope = envelope_from(self.lead, self.node)
 
     def announce(self, part: bytes) -> None:
-        """Let the manifest be one for this part."""
+        """Set the manifest to one that describes this part."""
         self.manifest = encode_manifest(Manifest(self.point, ((len(part), sha256(part).digest()),)))
 
     def chunk(self, **changes: Any) -> SnapshotChunk:
@@ -364,43 +366,43 @@ class ReceiverTests(NodeTestCase):
         }
         return SnapshotChunk(**{**fields, **changes})
 
-    def give(self, **changes: Any) -> tuple[str, int, int]:
+    def deliver(self, **changes: Any) -> tuple[str, int, int]:
         reply: Any = self.cluster.result(self.node.handle(self.envelope, self.chunk(**changes)))
         return reply.status, reply.part, reply.offset
 
-    def went_on(self) -> None:
+    def assert_node_unaffected(self) -> None:
         self.assertEqual(self.node.machine.state, self.state)
         self.cluster.result(self.cluster.leader().propose(["set", "b", 1]))
 
-    def test_gap_overlap_and_repetition(self) -> None:
-        """A-25, A-26: the reply says where it goes on; nothing else is taken."""
-        self.assertEqual(self.give(manifest=self.manifest), ("continue", 0, 0))
-        self.assertEqual(self.give(data=self.data, offset=4), ("continue", 0, 0))
-        self.assertEqual(self.give(data=self.data), ("continue", 0, 4))
-        self.assertEqual(self.give(data=self.data), ("continue", 0, 4))
-        self.assertEqual(self.give(data=self.data, offset=2), ("continue", 0, 4))
-        self.assertEqual(self.give(data=self.data, part=1), ("continue", 0, 4))
-        self.assertEqual(self.give(manifest=self.manifest), ("continue", 0, 4))
+    def test_receiver_ignores_gaps_overlaps_and_repeated_chunks(self) -> None:
+        """Each reply has the position at which the transfer continues (A-25, A-26)."""
+        self.assertEqual(self.deliver(manifest=self.manifest), ("continue", 0, 0))
+        self.assertEqual(self.deliver(data=self.data, offset=4), ("continue", 0, 0))
+        self.assertEqual(self.deliver(data=self.data), ("continue", 0, 4))
+        self.assertEqual(self.deliver(data=self.data), ("continue", 0, 4))
+        self.assertEqual(self.deliver(data=self.data, offset=2), ("continue", 0, 4))
+        self.assertEqual(self.deliver(data=self.data, part=1), ("continue", 0, 4))
+        self.assertEqual(self.deliver(manifest=self.manifest), ("continue", 0, 4))
 
-    def test_a_node_that_needs_no_snapshot_stays_ready(self) -> None:
-        """Whoever may send chunks could otherwise take every node from a load balancer."""
+    def test_node_that_needs_no_snapshot_stays_ready_when_offered_one(self) -> None:
+        """Otherwise any sender of chunks could take every node out of a load balancer."""
         self.cluster.until(lambda: self.node.metrics().ready)
-        self.give(manifest=self.manifest)
+        self.deliver(manifest=self.manifest)
         self.assertEqual(self.node.metrics().not_ready, "")
 
-    def test_what_is_not_as_announced(self) -> None:
-        """A-26: without a manifest the sender has to begin anew; an end too early, or other bytes, are not taken."""
-        self.assertEqual(self.give(data=self.data), ("restart", 0, 0))
-        self.give(manifest=self.manifest)
+    def test_chunks_that_contradict_manifest_are_not_accepted(self) -> None:
+        """A chunk without a manifest restarts the transfer. An early end or wrong bytes are discarded (A-26)."""
+        self.assertEqual(self.deliver(data=self.data), ("restart", 0, 0))
+        self.deliver(manifest=self.manifest)
         for changes in ({"done": True}, {"data": bytes(17)}, {"data": bytes(16)}):
-            self.assertEqual(self.give(**changes), ("continue", 0, 0), changes)
+            self.assertEqual(self.deliver(**changes), ("continue", 0, 0), changes)
 
-    def test_stop_while_a_chunk_is_written(self) -> None:
-        """H-66: what the chunk completes is not installed: the stores are about to close."""
+    def test_snapshot_completed_during_shutdown_is_not_installed(self) -> None:
+        """The stores are about to close (H-66)."""
         executor, part = HeldExecutor(), frame(self.data)
         self.patch(self.node._store, "_executor", executor)
         self.announce(part)
-        self.give(manifest=self.manifest)
+        self.deliver(manifest=self.manifest)
         reply = self.node.handle(self.envelope, self.chunk(data=part))
         log_store, closing = self.node._log_store, Deferred[None]()
         close = log_store.close
@@ -415,11 +417,11 @@ class ReceiverTests(NodeTestCase):
         self.successResultOf(stopped)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_stop_while_another_transfer_is_given_up(self) -> None:
-        """H-64: the next one is not begun any more."""
+    def test_new_transfer_is_not_started_during_shutdown(self) -> None:
+        """The node stops while it is still abandoning the previous transfer (H-64)."""
         executor = HeldExecutor()
         self.patch(self.node._store, "_executor", executor)
-        self.give(manifest=self.manifest)
+        self.deliver(manifest=self.manifest)
         self.announce(bytes(100))
         reply = self.node.handle(self.envelope, self.chunk(manifest=self.manifest))
         stopped = self.node.shutdown()
@@ -427,13 +429,13 @@ class ReceiverTests(NodeTestCase):
         self.failureResultOf(reply, NodeStopped)
         self.successResultOf(stopped)
 
-    def test_chunk_of_another_transfer(self) -> None:
-        """A-26, H-64."""
-        self.give(manifest=self.manifest)
-        self.assertEqual(self.give(data=self.data, digest=bytes(32))[0], "restart")
+    def test_chunk_of_another_transfer_gets_restart_reply(self) -> None:
+        """Chunks of different snapshots must never be mixed (A-26, H-64)."""
+        self.deliver(manifest=self.manifest)
+        self.assertEqual(self.deliver(data=self.data, digest=bytes(32))[0], "restart")
 
-    def test_manifest_that_is_none(self) -> None:
-        """A-21, A-26."""
+    def test_invalid_manifest_is_refused(self) -> None:
+        """It must decode, and match the digest and position in the chunk (A-21, A-26)."""
         for manifest in (b"\xff", b"\xa0", self.manifest + b"\0"):
             with self.subTest(manifest):
                 chunk = self.chunk(manifest=manifest, digest=sha256(manifest).digest())
@@ -443,8 +445,8 @@ class ReceiverTests(NodeTestCase):
         chunk = self.chunk(manifest=self.manifest, last=LogId(self.lead.metrics().term, 999))
         self.cluster.error(self.node.handle(self.envelope, chunk), InvalidMessage)
 
-    def test_old_term_and_known_position(self) -> None:
-        """A-25, H-61: replayed chunks are answered and ignored."""
-        self.assertEqual(self.give(term=0, manifest=self.manifest)[0], "stale")
+    def test_chunk_with_old_term_or_known_position_is_ignored(self) -> None:
+        """A replayed chunk gets a reply but changes nothing (A-25, H-61)."""
+        self.assertEqual(self.deliver(term=0, manifest=self.manifest)[0], "stale")
         known = LogId(self.lead.metrics().term, self.node.metrics().last_applied)
-        self.assertEqual(self.give(last=known, manifest=self.manifest)[0], "installed")
+        self.assertEqual(self.deliver(last=known, manifest=self.manifest)[0], "installed")

@@ -1,4 +1,4 @@
-"""Nodes whose disks are full: what they say, what they still do, and how they come back (S-10, S-11)."""
+"""Nodes with full disks: what they report, what still works, and how they recover (S-10, S-11)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from zlayer_consensus.testing import SimulatedFileSystem
 
 from ...kits.node_cluster import DiskCluster
 
-ROOM = 1_000_000
+FREE_BYTES = 1_000_000
 
 
 def apply(state: dict[str, Any], command: Any) -> Any:
@@ -47,28 +47,28 @@ def apply(state: dict[str, Any], command: Any) -> Any:
 class SmallDisks(DiskCluster):
     """Nodes on small disks.
 
-    :param holds: whether they hold room for snapshots.
+    :param reserve: whether they reserve space for snapshots.
     """
 
-    def __init__(self, test: SynchronousTestCase, *, holds: bool = True, **settings: Any) -> None:
-        super().__init__(test, application=lambda: ({}, apply), store_settings={"reserve": holds}, **settings)
+    def __init__(self, test: SynchronousTestCase, *, reserve: bool = True, **settings: Any) -> None:
+        super().__init__(test, application=lambda: ({}, apply), store_settings={"reserve": reserve}, **settings)
         self.log_settings["reactor"] = None
 
     def put(self, number: int) -> Any:
         return ["set", f"k{number}", "v" * 1000]
 
     def put_all(self, node: ConsensusNode, *numbers: int) -> None:
-        """Set the keys of a range."""
+        """Set the keys numbered by ``range(*numbers)``."""
         for number in range(*numbers):
             self.result(node.propose(self.put(number)))
 
-    def limit(self, *node_ids: int, room: int = ROOM) -> None:
-        """Let disks have so much room."""
+    def limit(self, *node_ids: int, free: int = FREE_BYTES) -> None:
+        """Limit the disks so that each has ``free`` bytes left."""
         for node_id in node_ids:
-            self.disks[node_id].capacity = self.disks[node_id].used() + room
+            self.disks[node_id].capacity = self.disks[node_id].used() + free
 
     def fill(self) -> int:
-        """Set keys until that is refused, and nothing that the nodes do by themselves helps; return how many were."""
+        """Set keys until writes are persistently refused, and return how many were set."""
         number = refused = 0
         while refused < 5:
             found = self.outcome(self.leader().propose(self.put(number)))
@@ -94,11 +94,11 @@ class FullDiskTests(SynchronousTestCase):
         c.begin(1, 2, 3)
         c.run(1.0)
 
-    def test_one_full_node_gives_leadership_away_and_waits(self) -> None:
-        """S-10: the others go on; it reads, says so, and comes back by itself."""
+    def test_full_leader_transfers_leadership_and_recovers_when_space_returns(self) -> None:
+        """The other nodes continue. The full node reports its state and serves only stale reads (S-10)."""
         c = self.cluster
         full = c.leader()
-        c.limit(full.node_id, room=1000)
+        c.limit(full.node_id, free=1000)
         c.until(lambda: full.metrics().full)
         leader = c.leader({1, 2, 3} - {full.node_id})
         for number in range(100):
@@ -110,7 +110,7 @@ class FullDiskTests(SynchronousTestCase):
         asked = c.clock.seconds()
         self.assertEqual(leader.node_id, c.error(full.read_state(len), NotLeader).leader_id)
         self.assertLess(c.clock.seconds() - asked, 1.0)
-        # It takes no entry. It may have had room for a snapshot.
+        # It accepts no entries, but may have had space for a snapshot.
         self.assertLess(c.result(full.read_state(lambda state: len(state), linearizable=False)), 90)
         c.disks[full.node_id].capacity = None
         c.settle()
@@ -118,10 +118,10 @@ class FullDiskTests(SynchronousTestCase):
         self.assertEqual(100, c.result(full.read_state(lambda state: len(state))))
 
     @pytest.mark.slow
-    def test_one_full_node_gets_what_was_deleted_elsewhere(self) -> None:
-        """S-10: in a snapshot, for which it has room, as it takes no entries; also if no snapshot is due."""
+    def test_full_node_recovers_through_snapshot_after_deletions(self) -> None:
+        """It accepts no entries, so the leader sends a smaller snapshot even if none is due (S-10)."""
         for logs in (50, 10_000):
-            c = SmallDisks(self, holds=False, **self.settings | {"snapshot_logs_since_last": logs})
+            c = SmallDisks(self, reserve=False, **self.settings | {"snapshot_logs_since_last": logs})
             c.begin(1, 2, 3)
             c.run(1.0)
             c.put_all(c.leader(), 200)
@@ -129,9 +129,9 @@ class FullDiskTests(SynchronousTestCase):
             for node in c.nodes.values():
                 c.result(node.trigger("snapshot"))
             full = c.followers()[0]
-            c.limit(full.node_id, room=1000)  # and what it frees at once
+            c.limit(full.node_id, free=1000)  # it frees some space immediately
             c.run(5.0)
-            c.limit(full.node_id, room=250_000)  # less than its own snapshot wants
+            c.limit(full.node_id, free=250_000)  # less than its own snapshot needs
             c.run(5.0)
             self.assertTrue(full.metrics().full)
             c.result(c.leader().propose(c.put(200)))
@@ -142,27 +142,27 @@ class FullDiskTests(SynchronousTestCase):
             self.assertFalse(full.metrics().full)
             self.assertEqual(11, c.result(full.read_state(lambda state: len(state))))
 
-    def test_one_full_node_gets_a_newer_snapshot_that_is_smaller(self) -> None:
-        """S-10: one was taken before the deletions, for which it has no room; that no other is due does not matter."""
+    def test_full_node_gets_new_snapshot_if_existing_one_is_too_large(self) -> None:
+        """The existing snapshot predates the deletions, so the leader takes another although none is due (S-10)."""
         settings = self.settings | {"snapshot_logs_since_last": 10_000, "snapshot_timeout": 1000.0}
-        c = SmallDisks(self, holds=False, **settings)
+        c = SmallDisks(self, reserve=False, **settings)
         leader = c.begin(1, 2, 3)
         c.put_all(leader, 200)
         c.settle()
         full = c.followers()[0]
-        c.limit(full.node_id, room=1000)
+        c.limit(full.node_id, free=1000)
         c.until(lambda: full.metrics().full)
         c.put_all(leader, 200, 210)
         c.result(leader.trigger("snapshot"))
-        c.limit(full.node_id, room=100_000)
+        c.limit(full.node_id, free=100_000)
         c.run(10.0)
         self.assertLess(full.metrics().last_applied, leader.metrics().last_applied)
         for number in range(200):
             c.result(leader.propose(["delete", f"k{number}"]))
         c.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 60.0)
 
-    def test_all_full_nodes_are_left_by_deleting(self) -> None:
-        """S-10, S-11: with what is deleted, with snapshots and purging; nobody has to start or to tell anything."""
+    def test_cluster_with_all_disks_full_recovers_by_deleting(self) -> None:
+        """Snapshots and purging free the space, without a restart or any other action (S-10, S-11)."""
         c = self.cluster
         c.limit(1, 2, 3)
         count = c.fill()
@@ -180,7 +180,7 @@ class FullDiskTests(SynchronousTestCase):
         for number in range(count - 20):
             node = follower if number % 2 else leader
             found = c.outcome(node.propose(["delete", f"k{number}"], frees_space=True))
-            while found is not True:  # one of them has space again, and takes over
+            while found is not True:  # a node has space again and is taking over
                 assert isinstance(found.value, TransferInProgress | NotLeader), found
                 c.run(1.0)
                 found = c.outcome(node.propose(["delete", f"k{number}"], frees_space=True))
@@ -189,30 +189,30 @@ class FullDiskTests(SynchronousTestCase):
         c.settle()
         self.assertEqual(1, len({repr(sorted(state)) for state in c.states()}))
 
-    def test_one_that_was_full_before_the_others_gets_what_they_took(self) -> None:
-        """S-10: they keep some of the log, as it has no room for a snapshot."""
+    def test_node_that_was_full_first_catches_up_from_entries(self) -> None:
+        """The other nodes keep part of their logs, because it has no space for a snapshot (S-10)."""
         settings = self.settings | {"snapshot_logs_since_last": 1000, "max_in_snapshot_log_to_keep": 50}
-        c = SmallDisks(self, holds=False, **settings)
+        c = SmallDisks(self, reserve=False, **settings)
         c.put_all(c.begin(1, 2, 3), 200)
         for node in c.nodes.values():
             c.result(node.trigger("snapshot"))
         first, *others = sorted(c.nodes)
-        c.limit(first, room=50_000)
+        c.limit(first, free=50_000)
         c.until(lambda: c.nodes[first].metrics().full)
         c.put_all(c.leader(set(others)), 200, 230)
         self.assertLess(c.nodes[first].metrics().last_applied, 210)
         for node_id in others:
             c.result(c.nodes[node_id].trigger("snapshot"))
-        c.limit(*others, room=-200_000)  # that much is freed with the older snapshot
+        c.limit(*others, free=-200_000)  # that much is freed with the older snapshot
         c.until(lambda: all(c.nodes[i].metrics().full for i in others))
         c.until(lambda: c.nodes[first].metrics().last_applied >= 230, 30.0)
         c.run(5.0)  # a new leader's first entry comes last
         self.assertTrue(c.nodes[first].metrics().full)
         self.assertEqual(230, c.result(c.nodes[first].read_state(lambda state: len(state))))
 
-    def test_one_that_lacks_room_for_a_snapshot_is_full(self) -> None:
-        """S-10: entries find room there, but it can take none: with another that is full there is no majority."""
-        c = SmallDisks(self, holds=False, **self.settings | {"snapshot_logs_since_last": 10_000})
+    def test_node_without_space_for_needed_snapshot_counts_as_full(self) -> None:
+        """Entries would fit, but it needs the snapshot first. With a second full node, writes are refused (S-10)."""
+        c = SmallDisks(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
         leader = c.begin(1, 2, 3)
         c.run(1.0)
         late, other = c.followers()
@@ -221,13 +221,13 @@ class FullDiskTests(SynchronousTestCase):
         for node in (leader, other):
             c.result(node.trigger("snapshot"))
             c.result(node.trigger("purge"))
-        c.limit(late.node_id, room=290_000)
+        c.limit(late.node_id, free=290_000)
         c.dead.pop().shutdown()  # type: ignore[unused-awaitable]
         c.run(1.0)
         late = c.make(late.node_id)
         c.until(lambda: late.metrics().full)
-        self.assertEqual(300, c.result(leader.propose(c.put(0))))  # one member alone is in nobody's way
-        c.limit(other.node_id, room=390_000)
+        self.assertEqual(300, c.result(leader.propose(c.put(0))))  # one full member does not block writes
+        c.limit(other.node_id, free=390_000)
         c.until(lambda: other.metrics().full)
         c.run(1.0)
         self.assertEqual((late.node_id, other.node_id), c.error(leader.propose(c.put(1)), OutOfSpace).nodes)
@@ -238,25 +238,25 @@ class FullDiskTests(SynchronousTestCase):
         c.settle()
         self.assertEqual([100] * 3, [len(node.machine.state) for node in c.nodes.values()])
 
-    def test_a_majority_that_is_full_closes_the_cluster_and_a_third_disk_does_not_matter(self) -> None:
+    def test_writes_are_refused_if_a_majority_is_full(self) -> None:
         c = self.cluster
         leader = c.leader()
         others = {1, 2, 3} - {leader.node_id}
-        c.limit(*others, room=1000)
+        c.limit(*others, free=1000)
         c.until(lambda: all(c.nodes[i].metrics().full for i in others))
         c.run(1.0)
         error = c.error(c.leader().propose(["set", "x", "y"]), OutOfSpace)
         self.assertEqual(tuple(sorted(others)), error.nodes)
 
-    def test_a_snapshot_leaves_space_to_the_log(self) -> None:
-        """S-10: what is under way when a disk is full has to be written still; a log without space ends the node."""
-        c = SmallDisks(self, holds=False, **self.settings | {"snapshot_logs_since_last": 10_000})
+    def test_snapshot_leaves_free_space_for_the_log(self) -> None:
+        """Entries in flight must still be written when the disk fills up, or the node would stop (S-10)."""
+        c = SmallDisks(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
         node = c.begin(1)
         c.put_all(node, 300)
         disk = c.disks[1]
-        for room, taken in ((330_000, False), (400_000, True)):  # the state is some 300 000 bytes
-            c.limit(1, room=room)
-            lowest = room
+        for free, taken in ((330_000, False), (400_000, True)):  # the state is some 300 000 bytes
+            c.limit(1, free=free)
+            lowest = free
             for _ in range(1000):
                 c.clock.advance(0.01)
                 lowest = min(lowest, (disk.capacity or 0) - disk.used())
@@ -265,19 +265,19 @@ class FullDiskTests(SynchronousTestCase):
         self.assertFalse(node.metrics().stopped)
 
     def test_node_stays_full_after_a_snapshot_is_abandoned_for_lack_of_space(self) -> None:
-        """S-10: the next snapshot needs as much space as the one that did not fit."""
-        c = SmallDisks(self, holds=False, **self.settings | {"snapshot_logs_since_last": 10_000})
+        """The next snapshot needs as much space as the one that did not fit (S-10)."""
+        c = SmallDisks(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
         node = c.begin(1)
         c.put_all(node, 300)
-        c.limit(1, room=250_000)  # more than low_space_bytes, and less than the state
+        c.limit(1, free=250_000)  # more than low_space_bytes, and less than the state
         c.until(lambda: node.metrics().full)
         c.error(node.trigger("snapshot"), StorageFull)
         for _ in range(30):
             c.run(1.0, 0.1)
             self.assertTrue(node.metrics().full)
 
-    def test_a_snapshot_for_which_there_is_no_room_waits(self) -> None:
-        """S-11, A-26: it is announced again and again, and taken when there is room."""
+    def test_incoming_snapshot_waits_until_there_is_space(self) -> None:
+        """The leader keeps offering it, and the receiver logs that once (S-11, A-26)."""
         c = self.cluster
         leader = c.leader()
         late = c.followers()[0].node_id
@@ -285,56 +285,56 @@ class FullDiskTests(SynchronousTestCase):
         for number in range(200):
             c.result(leader.propose(["set", f"k{number}", "v" * 1000]))
         self.assertGreater(leader.metrics().purged, 100)
-        c.limit(late, room=100_000)
+        c.limit(late, free=100_000)
         c.dead.pop().shutdown()  # type: ignore[unused-awaitable]
         c.run(15.0, 0.05)  # past the entry for a digest, which would lead to another snapshot of the same size
         events = EventLoggingObserver.createWithCleanup(self, globalLogPublisher)  # type: ignore[arg-type]
         node = c.make(late, low_space_bytes=1)
         c.run(20.0, 0.05)
         self.assertEqual((False, 0), (node.metrics().stopped, len(node.machine.state)))
-        told = [each for each in events if "waits for disk space" in (each.get("log_format") or "")]
-        self.assertTrue(told and node.metrics().full)
-        self.assertTrue(all(each["needed"] > each["free"] for each in told))
-        self.assertEqual(len(told), len({each["needed"] for each in told}))  # each snapshot is told of once
+        messages = [each for each in events if "waits for disk space" in (each.get("log_format") or "")]
+        self.assertTrue(messages and node.metrics().full)
+        self.assertTrue(all(each["needed"] > each["free"] for each in messages))
+        self.assertEqual(len(messages), len({each["needed"] for each in messages}))  # each snapshot is logged once
         self.assertEqual(c.leader().node_id, c.error(node.read_state(len), NotLeader, 1.0).leader_id)
         c.disks[late].capacity = None
         c.until(lambda: len(node.machine.state) == 200, 120.0)
 
-    def test_the_refusal_says_what_is_missing_and_what_to_do(self) -> None:
+    def test_out_of_space_error_says_how_much_is_missing_and_what_to_do(self) -> None:
         error = OutOfSpace((1, 3), 12_345_678)
         for text in ("nodes 1, 3", "needs 12,345,678 more bytes", "delete data and compact", "free space"):
             self.assertIn(text, str(error))
         self.assertNotIn("needs 0", str(OutOfSpace((1, 3))))
 
 
-class OneRuleTests(SynchronousTestCase):
-    """S-10: how much space is enough does not depend on what was before, and is said."""
+class ThresholdTests(SynchronousTestCase):
+    """The amount of free space that a node needs is reported, and does not depend on its history (S-10)."""
 
     def restart(self, c: SmallDisks) -> ConsensusNode:
         c.result(c.nodes.pop(1).shutdown())
         c.make(1)
         return c.leader()
 
-    def test_a_restart_changes_nothing(self) -> None:
+    def test_restart_does_not_change_whether_node_is_full(self) -> None:
         c = SmallDisks(self, **FullDiskTests.settings | {"snapshot_logs_since_last": 10_000})
         node = c.begin(1)
         c.put_all(node, 50)
         c.result(node.trigger("snapshot"))
         c.run(5.0)
         found = []
-        for room in range(60_000, 260_000, 10_000):
-            c.limit(1, room=30_000)
+        for free in range(60_000, 260_000, 10_000):
+            c.limit(1, free=30_000)
             c.until(lambda: c.nodes[1].metrics().full)
-            c.limit(1, room=room)
+            c.limit(1, free=free)
             c.run(10.0)
             found.append(node.metrics().full)
             node = self.restart(c)
             c.run(10.0)
-            self.assertEqual(found[-1], node.metrics().full, room)
+            self.assertEqual(found[-1], node.metrics().full, free)
         self.assertEqual({True, False}, set(found))
 
-    def test_the_defaults_fit_a_small_file_system(self) -> None:
-        """It is filled, all is deleted, and writes go on by themselves."""
+    def test_default_settings_work_on_small_file_system(self) -> None:
+        """The disk is filled, all keys are deleted, and writes then succeed again."""
         c = SmallDisks(self)
         c.disks[1] = SimulatedFileSystem(2_000_000)
         c.disks[1].volume = 2_000_000
@@ -346,11 +346,11 @@ class OneRuleTests(SynchronousTestCase):
         c.until(lambda: not node.metrics().full)
         self.assertEqual(1, c.result(node.propose(c.put(0))))
 
-    def test_what_is_missing_is_said_and_is_enough(self) -> None:
+    def test_freeing_the_reported_number_of_bytes_is_enough(self) -> None:
         events = EventLoggingObserver.createWithCleanup(self, globalLogPublisher)  # type: ignore[arg-type]
         c = SmallDisks(self, **FullDiskTests.settings)
         node = c.begin(1)
-        c.limit(1, room=30_000)
+        c.limit(1, free=30_000)
         c.until(lambda: node.metrics().full)
         c.run(5.0)
         [text] = [each["text"] for each in events if each.get("problem") == "disk_full"]
@@ -366,18 +366,18 @@ class OneRuleTests(SynchronousTestCase):
 
 
 class QuotaTests(SynchronousTestCase):
-    """Snapshots in a directory with a quota: free space is measured where the log is, and says nothing of it."""
+    """Snapshots are in a directory with a quota, which the free space measured at the log does not show."""
 
     @pytest.mark.slow
-    def test_what_finds_no_room_is_not_sent_again_and_again(self) -> None:
+    def test_snapshot_that_exceeds_quota_is_resent_at_limited_rate(self) -> None:
         quota = SimulatedFileSystem()
 
-        class Cluster(SmallDisks):
+        class QuotaCluster(SmallDisks):
             def state_machine(self, node_id: int) -> FileStateMachine:
                 disk = quota if node_id == 3 else self.disks[node_id]
                 return FileStateMachine("/data", {}, apply, executor=InlineExecutor(), file_system=disk)
 
-        c = Cluster(self, **FullDiskTests.settings | {"_snapshot_chunk_bytes": 10_000})
+        c = QuotaCluster(self, **FullDiskTests.settings | {"_snapshot_chunk_bytes": 10_000})
         leader = c.begin(1, 2, 3)
         c.run(1.0)
         if leader.node_id == 3:
@@ -392,11 +392,11 @@ class QuotaTests(SynchronousTestCase):
         quota.capacity = quota.used() + 150_000
         sent: list[int] = []
 
-        def see(kind: str, source: str, target: str, message: Any) -> None:
+        def record_chunk(kind: str, source: str, target: str, message: Any) -> None:
             if kind == "request" and isinstance(message, SnapshotChunk):
                 sent.append(len(message.data))
 
-        c.network.watch = see
+        c.network.watch = record_chunk
         late = c.make(3)
         c.run(200.0, 0.02)
         self.assertTrue(0 < sum(sent) < 20_000_000, sum(sent))
@@ -426,7 +426,7 @@ class FullDiskWithStoreTests(SynchronousTestCase):
         c.begin(1, 2, 3)
         c.run(1.0)
 
-    def test_deleting_keys_ends_the_full_state(self) -> None:
+    def test_deleting_keys_makes_full_cluster_writable_again(self) -> None:
         c = self.cluster
         c.limit(1, 2, 3)
         count = c.fill()
@@ -455,30 +455,30 @@ class FullDiskWithStoreTests(SynchronousTestCase):
             c.run(1.0)
 
     def full_and_behind(self, c: SmallStoreDisks) -> tuple[ConsensusNode, ConsensusNode, ConsensusNode]:
-        """Begin a cluster; return the leader, a follower that is full and lacks entries, and the other one."""
+        """Start a cluster, and return the leader, a follower that is full and lacks entries, and the other one."""
         leader = c.begin(1, 2, 3)
         c.put_all(leader, 300)
         c.settle()
         full, other = c.followers()
-        c.limit(full.node_id, room=1000)
-        c.run(5.0)  # its own log goes first
-        c.limit(full.node_id, room=1000)
+        c.limit(full.node_id, free=1000)
+        c.run(5.0)  # it purges its own log first
+        c.limit(full.node_id, free=1000)
         c.until(lambda: full.metrics().full)
         c.put_all(leader, 300, 310)
         return leader, full, other
 
-    def test_one_full_node_goes_on_with_entries_though_a_snapshot_would_not_fit(self) -> None:
-        """The leader offers one since it is full, not since it has no entries: that must not keep it full."""
+    def test_full_node_catches_up_from_entries_if_snapshot_would_not_fit(self) -> None:
+        """The leader offers a snapshot only because the node is full. That offer must not keep the node full."""
         c = SmallStoreDisks(self, **self.settings | {"max_in_snapshot_log_to_keep": 10_000})
         leader, full, _ = self.full_and_behind(c)
         c.result(leader.trigger("snapshot"))
         c.run(10.0)
         self.assertEqual(0, leader.metrics().purged)
-        c.limit(full.node_id, room=250_000)
+        c.limit(full.node_id, free=250_000)
         c.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
-    def test_one_full_node_goes_on_with_entries_of_another_leader(self) -> None:
-        """A new leader does not know what the node has. It has the entries, so it offers no snapshot as needed."""
+    def test_full_node_catches_up_from_entries_of_new_leader(self) -> None:
+        """The new leader does not know the node's position, but has the entries and must not require a snapshot."""
         c = SmallStoreDisks(self, **self.settings | {"max_in_snapshot_log_to_keep": 200})
         old, full, other = self.full_and_behind(c)
         c.run(1.0)
@@ -487,11 +487,11 @@ class FullDiskWithStoreTests(SynchronousTestCase):
         c.result(old.transfer_leadership(other.node_id))
         c.run(5.0)
         self.assertTrue(0 < other.metrics().purged < full.metrics().last.index)
-        c.limit(full.node_id, room=250_000)
+        c.limit(full.node_id, free=250_000)
         c.until(lambda: full.metrics().last_applied == other.metrics().last_applied, 120.0)
 
-    def test_a_blank_node_on_a_disk_with_little_space(self) -> None:
-        """It has nothing of which a snapshot could be taken."""
+    def test_blank_node_on_small_disk_reports_full_and_keeps_running(self) -> None:
+        """It has no state of which it could take a snapshot."""
         c = self.cluster
         c.disks[4] = SimulatedFileSystem()
         c.disks[4].capacity = 150_000
@@ -499,7 +499,7 @@ class FullDiskWithStoreTests(SynchronousTestCase):
         c.run(5.0)
         self.assertEqual((True, False), (node.metrics().full, node.metrics().stopped))
 
-    def test_a_new_learner_without_room_for_its_first_snapshot(self) -> None:
+    def test_new_learner_waits_for_space_for_its_first_snapshot(self) -> None:
         c = self.cluster
         leader = c.leader()
         c.put_all(leader, 300)
@@ -517,11 +517,11 @@ class FullDiskWithStoreTests(SynchronousTestCase):
 
 
 class GrowingLogTests(SynchronousTestCase):
-    """A snapshot in the making beside a log that grows; both on one disk, of which a part is for the log alone."""
+    """A snapshot is written while the log grows on the same disk, part of which is kept for the log."""
 
-    def drain(self, room: int, growth: int) -> tuple[int, Failure | None]:
-        """Write a snapshot of 40 pieces of 1000 bytes; return the least that was free, and why it was given up."""
-        free = lowest = room
+    def drain(self, free: int, growth: int) -> tuple[int, Failure | None]:
+        """Write a snapshot of 40 chunks of 1000 bytes, and return the lowest free space and the failure, if any."""
+        lowest = free
         clock = Clock()
         node: Any = SimpleNamespace(
             me=None,
@@ -550,11 +550,11 @@ class GrowingLogTests(SynchronousTestCase):
         )
         space.check()
 
-        async def write(piece: bytes) -> None:
+        async def write(chunk: bytes) -> None:
             nonlocal free, lowest
-            free -= len(piece) + growth
+            free -= len(chunk) + growth
             lowest = min(lowest, free)
-            clock.advance(0.3)  # it looks every second
+            clock.advance(0.3)  # free space is checked every second
 
         draining = SnapshotBuilder(node, core, driver, store, applied, space, cast(Any, None))._drain(
             cast(ISnapshotWriter, SimpleNamespace(write=write)), cast(_Joined, iter([bytes(1000)] * 40))
@@ -563,13 +563,13 @@ class GrowingLogTests(SynchronousTestCase):
         _ = Deferred.fromCoroutine(draining).addErrback(found.append)
         return lowest, found[0] if found else None
 
-    def test_what_the_log_takes_meanwhile_counts(self) -> None:
-        """S-10: it is measured again after each look, and not counted from the beginning."""
+    def test_snapshot_is_abandoned_if_log_uses_up_the_space(self) -> None:
+        """The free space is measured repeatedly, not only when the snapshot starts (S-10)."""
         lowest, failure = self.drain(60_000, growth=1000)
         assert failure is not None and failure.check(StorageFull)
         self.assertGreater(lowest, 0)
 
-    def test_with_room_for_both(self) -> None:
+    def test_snapshot_completes_if_there_is_space_for_it_and_the_log(self) -> None:
         lowest, failure = self.drain(100_000, growth=1000)
         self.assertIsNone(failure)
         self.assertEqual(lowest, 20_000)
