@@ -482,6 +482,6 @@ class ProcessTests(SynchronousTestCase):
             self.assertNotIn("invariant", out + err)
         self.assertEqual(node.run().returncode, 9)
         # Mended: the entry is applied anew.
-        node.write(1, application="tests.kits.application:mended_counter")
+        node.write(1, application="tests.kits.application:fixed_counter")
         with node.running():
             self.assertEqual(node.get("/app/add", "POST", b"1"), (200, b"14"))

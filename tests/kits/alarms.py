@@ -1,4 +1,7 @@
-"""An application with timers, in both forms. A command ``[name, ms]`` sets an alarm, or clears it if ``ms`` is None."""
+"""An application with timers, as functions and as a class.
+
+The command ``[name, ms]`` sets an alarm, or clears it if ``ms`` is ``None``.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from zlayer_consensus.testing.simulation import Scenario
 
 
 def set_alarm(alarms: dict[str, int], command: list[Any], context: ApplyContext) -> int:
-    """Return how many alarms there are."""
+    """Set or clear an alarm, and return how many alarms there are."""
     name, ms = command[:2]
     if ms is None:
         alarms.pop(name, None)

@@ -1,4 +1,4 @@
-"""Applications of one's own, as a configuration file names them by their dotted paths."""
+"""Custom applications, which a configuration file can name by their dotted paths."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from zope.interface import implementer
 from zlayer_consensus import Application
 from zlayer_consensus.storage import ApplyContext, IStateMachine
 
-__all__ = ["Counter", "Total", "counter", "mended_counter", "total"]
+__all__ = ["Counter", "Total", "counter", "fixed_counter", "total"]
 
 
 class _Page(Resource):
-    """POST proposes a command that is made of the body, GET shows something of the state machine, as JSON."""
+    """POST proposes a command built from the body, and GET reads the state machine. Both respond with JSON."""
 
     isLeaf = True
 
@@ -28,13 +28,13 @@ class _Page(Resource):
         self._node, self._command, self._show = node, command, show
 
     def render_POST(self, request: IRequest) -> int:
-        return self._answer(request, self._node.propose(self._command(request.content.read())))
+        return self._respond(request, self._node.propose(self._command(request.content.read())))
 
     def render_GET(self, request: IRequest) -> int:
-        return self._answer(request, self._node.read_state(self._show))
+        return self._respond(request, self._node.read_state(self._show))
 
     @staticmethod
-    def _answer(request: IRequest, waiting: Deferred[Any]) -> int:
+    def _respond(request: IRequest, waiting: Deferred[Any]) -> int:
         def show(value: Any, code: int = 200) -> None:
             body = json.dumps(value).encode()
             request.setResponseCode(code)
@@ -48,7 +48,7 @@ class _Page(Resource):
 
 @implementer(IStateMachine)
 class Counter:
-    """Adds numbers up. It has a defect: it cannot take 13."""
+    """Adds up numbers, with a deliberate bug: it raises an exception for 13."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -69,8 +69,8 @@ class Counter:
         self.value = int(b"".join([chunk async for chunk in chunks]))
 
 
-class _MendedCounter(Counter):
-    """The same without the defect."""
+class _FixedCounter(Counter):
+    """The counter without the bug."""
 
     def apply(self, command: int, context: ApplyContext) -> int:
         """Add a number; return the sum."""
@@ -96,7 +96,7 @@ class Total:
         return iter([json.dumps([self.count, self.length]).encode()])
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        """Take them in."""
+        """Read both numbers."""
         self.count, self.length = json.loads(b"".join([chunk async for chunk in chunks]))
 
 
@@ -110,5 +110,5 @@ def _pages(node: Any) -> Resource:
 
 
 counter = Application(Counter, resource=_pages)
-mended_counter = Application(_MendedCounter, resource=_pages)
+fixed_counter = Application(_FixedCounter, resource=_pages)
 total = Application(Total, resource=_pages)

@@ -1,4 +1,4 @@
-"""The rate limiter of the upgrade guide, for the simulator: right, and with a mistake edited into version 2."""
+"""The rate limiter of the upgrade guide, for the simulator, optionally with a bug edited into version 2."""
 
 from __future__ import annotations
 

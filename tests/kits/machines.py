@@ -1,7 +1,7 @@
-"""Machines with the addresses that the documentation uses, on which its commands run as they stand there.
+"""Simulated machines with the documentation's addresses, on which its commands run unchanged.
 
 They are namespaces of this machine: each has its own ``/etc`` and ``/var/lib``, and nothing outside of them changes.
-``ssh``, ``scp`` and ``systemctl`` have stand-ins. Python programs are forked from a process that has all modules,
+``ssh``, ``scp`` and ``systemctl`` are fakes. Python programs are forked from a process that has imported all modules,
 because each would otherwise take a second or more to start.
 """
 
@@ -58,7 +58,7 @@ for n in 1 2 3 4 5 11 12 13; do
 done
 """
 
-# Runs a Python program in a process of the server, with the files, directory and environment of its own.
+# Runs a Python program in a fork of the server, with this process's files, directory and environment.
 _CLIENT = """\
 #!{python} -IS
 import _socket, array, marshal, os, signal, sys
@@ -73,7 +73,7 @@ for each in (signal.SIGINT, signal.SIGTERM):
 os._exit(int(link.recv(16) or 137))
 """
 
-_STAND_INS = {
+_FAKE_COMMANDS = {
     "ssh": """\
 #!/bin/bash
 machine=/srv/${1#*@}; shift
@@ -101,7 +101,7 @@ fi
 
 
 def _missing() -> str:
-    """Return why there can be no machines here, or an empty string."""
+    """Return why this host cannot simulate machines, or an empty string if it can."""
     command = ["unshare", "--user", "--map-root-user", "--net", "ip", "link", "add", "name", "eth0", "type", "veth"]
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -111,20 +111,20 @@ def _missing() -> str:
 
 
 MISSING = _missing()
-"""Why there can be no machines here; empty if there can."""
+"""Why this host cannot simulate machines; empty if it can."""
 
 
 class Machines:
-    """The machines 10.0.0.1 to 10.0.0.5, and 10.0.0.11 to 10.0.0.13. Whoever types a command sits at the first one."""
+    """The machines 10.0.0.1 to 10.0.0.5, and 10.0.0.11 to 10.0.0.13. Scripts run on the first one."""
 
     def __init__(self) -> None:
         self._directory = tempfile.mkdtemp()
         self.home = Path(self._directory, "home")
-        """The directory in which commands are typed."""
+        """The working directory of scripts."""
         self.home.mkdir()
         programs = Path(self._directory, "bin")
         programs.mkdir()
-        texts = {"run": _CLIENT.format(python=sys.executable, programs=f"{self._directory}/programs"), **_STAND_INS}
+        texts = {"run": _CLIENT.format(python=sys.executable, programs=f"{self._directory}/programs"), **_FAKE_COMMANDS}
         for name, text in texts.items():
             (programs / name).write_text(text, encoding="utf-8")
             (programs / name).chmod(0o755)
@@ -133,16 +133,16 @@ class Machines:
         for name in ("chgrp", "chown", "pip", "useradd"):
             (programs / name).symlink_to(shutil.which("true") or "")
         self._run = str(programs / "run")
-        ready, tell = _CONTEXT.Pipe(duplex=False)
-        self._process = _CONTEXT.Process(target=_serve, args=(self._directory, tell), daemon=True)
+        ready, notify = _CONTEXT.Pipe(duplex=False)
+        self._process = _CONTEXT.Process(target=_serve, args=(self._directory, notify), daemon=True)
         self._process.start()
-        tell.close()
+        notify.close()
         ready.recv()
 
     def type(self, script: str, answers: str = "", timeout: float = 600.0) -> str:
-        """Run a script of the shell, and return what it prints on standard output and standard error.
+        """Run a shell script, and return what it prints on standard output and standard error.
 
-        :param answers: what somebody types when a command asks.
+        :param answers: the terminal input for commands that prompt.
         """
         path = self.home.parent / "script"
         path.write_text(script, encoding="utf-8")
@@ -171,7 +171,7 @@ class Machines:
 
 
 def _serve(directory: str, ready: Any) -> None:
-    """Make the namespaces, and run programs in them."""
+    """Create the namespaces, and run programs in them."""
     os.setsid()
     user, group = os.getuid(), os.getgid()
     unshare(USERS | MOUNTS | PROCESSES | NETWORK)
@@ -203,7 +203,7 @@ def _serve(directory: str, ready: Any) -> None:
 
 
 def _run_program(link: socket.socket, files: Sequence[int], argv: list[str], directory: str, variables: Any) -> None:
-    """Run a program, and tell the client first the process and then the exit code."""
+    """Run a program, and send the client its process id and then its exit code."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     link.send(b"%d" % os.getpid())
     for number, each in enumerate(files[:3]):

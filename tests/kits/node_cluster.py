@@ -1,4 +1,4 @@
-"""Whole nodes on one clock: for the tests of the node."""
+"""Clusters of real nodes on a simulated network and a manual clock."""
 
 from __future__ import annotations
 
@@ -36,8 +36,10 @@ START_OF_TIME = 1_700_000_000.0
 
 
 def apply(state: dict[str, Any], command: Any, context: ApplyContext) -> Any:
-    """``["set", key, value]`` returns the old value; ``["add", key, n]`` the sum; ``["fail", reason]`` is a domain
-    error; ``["raise", text]`` is a bug in the application; ``["time"]`` returns what ``apply`` gets beside the command.
+    """Execute a test command.
+
+    ``["set", key, value]`` returns the old value, and ``["add", key, n]`` the sum. ``["fail", reason]`` raises a domain
+    error, and ``["raise", text]`` simulates a bug. ``["time"]`` returns the entry's index, time and elapsed time.
     """
     match command:
         case ["set", key, value]:
@@ -57,8 +59,8 @@ def apply(state: dict[str, Any], command: Any, context: ApplyContext) -> Any:
 
 
 @implementer(IStateMachine)
-class Pieces:
-    """The same application, whose snapshot is many small pieces."""
+class ChunkedMachine:
+    """The test application as a state machine class, whose snapshot has one chunk for each key."""
 
     def __init__(self) -> None:
         self.state: dict[str, Any] = {}
@@ -68,9 +70,9 @@ class Pieces:
         return apply(self.state, command, context)
 
     def snapshot(self, version: int = 1) -> Iterator[bytes]:
-        return self._pieces(sorted(self.state.items()))
+        return self._chunks(sorted(self.state.items()))
 
-    def _pieces(self, items: list[tuple[str, Any]]) -> Iterator[bytes]:
+    def _chunks(self, items: list[tuple[str, Any]]) -> Iterator[bytes]:
         try:
             for item in items:
                 yield _cbor.dumps(list(item))
@@ -92,33 +94,33 @@ def failing_tasks(node: ConsensusNode) -> dict[str, str]:
 
 
 def log_lines(test: SynchronousTestCase) -> list[str]:
-    """Return a list that gets what the package logs, each line with its level."""
+    """Return a list that collects the package's log messages, each prefixed with its level."""
     lines: list[str] = []
 
-    def note(event: Any) -> None:
+    def record(event: Any) -> None:
         if str(event.get("log_namespace")).startswith("zlayer_consensus"):
             lines.append(event["log_level"].name + " " + formatEvent(event))
 
-    observer: Any = note
+    observer: Any = record
     globalLogPublisher.addObserver(observer)
     test.addCleanup(globalLogPublisher.removeObserver, observer)
     return lines
 
 
 class NodeCluster:
-    """Some nodes with a network, a clock, and everything that they keep."""
+    """Nodes with in-memory stores that share a simulated network and a manual clock."""
 
     def __init__(self, test: SynchronousTestCase, seed: int = 1, **settings: Any) -> None:
         self.test = test
         self.clock = Clock()
         self.random = Random(seed)
         self.wall_error = 0.0
-        """By how many seconds the wall clocks are ahead of the time."""
+        """How many seconds the nodes' wall clocks are ahead of the true time."""
         self.network = MemoryNetwork(self.clock, self.random)
         self.network.default.delay = (0.001, 0.003)
         self.step = 0.005
-        """Seconds that pass at a time while :meth:`until` waits."""
-        # Nothing to be learnt where time is made by hand, and many calls.
+        """How many seconds :meth:`until` advances the clock in each step."""
+        # The loop probe measures nothing useful on a manual clock, and its timer slows the tests down.
         self.settings = {"_loop_probe_interval_ms": 0, **settings}
         self.nodes: dict[int, ConsensusNode] = {}
         self.dead: list[ConsensusNode] = []
@@ -135,7 +137,7 @@ class NodeCluster:
         test.addCleanup(self.close)
 
     def address(self, node_id: int) -> str:
-        """Return where a node is; ``addresses`` has those that are elsewhere."""
+        """Return a node's peer address, which ``addresses`` can override."""
         return self.addresses.get(node_id, f"node{node_id}:7000")
 
     def member(self, node_id: int) -> InitialMember:
@@ -146,7 +148,7 @@ class NodeCluster:
         """Accept every command; a test may replace this."""
 
     def make(self, node_id: int, log: Any = None, machine: Any = None, **settings: Any) -> ConsensusNode:
-        """Make a node and start it. One that was there before finds its log again, unless another one is given."""
+        """Create and start a node. A node that ran before reopens its log, unless ``log`` is given."""
         if log is None and node_id in self.logs:
             log = self.logs[node_id].reopened()
         log = self.logs[node_id] = log or self.make_log(node_id, random_bytes=self.random.randbytes)
@@ -184,32 +186,32 @@ class NodeCluster:
         return self.leader()
 
     def emptied(self, node_id: int) -> MemLogStore:
-        """Return a member's log without an entry, for its next start."""
+        """Return an empty log with a member's identity, for its next start."""
         old, new = self.logs[node_id], MemLogStore(node_id)
         new.identity, new.run_id = old.identity, old.run_id.next(self.random.randbytes(8))
         return new
 
     def crash(self, node_id: int) -> None:
-        """Cut a node off for ever: it sends and hears nothing, so as far as the others can tell its process died."""
+        """Disconnect a node permanently, so that to the others its process seems to have died."""
         self.network.detach(self.address(node_id))
         _ = self.network.endpoint(self.address(node_id)).stop()
         self.dead.append(self.nodes.pop(node_id))
 
     def isolate(self, node: ConsensusNode) -> None:
-        """Cut a node off from all others; it goes on."""
+        """Partition a running node from all others."""
         others = [self.address(node_id) for node_id in self.nodes if node_id != node.node_id]
         self.network.partition([self.address(node.node_id)], others)
 
     def stop(self, node_id: int) -> None:
-        """Stop a node in order."""
+        """Shut a node down gracefully."""
         self.result(self.nodes.pop(node_id).shutdown())
 
     def run(self, seconds: float, step: float = 0.01) -> None:
-        """Let time pass."""
+        """Advance the clock."""
         self.clock.pump([step] * round(seconds / step))
 
     def until(self, condition: Callable[[], bool], seconds: float = 30.0) -> None:
-        """Let time pass until ``condition`` holds."""
+        """Advance the clock until ``condition`` holds."""
         for _ in range(round(seconds / self.step)):
             if condition():
                 return
@@ -217,7 +219,7 @@ class NodeCluster:
         self.test.fail(f"not within {seconds} s: {condition}")
 
     def outcome(self, waiting: Deferred[T], seconds: float = 30.0) -> T | Failure:
-        """Let time pass until a Deferred fires; return its result or failure."""
+        """Advance the clock until a Deferred fires; return its result or failure."""
         results: list[Any] = []
         _ = waiting.addBoth(results.append)
         self.until(lambda: bool(results), seconds)
@@ -225,14 +227,14 @@ class NodeCluster:
         return found
 
     def result(self, waiting: Deferred[T], seconds: float = 30.0) -> T:
-        """Let time pass until a Deferred fires; return its result."""
+        """Advance the clock until a Deferred fires; return its result."""
         found = self.outcome(waiting, seconds)
         if isinstance(found, Failure):
             found.raiseException()
         return found
 
     def error(self, waiting: Deferred[Any], kind: type[Exception] = ConsensusError, seconds: float = 30.0) -> Any:
-        """Let time pass until a Deferred fails; return the error, which must be of this kind."""
+        """Advance the clock until a Deferred fails; return the error, which must be of this kind."""
         found = self.outcome(waiting, seconds)
         if not isinstance(found, Failure):
             self.test.fail(f"{found!r} instead of {kind.__name__}")
@@ -240,13 +242,13 @@ class NodeCluster:
         return found.value
 
     def leader(self, among: Iterable[int] | None = None) -> ConsensusNode:
-        """Let time pass until one node leads and its term's first entry is committed."""
+        """Advance the clock until one node leads and its term's first entry is committed."""
         ids = list(self.nodes if among is None else among)
 
         def leaders() -> list[ConsensusNode]:
             nodes = [self.nodes[node_id] for node_id in ids if node_id in self.nodes]
             if not any(node.is_leader for node in nodes):
-                return []  # metrics take their time, and this is asked very often
+                return []  # metrics are expensive, and this is called very often
             seen = [(node, node.metrics()) for node in nodes]
             newest = max(metrics.term for _, metrics in seen)
             return [node for node, metrics in seen if metrics.leads and not metrics.stopped and metrics.term == newest]
@@ -258,7 +260,7 @@ class NodeCluster:
         return [node for node in self.nodes.values() if not node.is_leader]
 
     def settle(self) -> None:
-        """Let time pass until every node has applied the same log."""
+        """Advance the clock until every node has applied the same log."""
 
         def settled() -> bool:
             seen = [node.metrics() for node in self.nodes.values()]
@@ -274,15 +276,15 @@ class NodeCluster:
     def close(self) -> None:
         for node in [*self.nodes.values(), *self.dead]:
             self.outcome(node.shutdown())
-        self.run(10.0, step=0.1)  # what is on its way on the network
+        self.run(10.0, step=0.1)  # deliver the messages in flight
         self.test.assertEqual(self.clock.getDelayedCalls(), [], "a stopped node left a timer behind")
 
 
 class DiskCluster(NodeCluster):
     """Nodes whose logs and snapshots are files, each on a simulated disk of its own.
 
-    :ivar disks: by node id; what a node finds there when it is made.
-    :ivar log_settings: of the log stores that are made from now on.
+    :ivar disks: the disk of each node, by node id.
+    :ivar log_settings: the settings for log stores that are created from now on.
     """
 
     def __init__(
@@ -301,7 +303,7 @@ class DiskCluster(NodeCluster):
         self._store_settings = store_settings or {}
 
     def make(self, node_id: int, log: Any = None, machine: Any = None, **settings: Any) -> ConsensusNode:
-        """Make a node and start it, on its disk unless other stores are given."""
+        """Create and start a node, on its disk unless other stores are given."""
         self.disks.setdefault(node_id, SimulatedFileSystem())
         return super().make(node_id, log or self.log_store(node_id), machine or self.state_machine(node_id), **settings)
 
@@ -322,9 +324,9 @@ class DiskCluster(NodeCluster):
         )
 
     def power_failure(self, *ids: int, keep: Any = "none") -> None:
-        """Let machines lose their power, all at once.
+        """Simulate a simultaneous power failure of these nodes.
 
-        :param keep: what their disks keep of what was not synced.
+        :param keep: which of the unsynced writes their disks keep.
         """
         for node_id in ids:
             self.crash(node_id)
@@ -332,7 +334,7 @@ class DiskCluster(NodeCluster):
 
 
 class NodeTestCase(SynchronousTestCase):
-    """A test with a cluster of three."""
+    """A test case with a running cluster, of three nodes by default."""
 
     ids: tuple[int, ...] = (1, 2, 3)
     settings: ClassVar[dict[str, Any]] = {}
@@ -347,11 +349,11 @@ class NodeTestCase(SynchronousTestCase):
 
 
 def parts(node: ConsensusNode) -> Parts:
-    """Return what a node consists of, for tests that have to look inside."""
+    """Return a node's internal components."""
     assert node._parts is not None
     return node._parts
 
 
 def envelope_from(sender: ConsensusNode, target: ConsensusNode) -> Envelope:
-    """Return what a node puts around its messages to another one."""
+    """Return the envelope of the messages from one node to another."""
     return parts(sender).peers.envelope(parts(sender).core.membership.members[target.node_id])

@@ -1,4 +1,4 @@
-"""Releases of a service that holds seats. The careless ones change a constant, and have no guard."""
+"""Releases of a service that holds seats. The careless ones change a constant without checking the version."""
 
 from __future__ import annotations
 

@@ -18,14 +18,14 @@ _STEP = 0.004
 
 
 class SlowMachine(FunctionStateMachine):
-    """Takes ``seconds`` for each snapshot and digest, in short steps, before it looks at the state."""
+    """Takes ``seconds`` for each snapshot and digest, in short steps, before it reads the state."""
 
     def __init__(self, clock: Clock, seconds: float = 0.0) -> None:
         super().__init__({}, apply)
         self._clock = clock
         self.seconds = seconds
         self.snapshots: list[float] = []
-        """When each snapshot began."""
+        """When each snapshot started."""
         self.digests: list[float] = []
         self.busy = 0
 
@@ -55,4 +55,4 @@ def run_by_turns(clock: Clock, condition: Any) -> None:
             return
         clock.rightNow += 0.001
         turn(clock)
-    raise AssertionError(f"it never holds: {condition}")
+    raise AssertionError(f"the condition never became true: {condition}")

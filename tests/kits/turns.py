@@ -1,4 +1,4 @@
-"""Turns of an event loop. ``Clock.advance`` also makes the calls that are scheduled while it runs."""
+"""Single reactor turns on a manual clock. ``Clock.advance`` would also run calls scheduled during the turn."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["turn"]
 
 
 def turn(clock: Clock) -> None:
-    """Make the calls that are due, as a reactor does: what they ask for at once is for the next turn."""
+    """Run the calls that are due. As in a reactor, calls that they schedule wait for the next turn."""
     for call in [call for call in clock.calls if call.getTime() <= clock.seconds()]:
         if call.active():
             clock.calls.remove(call)

@@ -258,7 +258,7 @@ class RoundTripTests(SynchronousTestCase):
 
 
 class StrictTests(SynchronousTestCase):
-    """Every malformed message raises ``InvalidMessage``, which names what is wrong (A-18, A-24)."""
+    """Every malformed message raises ``InvalidMessage``, which names what is wrong (A-18 to A-24)."""
 
     def assert_invalid(self, name: str, body: bytes, expected: str = "", reply: bool = False) -> None:
         decode = decode_reply if reply else decode_request

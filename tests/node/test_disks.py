@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from tests.kits.kills import chain
-from tests.kits.node_cluster import DiskCluster, NodeCluster, Pieces, envelope_from
+from tests.kits.node_cluster import ChunkedMachine, DiskCluster, NodeCluster, envelope_from
 from zlayer_consensus.errors import (
     ConsensusError,
     NodeStopped,
@@ -257,9 +257,9 @@ class SnapshotPositionTests(SynchronousTestCase):
         """Otherwise those commands would be applied a second time after a restart (J-83, H-67)."""
         cluster = NodeCluster(self, snapshot_policy="never", max_in_snapshot_log_to_keep=0)
         files = SimulatedFileSystem()
-        application = Pieces()
+        application = ChunkedMachine()
 
-        def machine(application: Pieces) -> FileStateMachine:
+        def machine(application: ChunkedMachine) -> FileStateMachine:
             executor = SlowExecutor(cluster)
             return FileStateMachine("/data", application, executor=executor, file_system=files, part_bytes=1)
 
@@ -284,7 +284,7 @@ class SnapshotPositionTests(SynchronousTestCase):
         cluster.result(node.trigger("purge"))
         self.assertEqual(node.metrics().purged, began)
         cluster.stop(1)
-        again = cluster.make(1, machine=machine(Pieces()))
+        again = cluster.make(1, machine=machine(ChunkedMachine()))
         cluster.leader()
         cluster.settle()
         self.assertEqual([again.machine.state[key] for key in keys], [6] * len(keys))

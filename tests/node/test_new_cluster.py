@@ -7,13 +7,13 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.disasters import back_up, restore, restore_survivors
-from tests.kits.node_cluster import DiskCluster, Pieces
+from tests.kits.node_cluster import ChunkedMachine, DiskCluster
 from zlayer_consensus import ApplyContext, ApplyFailed, ConsensusNode, MemStateMachine, SnapshotRestored
 from zlayer_consensus.errors import VersionTooOld
 from zlayer_consensus.node import _upgrades
 
 
-class Notified(Pieces):
+class Notified(ChunkedMachine):
     """Keeps the time of each new cluster in its state."""
 
     def on_new_cluster(self, context: ApplyContext) -> None:
@@ -22,7 +22,7 @@ class Notified(Pieces):
 
 class NewClusterTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.machine: type[Pieces] = Notified
+        self.machine: type[ChunkedMachine] = Notified
         self.cluster = DiskCluster(self, application=lambda: (self.machine(),))
 
     def begin(self, *ids: int) -> ConsensusNode:
@@ -84,7 +84,7 @@ class NewClusterTests(SynchronousTestCase):
         self.flushLoggedErrors(VersionTooOld)
 
     def test_exception_in_on_new_cluster_stops_node(self) -> None:
-        class Broken(Pieces):
+        class Broken(ChunkedMachine):
             def on_new_cluster(self, context: ApplyContext) -> None:
                 raise KeyError("a bug")
 
@@ -96,7 +96,7 @@ class NewClusterTests(SynchronousTestCase):
         self.flushLoggedErrors(KeyError, ApplyFailed)
 
     def test_on_new_cluster_with_wrong_signature_is_refused_early(self) -> None:
-        class Wrong(Pieces):
+        class Wrong(ChunkedMachine):
             def on_new_cluster(self) -> None:
                 pass
 

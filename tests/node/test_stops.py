@@ -26,7 +26,7 @@ from zlayer_consensus.raft import LogId, LogWrite
 from zlayer_consensus.storage import MemLogStore, MemStateMachine
 
 from ..kits.node_cluster import NodeCluster, envelope_from, parts
-from .commands.test_limits import OPERATIONS as WITH_TIMEOUT
+from ._helpers import OPERATIONS_WITH_TIMEOUT
 
 BROKEN = StorageFailed("write", "the log", "input/output error")
 
@@ -37,7 +37,7 @@ def with_timeout(operation: Callable[[ConsensusNode, Any], Deferred[Any]]) -> Ca
 
 
 OPERATIONS: dict[str, Callable[[ConsensusNode], Deferred[Any]]] = {
-    **{name: with_timeout(operation) for name, operation in WITH_TIMEOUT.items()},
+    **{name: with_timeout(operation) for name, operation in OPERATIONS_WITH_TIMEOUT.items()},
     "wait without a deadline": lambda node: node.wait.metrics(lambda metrics: False),
     "trigger elect": lambda node: node.trigger("elect"),
     "trigger heartbeat": lambda node: node.trigger("heartbeat"),
@@ -226,7 +226,7 @@ class InterruptedOperationTests(SynchronousTestCase):
         self.flushLoggedErrors()
 
     def test_shutdown_from_an_errback_does_not_leave_other_proposals_pending(self) -> None:
-        """One caller shuts the node down when its proposal is refused. The other callers still get their errors (H-87)."""
+        """One caller shuts the node down on a refusal. The other callers must still get their errors (H-87)."""
         follower = self.cluster.followers()[0]
         seen: list[Any] = []
 

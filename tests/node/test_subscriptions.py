@@ -18,7 +18,7 @@ from zlayer_consensus import (
     SnapshotRestored,
 )
 
-from ..kits.node_cluster import NodeCluster, NodeTestCase, Pieces, failing_tasks, parts
+from ..kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, failing_tasks, parts
 
 
 def changes_at(node: ConsensusNode) -> list[Change]:
@@ -194,7 +194,7 @@ class WaitTests(ReactingTestCase):
     def test_condition_never_sees_partly_restored_state(self) -> None:
         gate: Deferred[None] = Deferred()
 
-        class InPlace(Pieces):
+        class InPlace(ChunkedMachine):
             restores_in_place = True
 
             async def restore(self, chunks: Any) -> None:
@@ -222,7 +222,7 @@ class WaitTests(ReactingTestCase):
 
     def test_faulty_condition_fails_only_its_own_wait(self) -> None:
         cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine(Pieces())
+        cluster.make_machine = lambda: MemStateMachine(ChunkedMachine())
         node = cluster.begin(1)
         raises = node.wait_until(lambda machine: machine.state and machine.state["other"])
         waits = node.wait_until(lambda machine: machine.state and Deferred())

@@ -12,7 +12,7 @@ from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.status import LogPosition
 
-from ..kits.node_cluster import DiskCluster, Pieces, parts
+from ..kits.node_cluster import ChunkedMachine, DiskCluster, parts
 
 IDS = (1, 2, 3)
 PART = 2000
@@ -36,7 +36,7 @@ class TransferCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = DiskCluster(
             self,
-            application=lambda: (Pieces(),),
+            application=lambda: (ChunkedMachine(),),
             store_settings={"part_bytes": PART},
             snapshot_policy="never",
             max_in_snapshot_log_to_keep=5,

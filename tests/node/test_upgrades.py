@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from twisted.logger import capturedLogs, eventAsText
-from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from zlayer_consensus import Application, ConsensusNode, declare_raft_types
@@ -23,9 +22,10 @@ from zlayer_consensus.errors import (
     VersionTooOld,
     WrongApplication,
 )
-from zlayer_consensus.storage import ApplyContext, IStateMachine, MemStateMachine
+from zlayer_consensus.storage import ApplyContext, IStateMachine
 
-from ..kits.node_cluster import NodeCluster, log_lines, problems_of
+from ..kits.node_cluster import log_lines, problems_of
+from ._helpers import UpgradeTestCase
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 OPERATIONS = {"add": 1, "multiply": 2}
@@ -62,43 +62,6 @@ class Counter:
 
 def counter(release: int) -> Application:
     return Application(lambda: Counter(release), version=release, command_version=Counter(release).command_version)
-
-
-class UpgradeTestCase(SynchronousTestCase):
-    def setUp(self) -> None:
-        self.cluster = NodeCluster(self)
-
-    def install(self, application: Application) -> None:
-        """Let the nodes that are created from now on run this application."""
-        cluster = self.cluster
-        cluster.make_machine = lambda: MemStateMachine(application.make_machine())
-        cluster.types, cluster.version = application.types, application.version
-        cluster.application_name, cluster.command_version = application.name, application.command_version
-
-    def replace(self, node_id: int, application: Application, **settings: Any) -> ConsensusNode:
-        """Shut a node down, and start this application on its data."""
-        if node_id in self.cluster.nodes:
-            self.cluster.result(self.cluster.nodes[node_id].shutdown())
-            self.cluster.crash(node_id)
-        old: Any = next(node for node in reversed(self.cluster.dead) if node.node_id == node_id)
-        self.install(application)
-        log = self.cluster.logs[node_id].reopened()
-        node = self.cluster.make(node_id, log, old._store.reopened(application.make_machine()), **settings)
-        self.cluster.leader()
-        return node
-
-    def refusal(self, node_id: int, application: Application, kind: type[Exception]) -> Any:
-        """Start an application, and return why it stops: at once, or when it learns what is committed."""
-        try:
-            node = self.replace(node_id, application)
-        except kind as error:
-            return error
-        cause = self.cluster.result(node.when_stopped())
-        self.assertIsInstance(cause, kind)
-        return cause
-
-    def levels(self) -> set[str]:
-        return {str(node.membership.levels) for node in self.cluster.nodes.values()}
 
 
 class UpgradeTests(UpgradeTestCase):

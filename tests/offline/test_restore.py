@@ -13,7 +13,7 @@ from tests.kits.backups import Directory, real_snapshot, voters
 from tests.kits.crashes import power_failures
 from tests.kits.disasters import back_up_directory, restore, restore_survivors, verified
 from tests.kits.log_store import DIRECTORY, content, entries, entry, log_on, records
-from tests.kits.node_cluster import DiskCluster, Pieces
+from tests.kits.node_cluster import ChunkedMachine, DiskCluster
 from zlayer_consensus import ApplyContext, ConsensusNode
 from zlayer_consensus.errors import CannotRestore, VersionTooOld
 from zlayer_consensus.offline.backup import BackupDamage, BackupFile
@@ -176,7 +176,7 @@ class NewLogTests(SynchronousTestCase):
         self.assertGreater(complete, 0)
 
 
-class Versions(Pieces):
+class Versions(ChunkedMachine):
     """Records the version at which each command is applied."""
 
     def apply(self, command: Any, context: ApplyContext) -> Any:

@@ -3,17 +3,15 @@
 import gc
 import gzip
 import tracemalloc
-from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from treq.testing import RequestTraversalAgent
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.error import CannotListenError
-from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import capturedLogs, eventAsText
-from twisted.python.failure import Failure
-from twisted.trial.unittest import SkipTest, SynchronousTestCase, TestCase
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
 from twisted.web.iweb import IAgent
 from twisted.web.pages import notFound
 from twisted.web.resource import Resource
@@ -26,13 +24,9 @@ from zlayer_consensus.errors import (
     PeerUnreachable,
 )
 from zlayer_consensus.network import (
-    MAX_BODY_BYTES,
     Envelope,
     HttpNetwork,
-    RpcReply,
-    RpcRequest,
     SnapshotChunk,
-    Traffic,
     raft_service_resource,
 )
 from zlayer_consensus.network._codec import decode_request, encode_reply
@@ -46,15 +40,14 @@ from zlayer_consensus.raft import (
     HeartbeatReply,
     HeartbeatRequest,
     LogId,
-    VoteReply,
     VoteRequest,
 )
 from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 from zlayer_consensus.web import SiteLimits, base_url, limited_site
 
+from ._helpers import GRANTED, LoopbackCase, Peer, http_response
+
 VOTE = VoteRequest(5, LogId(4, 10), 3)
-GRANTED = VoteReply(5, 3, False, True)
-Error = TypeVar("Error", bound=Exception)
 BEAT = HeartbeatRequest(5, 7, 9)
 
 
@@ -63,66 +56,6 @@ class Missing(Resource):
 
     def getChild(self, path: bytes, request: Any) -> Any:
         return notFound()
-
-
-class LoopbackCase(TestCase):
-    """A service behind our own site, and a client, connected over loopback sockets."""
-
-    def setUp(self) -> None:
-        from twisted.internet import reactor
-
-        self.reactor: Any = cast(Any, reactor)
-        self.clock = Clock()
-        self.node = RecordingService()
-        root = Resource()
-        self.served = Traffic()
-        root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock, traffic=self.served))
-        limits = SiteLimits(body=MAX_BODY_BYTES)
-        self.site = limited_site(root, limits=limits, reactor=self.reactor)
-        self.made = 0
-        build = self.site.buildProtocol
-
-        def count(addr: Any) -> Any:
-            self.made += 1
-            return build(addr)
-
-        self.patch(self.site, "buildProtocol", count)
-        self.address = self.listen(self.site)
-        # Deadlines pass only when the test advances the clock.
-        self.network = HttpNetwork(self.reactor, clock=self.clock)
-        self.peers: list[Peer] = []
-
-    def tearDown(self) -> Any:
-        return Deferred.fromCoroutine(self.close())
-
-    async def close(self) -> None:
-        """Stop the client, and wait until the servers have closed their ends, too."""
-        await self.network.stop()
-        while self.site.connections or any(peer.connections for peer in self.peers):
-            await deferLater(self.reactor, 0.001)
-
-    def listen(self, factory: Any) -> str:
-        port = self.reactor.listenTCP(0, factory, interface="127.0.0.1")
-        if isinstance(factory, Peer):
-            self.peers.append(factory)
-        self.addCleanup(port.stopListening)
-        return f"127.0.0.1:{port.getHost().port}"
-
-    def call(self, request: RpcRequest, address: str = "", timeout: float = 5.0) -> Deferred[RpcReply]:
-        return self.network.call(address or self.address, ENVELOPE, request, timeout)
-
-    async def unreachable(self, call: Deferred[RpcReply], sent: bool) -> str:
-        """Wait for a failure of the right kind and return its reason."""
-        error = await self.failing(call, PeerUnreachable)
-        self.assertIs(error.sent, sent, error.reason)
-        self.assertTrue(error.reason.isprintable(), error.reason)
-        return error.reason
-
-    async def failing(self, call: Deferred[RpcReply], kind: type[Error]) -> Error:
-        """Wait for a failure of exactly this kind."""
-        error = cast(Any, await self.assertFailure(call, kind))
-        self.assertIs(type(error), kind)
-        return cast(Error, error)
 
 
 class CallTests(LoopbackCase):
@@ -224,76 +157,6 @@ class DeadlineTests(LoopbackCase):
         self.clock.advance(1)
         self.assertIn("no reply within 1 s", await self.unreachable(call, sent=True))
         await peer.lost
-
-
-class Peer(Factory):
-    """A fake server that reads a request, writes a given response, and optionally closes the connection."""
-
-    noisy = False
-
-    def __init__(
-        self, http_response: bytes | Callable[[bytes], bytes], close: bool = False, at_head: bool = False
-    ) -> None:
-        self.http_response = http_response
-        self.close = close
-        self.at_head = at_head
-        self.received = 0
-        self.resume: Callable[[], None] = lambda: None
-        self.requests: list[bytes] = []
-        self.connections = 0
-        self.asked: Deferred[None] = Deferred()
-        self.lost: Deferred[None] = Deferred()
-
-    def buildProtocol(self, addr: Any) -> Protocol:
-        return PeerProtocol(self)
-
-
-class PeerProtocol(Protocol):
-    """One connection of a :class:`Peer`."""
-
-    def __init__(self, peer: Peer) -> None:
-        self.peer = peer
-        self.data = b""
-
-    def connectionMade(self) -> None:
-        self.peer.connections += 1
-
-    def dataReceived(self, data: bytes) -> None:
-        self.peer.received += len(data)
-        self.data += data
-        head, found, body = self.data.partition(b"\r\n\r\n")
-        if not found:
-            return
-        if self.peer.at_head:
-            # Respond before the body has arrived, and stop reading.
-            self.peer.at_head = False
-            transport = cast(Any, self.transport)
-            transport.write(self.peer.answer)
-            transport.pauseProducing()
-            self.peer.resume = transport.resumeProducing
-            return
-        lengths = [int(line[15:]) for line in head.split(b"\r\n") if line.lower().startswith(b"content-length:")]
-        if len(body) < sum(lengths):
-            return
-        self.data = b""
-        peer = self.peer
-        peer.requests.append(head)
-        assert self.transport is not None
-        self.transport.write(peer.answer(body) if callable(peer.answer) else peer.answer)
-        if peer.close:
-            self.transport.loseConnection()
-        if not peer.asked.called:
-            peer.asked.callback(None)
-
-    def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.peer.connections -= 1
-        if not self.peer.lost.called:
-            self.peer.lost.callback(None)
-
-
-def http_response(body: bytes, status: bytes = b"200 OK", *headers: bytes) -> bytes:
-    lines = [b"HTTP/1.1 " + status, b"Content-Length: %d" % len(body), *headers, b"", b""]
-    return b"\r\n".join(lines) + body
 
 
 class BadPeerTests(LoopbackCase):

@@ -7,64 +7,36 @@ from typing import Any
 import cbor2
 from treq.testing import StubTreq
 from twisted.internet.address import IPv4Address
-from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.internet.testing import EventLoggingObserver, StringTransport
 from twisted.logger import globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 from twisted.web.server import Site
-from zope.interface import implementer
 
 from tests.kits.heads import head_for
 from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped, Overloaded
 from zlayer_consensus.network import (
     Envelope,
-    IRaftService,
     RpcReply,
-    RpcRequest,
     raft_service_resource,
     request_limits,
 )
 from zlayer_consensus.network._codec import encode_request
-from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, LogId, VoteReply, VoteRequest
+from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, LogId, VoteRequest
 from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES
 
 from ... import ROOT
+from ._helpers import GRANTED, FakeNode
 
 VOTE = VoteRequest(5, LogId(4, 10), 3)
-GRANTED = VoteReply(5, 3, False, True)
-
-
-@implementer(IRaftService)
-class Node:
-    """Returns or raises ``answer``, and records the requests."""
-
-    node_id = 2
-
-    def __init__(self) -> None:
-        self.asked: list[tuple[Envelope, RpcRequest]] = []
-        self.answer: Any = GRANTED
-        self.refusal: Exception | None = None
-
-    def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
-        if self.refusal is not None:
-            raise self.refusal
-
-    def disconnected(self, envelope: Envelope) -> None:
-        """Do nothing."""
-
-    def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
-        self.asked.append((envelope, request))
-        if isinstance(self.answer, Exception):
-            raise self.answer
-        return self.answer if isinstance(self.answer, Deferred) else succeed(self.answer)
 
 
 class ServiceTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
-        self.node = Node()
+        self.node = FakeNode()
         self.resource = raft_service_resource(self.node, clock=self.clock)
         root = Resource()
         root.putChild(b"raft", self.resource)
@@ -116,13 +88,13 @@ class ResponseTests(ServiceTestCase):
             (NodeStopped(), 503),
             (Overloaded("appends", 8), 429),
         ):
-            self.node.answer, self.node.asked = error, []
+            self.node.reply, self.node.asked = error, []
             response = self.assert_refused(status, error.code, asked=1)
             retry = response.headers.getRawHeaders("Retry-After")
             self.assertEqual(retry, ["1"] if status in (429, 503) else None)
 
     def test_reply_of_wrong_type_is_logged_and_becomes_status_500(self) -> None:
-        self.node.answer = REPLIES["append"]
+        self.node.reply = REPLIES["append"]
         self.assertEqual(self.send().code, 500)
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
 
@@ -131,8 +103,8 @@ class RawTests(SynchronousTestCase):
     """Requests that treq cannot send, and errors after the connection was lost."""
 
     def setUp(self) -> None:
-        self.node = Node()
-        self.node.answer = self.waiting = Deferred[RpcReply]()
+        self.node = FakeNode()
+        self.node.reply = self.waiting = Deferred[RpcReply]()
         self.cancelled: list[object] = []
         root = Resource()
         root.putChild(b"raft", raft_service_resource(self.node, clock=Clock()))
@@ -386,7 +358,7 @@ class LogTests(ServiceTestCase):
         self.assertEqual(len(self.lines()), 2)
 
     def test_refusal_by_node_is_logged(self) -> None:
-        self.node.answer = ClusterMismatch("aa", "bb")
+        self.node.reply = ClusterMismatch("aa", "bb")
         self.send()
         [line] = self.lines()
         self.assertIn("cluster id bb is not ours", line)
@@ -407,7 +379,7 @@ class LimitTests(SynchronousTestCase):
     def test_body_limit_depends_on_path(self) -> None:
         """Each RPC has its own limit, and other paths accept no body."""
         limits = request_limits()
-        resource = raft_service_resource(Node(), clock=Clock())
+        resource = raft_service_resource(FakeNode(), clock=Clock())
 
         def limit(path: bytes) -> int:
             return resource.route(head_for(b"POST " + path)).body_limit

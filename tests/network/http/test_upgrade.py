@@ -14,8 +14,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 from twisted.web.server import Site
 
-from tests.network.http.test_client import LoopbackCase, Peer, answer
-from tests.network.http.test_service import Node
 from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped
 from zlayer_consensus.network import StreamNetwork, encode_reply, encode_request, raft_service_resource, raft_site
 from zlayer_consensus.network._codec import decode_request
@@ -24,6 +22,8 @@ from zlayer_consensus.network.stream._frames import NUMBERS, PING, PONG, REPLY, 
 from zlayer_consensus.raft import HeartbeatRequest
 from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS
 from zlayer_consensus.web import LimitedSite
+
+from ._helpers import FakeNode, LoopbackCase, Peer, http_response
 
 VOTE_BODY = encode_request(ENVELOPE, REQUESTS["vote"], 7)[1]
 VOTE = frame_header(REQUEST, NUMBERS["vote"], 0, 7, len(VOTE_BODY)) + VOTE_BODY
@@ -34,8 +34,8 @@ GRANTED = frame_header(REPLY, NUMBERS["vote"], 0, 7, len(REPLY_BODY)) + REPLY_BO
 class ListenerCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
-        self.node = Node()
-        self.node.answer = REPLIES["vote"]
+        self.node = FakeNode()
+        self.node.reply = REPLIES["vote"]
         self.site: Site = raft_site(self.node, self.clock)
         self.headers = dict(identity_headers(ENVELOPE)) | {
             b"Host": b"node:7000",
@@ -202,8 +202,8 @@ class ClientTests(LoopbackCase):
 
         def reply(body: bytes) -> bytes:
             if not body:
-                return answer(b"", b"404 Not Found")
-            return answer(encode_reply(ENVELOPE, REPLIES[name], decode_request(name, body).rpc)[1])
+                return http_response(b"", b"404 Not Found")
+            return http_response(encode_reply(ENVELOPE, REPLIES[name], decode_request(name, body).rpc)[1])
 
         address = self.listen(Peer(reply))
         with capturedLogs() as events:
@@ -218,8 +218,8 @@ class ClientTests(LoopbackCase):
 
         def reply(body: bytes) -> bytes:
             if not body:
-                return answer(b"", b"404 Not Found")
-            return answer(encode_reply(ENVELOPE, REPLIES["vote"], decode_request("vote", body).rpc)[1])
+                return http_response(b"", b"404 Not Found")
+            return http_response(encode_reply(ENVELOPE, REPLIES["vote"], decode_request("vote", body).rpc)[1])
 
         peer = Peer(reply)
         address = self.listen(peer)

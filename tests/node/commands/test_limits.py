@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from twisted.internet.defer import Deferred
-
 from zlayer_consensus.errors import Overloaded
-from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import ReadIndexReply, ReadIndexRequest, RunId
 
 from ...kits.node_cluster import NodeTestCase, envelope_from
+from .._helpers import OPERATIONS_WITH_TIMEOUT
 
 INVALID_TIMEOUTS: tuple[Any, ...] = (
     float("inf"),
@@ -28,31 +25,13 @@ INVALID_TIMEOUTS: tuple[Any, ...] = (
     [1],
 )
 
-OPERATIONS: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]] = {
-    "propose": lambda node, timeout: node.propose(["set", "key", 1], timeout=timeout),
-    "propose_with_index": lambda node, timeout: node.propose_with_index(["set", "key", 1], timeout=timeout),
-    "propose_many": lambda node, timeout: node.propose_many([["set", "key", 1]] * 3000, timeout=timeout),
-    "register_session": lambda node, timeout: node.register_session(timeout=timeout),
-    "read_state": lambda node, timeout: node.read_state(lambda machine: 1, timeout),
-    "ensure_linearizable": lambda node, timeout: node.ensure_linearizable(timeout),
-    "add_learner": lambda node, timeout: node.add_learner(9, "node9:7000", timeout=timeout),
-    "add_voter": lambda node, timeout: node.add_voter(9, "node9:7000", timeout=timeout),
-    "remove_voter": lambda node, timeout: node.remove_voter(3, timeout=timeout),
-    "remove_learner": lambda node, timeout: node.remove_learner(3, timeout=timeout),
-    "change_membership": lambda node, timeout: node.change_membership([1, 2], timeout=timeout),
-    "change_address": lambda node, timeout: node.change_address(3, "elsewhere:7000", timeout=timeout),
-    "transfer_leadership": lambda node, timeout: node.transfer_leadership(timeout=timeout),
-    "wait.metrics": lambda node, timeout: node.wait.metrics(lambda metrics: False, timeout),
-    "wait.applied_index_at_least": lambda node, timeout: node.wait.applied_index_at_least(1000, timeout),
-}
-
 
 class TimeoutTests(NodeTestCase):
     def test_every_operation_refuses_invalid_timeouts(self) -> None:
         """Leader and follower both return a failed Deferred, and nothing stays pending (H-87)."""
         before = self.lead.metrics()
         for node in (self.lead, self.follower):
-            for name, operation in OPERATIONS.items():
+            for name, operation in OPERATIONS_WITH_TIMEOUT.items():
                 for timeout in INVALID_TIMEOUTS:
                     with self.subTest(f"{name}, {timeout!r}"):
                         error = self.failureResultOf(operation(node, timeout), ValueError).value

@@ -12,11 +12,11 @@ from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, StorageCorrup
 from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.storage import ISnapshotReader, IStateDigest, MemStateMachine
 
-from ...kits.node_cluster import NodeCluster, NodeTestCase, Pieces, envelope_from, parts
+from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts
 
 
 @implementer(IStateDigest)
-class Replaceable(Pieces):
+class Replaceable(ChunkedMachine):
     """Discards its old state as soon as a restore starts."""
 
     digest_kind = "pieces"

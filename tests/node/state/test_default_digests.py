@@ -16,7 +16,7 @@ from zlayer_consensus.testing import Cluster
 
 from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts
 from ...kits.slow_states import SlowMachine, run_by_turns
-from ..test_upgrades import UpgradeTestCase
+from .._helpers import UpgradeTestCase
 
 
 def digest_of(node: ConsensusNode) -> DigestStatus:

@@ -18,7 +18,15 @@ from zlayer_consensus.node.state._digest_comparison import FAILED, describe_diff
 from zlayer_consensus.raft import Member, Membership
 from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, MemStateMachine
 
-from ...kits.node_cluster import NodeCluster, NodeTestCase, Pieces, envelope_from, failing_tasks, log_lines, parts
+from ...kits.node_cluster import (
+    ChunkedMachine,
+    NodeCluster,
+    NodeTestCase,
+    envelope_from,
+    failing_tasks,
+    log_lines,
+    parts,
+)
 
 
 @implementer(IStateMachine, IStateDigest)
@@ -377,7 +385,7 @@ class OtherApplicationsTests(DigestCase):
     def test_state_machine_without_digest_is_never_compared(self) -> None:
         cluster = NodeCluster(self)
         cluster.network.watch = self.record_request
-        cluster.make_machine = lambda: MemStateMachine(Pieces())
+        cluster.make_machine = lambda: MemStateMachine(ChunkedMachine())
         lead = cluster.begin(1, 2, 3)
         cluster.result(lead.propose_many([["time"]] * 70))
         cluster.run(25.0)

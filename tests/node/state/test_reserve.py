@@ -24,7 +24,7 @@ from zlayer_consensus.kv import (
 )
 
 from ...kits.node_cluster import parts
-from .test_space import SmallDisks, SmallStoreDisks
+from ._helpers import SmallDisks, SmallStoreDisks
 
 KEYS = 200
 SETTINGS: dict[str, Any] = {

@@ -11,13 +11,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from zlayer_consensus.node.state import _snapshots
 from zlayer_consensus.storage import ApplyContext, MemStateMachine
 
-from ...kits.node_cluster import NodeCluster, Pieces
+from ...kits.node_cluster import ChunkedMachine, NodeCluster
 
 ENTRIES, LARGE = 20, 100_000
 """Scaled down from 10,000 entries and 16 MiB."""
 
 
-class Costly(Pieces):
+class Costly(ChunkedMachine):
     """Takes 0.1 s for a snapshot, and ``apply_seconds`` for a command."""
 
     def __init__(self, clock: Clock) -> None:

@@ -27,7 +27,7 @@ from zlayer_consensus.storage import (
 )
 from zlayer_consensus.storage.snapshots.format import frame
 
-from ...kits.node_cluster import NodeCluster, NodeTestCase, Pieces, envelope_from, parts
+from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts
 
 
 class SnapshotTests(NodeTestCase):
@@ -201,7 +201,7 @@ class SnapshotTests(NodeTestCase):
         """The node waits for each Deferred, and applies commands meanwhile."""
         waits: list[Deferred[None]] = []
 
-        class Machine(Pieces):
+        class Machine(ChunkedMachine):
             def snapshot(self, version: int = 1) -> Iterator[Any]:
                 return self.later(list(super().snapshot()))
 
@@ -249,7 +249,7 @@ class SnapshotTests(NodeTestCase):
             def close(self) -> None:
                 closed.append(self)
 
-        class Machine(Pieces):
+        class Machine(ChunkedMachine):
             def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 return Iterating()
 

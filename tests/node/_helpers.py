@@ -1,0 +1,69 @@
+"""Helpers that several test modules of the node share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus import Application, ConsensusNode
+from zlayer_consensus.storage import MemStateMachine
+
+from ..kits.node_cluster import NodeCluster
+
+OPERATIONS_WITH_TIMEOUT: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]] = {
+    "propose": lambda node, timeout: node.propose(["set", "key", 1], timeout=timeout),
+    "propose_with_index": lambda node, timeout: node.propose_with_index(["set", "key", 1], timeout=timeout),
+    "propose_many": lambda node, timeout: node.propose_many([["set", "key", 1]] * 3000, timeout=timeout),
+    "register_session": lambda node, timeout: node.register_session(timeout=timeout),
+    "read_state": lambda node, timeout: node.read_state(lambda machine: 1, timeout),
+    "ensure_linearizable": lambda node, timeout: node.ensure_linearizable(timeout),
+    "add_learner": lambda node, timeout: node.add_learner(9, "node9:7000", timeout=timeout),
+    "add_voter": lambda node, timeout: node.add_voter(9, "node9:7000", timeout=timeout),
+    "remove_voter": lambda node, timeout: node.remove_voter(3, timeout=timeout),
+    "remove_learner": lambda node, timeout: node.remove_learner(3, timeout=timeout),
+    "change_membership": lambda node, timeout: node.change_membership([1, 2], timeout=timeout),
+    "change_address": lambda node, timeout: node.change_address(3, "elsewhere:7000", timeout=timeout),
+    "transfer_leadership": lambda node, timeout: node.transfer_leadership(timeout=timeout),
+    "wait.metrics": lambda node, timeout: node.wait.metrics(lambda metrics: False, timeout),
+    "wait.applied_index_at_least": lambda node, timeout: node.wait.applied_index_at_least(1000, timeout),
+}
+
+
+class UpgradeTestCase(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.cluster = NodeCluster(self)
+
+    def install(self, application: Application) -> None:
+        """Let the nodes that are created from now on run this application."""
+        cluster = self.cluster
+        cluster.make_machine = lambda: MemStateMachine(application.make_machine())
+        cluster.types, cluster.version = application.types, application.version
+        cluster.application_name, cluster.command_version = application.name, application.command_version
+
+    def replace(self, node_id: int, application: Application, **settings: Any) -> ConsensusNode:
+        """Shut a node down, and start this application on its data."""
+        if node_id in self.cluster.nodes:
+            self.cluster.result(self.cluster.nodes[node_id].shutdown())
+            self.cluster.crash(node_id)
+        old: Any = next(node for node in reversed(self.cluster.dead) if node.node_id == node_id)
+        self.install(application)
+        log = self.cluster.logs[node_id].reopened()
+        node = self.cluster.make(node_id, log, old._store.reopened(application.make_machine()), **settings)
+        self.cluster.leader()
+        return node
+
+    def refusal(self, node_id: int, application: Application, kind: type[Exception]) -> Any:
+        """Start an application, and return why it stops: at once, or when it learns what is committed."""
+        try:
+            node = self.replace(node_id, application)
+        except kind as error:
+            return error
+        cause = self.cluster.result(node.when_stopped())
+        self.assertIsInstance(cause, kind)
+        return cause
+
+    def levels(self) -> set[str]:
+        return {str(node.membership.levels) for node in self.cluster.nodes.values()}
