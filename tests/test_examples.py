@@ -171,7 +171,7 @@ class SchedulerTests(SynchronousTestCase):
         self.cluster.make_machine = lambda: MemStateMachine(program.application.make_machine())
         self.machines: dict[int, Machine] = {}
         self.past: list[Machine] = []
-        self.cluster.begin(1, 2, 3)
+        self.cluster.bootstrap(1, 2, 3)
         for node_id in (1, 2, 3):
             self.start(node_id)
         self.addCleanup(self.end)
@@ -324,7 +324,7 @@ class SessionsTests(SynchronousTestCase):
     def test_visitors_do_not_notice_that_a_leader_dies(self) -> None:
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, self.program.change)
-        lead = cluster.begin(1, 2, 3)
+        lead = cluster.bootstrap(1, 2, 3)
         browsers: dict[int, Any] = {}
         for node_id, node in cluster.nodes.items():
             browsers[node_id] = StubTreq(self.program.guest_book(self.program.Sessions(node, cluster.clock)))

@@ -112,11 +112,11 @@ class Stories(TestCase):
 class InProcess(NodeTestCase):
     def test_proposal_of_five_megabytes(self) -> None:
         """It is refused by name and limit, and nothing has happened."""
-        before = self.lead.metrics().last
+        before = self.leader.metrics().last
         for node in self.cluster.nodes.values():
             error = self.cluster.error(node.propose(["set", "key", bytes(5_000_000)]), ProposalTooLarge)
             self.assertEqual(error.limit, 1544 << 10)
             self.assertGreater(error.size, 5_000_000)
             self.assertIn(str(1544 << 10), str(error))
         self.cluster.run(1.0)
-        self.assertEqual(self.lead.metrics().last, before)
+        self.assertEqual(self.leader.metrics().last, before)

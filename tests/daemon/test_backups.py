@@ -63,14 +63,14 @@ class ScheduledBackupTests(NodeTestCase):
         self.cluster.run(25.0, step=0.05)
         first = self.names()
         self.assertEqual((len(first), backups.last and backups.last.file), (1, first[0]))
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.run(150.0, step=0.05)
         self.assertEqual(len(self.names()), 2)
         self.assertNotIn(first[0], self.names())
         with open(os.path.join(self.directory, self.names()[-1]), "rb") as file:
             backup = BackupFile(file)
             backup.verify()
-        self.assertEqual(backup.end.last, astuple(self.lead.metrics().last))
+        self.assertEqual(backup.end.last, astuple(self.leader.metrics().last))
         self.assertEqual(os.stat(self.directory).st_mode & 0o077, 0)
 
     def test_members_share_a_directory(self) -> None:
@@ -89,22 +89,22 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertEqual((taken[0], len(taken)), (1, len(self.names())))
 
     def test_failures_are_shown_and_cost_no_old_backup(self) -> None:
-        backups = self.schedule(self.lead)
+        backups = self.schedule(self.leader)
         self.cluster.run(1.0)
         before = self.names()
-        plain = self.lead.backup
-        self.patch(self.lead, "backup", lambda: plain().addCallback(self.damaged))
+        plain = self.leader.backup
+        self.patch(self.leader, "backup", lambda: plain().addCallback(self.damaged))
         self.cluster.run(90.0, step=0.05)
         self.assertIn("part 0 of the snapshot is damaged", backups.problem)
         self.assertEqual(self.names(), before)
-        self.patch(self.lead, "backup", plain)
+        self.patch(self.leader, "backup", plain)
         self.cluster.run(41.0, step=0.05)
         self.assertEqual((backups.problem, len(self.names())), ("", 2))
 
     def test_a_clock_that_was_ahead(self) -> None:
         """What was taken then is older than its name says: it neither stands for the next backup, nor outlives it."""
         self.ahead = 1e9
-        backups = self.schedule(self.lead)
+        backups = self.schedule(self.leader)
         self.cluster.run(25.0, step=0.05)
         (wrong,) = self.names()
         self.ahead = 0.0
@@ -116,16 +116,16 @@ class ScheduledBackupTests(NodeTestCase):
 
     def test_it_leaves_the_node_its_space(self) -> None:
         """The directory is on the disk with the data, which would otherwise count as full."""
-        plain = self.lead.metrics
-        self.patch(self.lead, "metrics", lambda: replace(plain(), needed_bytes=1 << 60))
-        backups = self.schedule(self.lead)
+        plain = self.leader.metrics
+        self.patch(self.leader, "metrics", lambda: replace(plain(), needed_bytes=1 << 60))
+        backups = self.schedule(self.leader)
         self.cluster.run(25.0, step=0.05)
         self.assertIn("would fill the disk of the data directory", backups.problem)
         self.assertEqual(self.names(), [])
 
     def test_a_directory_that_does_not_answer(self) -> None:
         """The node can stop all the same."""
-        backups = self.schedule(self.lead)
+        backups = self.schedule(self.leader)
         self.patch(InlineExecutor, "run", lambda *_: Deferred())
         self.cluster.run(11.0)
         self.cluster.result(Deferred.fromCoroutine(backups.stop()))
@@ -134,7 +134,7 @@ class ScheduledBackupTests(NodeTestCase):
         """Let a call hang: it is reported, and the backup is finished when the call returns."""
         lines, plain, gate = log_lines(self), getattr(owner, method), Deferred[None]()
         patch = self.patch(owner, method, lambda *args: gate.addCallback(lambda _: plain(*args)))
-        backups = self.schedule(self.lead)
+        backups = self.schedule(self.leader)
         self.cluster.run(280.0, step=0.1)
         self.assertEqual(backups.problem, "")
         self.cluster.run(40.0, step=0.1)
@@ -149,16 +149,16 @@ class ScheduledBackupTests(NodeTestCase):
         self.hangs("its directory", InlineExecutor, "run")
 
     def test_a_snapshot_that_hangs_is_reported(self) -> None:
-        self.hangs("a snapshot", self.lead, "backup")
+        self.hangs("a snapshot", self.leader, "backup")
 
     def test_a_read_that_hangs_is_reported(self) -> None:
-        reader = self.cluster.result(self.lead.backup())
+        reader = self.cluster.result(self.leader.backup())
         reader.close()
         self.hangs("the disk with the snapshot", type(reader), "read")
 
     def test_a_directory_that_is_read_only(self) -> None:
         with mock.patch("os.mkdir", side_effect=OSError(errno.EROFS, "Read-only file system")):
-            self.assertIn("ReadWritePaths", self.schedule(self.lead).problem)
+            self.assertIn("ReadWritePaths", self.schedule(self.leader).problem)
 
     def damaged(self, reader: Any) -> Any:
         """Let a reader return other bytes than the snapshot has."""
@@ -168,7 +168,7 @@ class ScheduledBackupTests(NodeTestCase):
 
     def test_a_directory_whose_volume_is_missing(self) -> None:
         """It is not made on another disk."""
-        backups = self.schedule(self.lead, os.path.join(self.directory, "daily"))
+        backups = self.schedule(self.leader, os.path.join(self.directory, "daily"))
         self.cluster.run(1.0)
         self.assertIn("No such file or directory", backups.problem)
         self.assertFalse(os.path.exists(self.directory))

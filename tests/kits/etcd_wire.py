@@ -117,7 +117,7 @@ class EtcdCase(SynchronousTestCase):
         self.clients = Clients()
         self.cluster = cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(KeyValueMachine())
-        self.lead = cluster.begin(1, 2, 3)
+        self.lead = cluster.bootstrap(1, 2, 3)
         self.node = cluster.followers()[0]
         self.sites: dict[int, Any] = {}
         self.stores: dict[int, KeyValueService] = {}

@@ -175,7 +175,7 @@ class NodeCluster:
         self.result(node.start())
         return node
 
-    def begin(self, *ids: int) -> ConsensusNode:
+    def bootstrap(self, *ids: int) -> ConsensusNode:
         """Start and bootstrap nodes with these ids; return their leader."""
         members = [self.member(node_id) for node_id in ids]
         for node_id in ids:
@@ -341,7 +341,7 @@ class NodeTestCase(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = NodeCluster(self, **self.settings)
-        self.lead = self.cluster.begin(*self.ids)
+        self.leader = self.cluster.bootstrap(*self.ids)
 
     @property
     def follower(self) -> ConsensusNode:

@@ -102,7 +102,7 @@ class StoreTestCase(SynchronousTestCase):
         cluster.types = kv.TYPES
         cluster.step = 0.01
         self.clock = cluster.clock
-        self.leader = cluster.begin(1, 2, 3)
+        self.leader = cluster.bootstrap(1, 2, 3)
         cluster.run(0.5)
         self.home, self.away = cluster.followers()
         self.frozen: set[int] = set()

@@ -46,7 +46,7 @@ class NewClusterTests(SynchronousTestCase):
         return [self.cluster.make(node_id) for node_id in ids]
 
     def test_restore(self) -> None:
-        leader = self.cluster.begin(1, 2, 3)
+        leader = self.cluster.bootstrap(1, 2, 3)
         saved = self.put()
         backup = back_up(self.cluster, leader)
         lost = [self.put() for _ in range(3)]
@@ -60,7 +60,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual((event.kv.create_revision, event.kv.version), (saved, 2))
 
     def test_survivors_restored_twice_with_a_clock_that_goes_back(self) -> None:
-        self.cluster.begin(1, 2, 3, 4, 5)
+        self.cluster.bootstrap(1, 2, 3, 4, 5)
         self.put()
         self.cluster.settle()
         restore_survivors(self.cluster, 1, 2, time_ms=NOW_MS)
@@ -72,12 +72,12 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual((self.put(), node.machine.compacted_revision), (NOW_US + 3, NOW_US + 2))
 
     def test_a_clock_in_the_far_future(self) -> None:
-        restore(self.cluster, back_up(self.cluster, self.cluster.begin(1)), 1, time_ms=(1 << 63) - 1)
+        restore(self.cluster, back_up(self.cluster, self.cluster.bootstrap(1)), 1, time_ms=(1 << 63) - 1)
         self.start(1)
         self.assertTrue(NOW_US < self.put() < (1 << 53) - 10**14)
 
     def test_leases_continue_with_their_remaining_time(self) -> None:
-        leader = self.cluster.begin(1)
+        leader = self.cluster.bootstrap(1)
         self.execute(Put(b"lock", b"", lease=self.execute(Grant(20)).lease))
         self.cluster.run(10, step=0.1)
         self.put()

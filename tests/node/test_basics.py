@@ -33,74 +33,74 @@ DAY = 86_400.0
 
 class ProposeTests(NodeTestCase):
     def test_propose_returns_result_of_apply_and_replicates_command(self) -> None:
-        self.assertIsNone(self.cluster.result(self.lead.propose(["set", "a", 1])))
-        self.assertEqual(self.cluster.result(self.lead.propose(["set", "a", 2])), 1)
+        self.assertIsNone(self.cluster.result(self.leader.propose(["set", "a", 1])))
+        self.assertEqual(self.cluster.result(self.leader.propose(["set", "a", 2])), 1)
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"a": 2}] * 3)
 
     def test_propose_with_index_returns_log_index_and_result(self) -> None:
-        applied = self.cluster.result(self.lead.propose_with_index(["add", "n", 5]))
+        applied = self.cluster.result(self.leader.propose_with_index(["add", "n", 5]))
         self.assertIsInstance(applied, Applied)
         self.assertEqual(applied.result, 5)
-        self.assertEqual(applied.index, self.lead.metrics().last_applied)
+        self.assertEqual(applied.index, self.leader.metrics().last_applied)
 
     def test_proposals_from_one_caller_are_applied_in_order(self) -> None:
         """A caller can rely on the order without waiting for each result (H-88)."""
-        waiting = [self.lead.propose(["add", "n", 1]) for _ in range(500)]
+        waiting = [self.leader.propose(["add", "n", 1]) for _ in range(500)]
         self.assertEqual([self.cluster.result(each) for each in waiting], list(range(1, 501)))
 
     def test_propose_many_returns_errors_in_place_of_failed_results(self) -> None:
         requests = [["set", "a", 1], ["fail", "no"], ["add", "a", 1]]
-        first, failed, last = self.cluster.result(self.lead.propose_many(requests))
+        first, failed, last = self.cluster.result(self.leader.propose_many(requests))
         self.assertEqual((first, last), (None, 2))
         assert isinstance(failed, DomainError)
         self.assertEqual(failed.reason, "no")
 
     def test_domain_error_reaches_proposer_and_node_keeps_running(self) -> None:
         """The error keeps its reason, message and details (H-81)."""
-        error = self.cluster.error(self.lead.propose(["fail", "sold_out"]), DomainError)
+        error = self.cluster.error(self.leader.propose(["fail", "sold_out"]), DomainError)
         self.assertEqual((error.reason, error.message, error.details), ("sold_out", "as asked for", {"key": 1}))
-        self.assertIsNone(self.cluster.result(self.lead.propose(["set", "a", 1])))
+        self.assertIsNone(self.cluster.result(self.leader.propose(["set", "a", 1])))
 
     def test_apply_context_has_index_leader_time_and_elapsed_time(self) -> None:
         """The values come from the log entry, so they are the same on every node (H-80)."""
-        index, time_ms, before = self.cluster.result(self.lead.propose(["time"]))
-        self.assertEqual(index, self.lead.metrics().last_applied)
+        index, time_ms, before = self.cluster.result(self.leader.propose(["time"]))
+        self.assertEqual(index, self.leader.metrics().last_applied)
         self.assertLess(abs(time_ms / 1000 - START_OF_TIME - self.cluster.clock.seconds()), 0.1)
         self.cluster.wall_error = -100 * START_OF_TIME
         self.cluster.run(60.0, step=0.05)
-        _, time_ms, after = self.cluster.result(self.lead.propose(["time"]))
+        _, time_ms, after = self.cluster.result(self.leader.propose(["time"]))
         self.assertTrue(59_000 < after - before < 61_000, after - before)
         self.assertGreaterEqual(time_ms, 0)
 
     def test_follower_raises_not_leader_when_forwarding_is_disabled(self) -> None:
         """The error has the leader's peer address and client address (A-29)."""
         error = self.cluster.error(self.follower.propose(["add", "n", 2], forward=False), NotLeader)
-        lead = self.lead.node_id
-        self.assertEqual(error.leader_id, lead)
-        self.assertEqual(error.leader_address, f"node{lead}:7000")
-        self.assertEqual(error.leader_client_address, f"client{lead}:8000")
-        self.assertEqual(self.lead.machine.state, {})
+        leader = self.leader.node_id
+        self.assertEqual(error.leader_id, leader)
+        self.assertEqual(error.leader_address, f"node{leader}:7000")
+        self.assertEqual(error.leader_client_address, f"client{leader}:8000")
+        self.assertEqual(self.leader.machine.state, {})
 
     def test_oversized_proposal_is_refused(self) -> None:
         """The error has the size and the limit (A-28)."""
-        error = self.cluster.error(self.lead.propose(["set", "a", "x" * (5 << 20)]), ProposalTooLarge)
+        error = self.cluster.error(self.leader.propose(["set", "a", "x" * (5 << 20)]), ProposalTooLarge)
         self.assertEqual(error.limit, 1544 << 10)
         self.assertGreater(error.size, 5 << 20)
 
     def test_unencodable_command_is_refused_without_appending_an_entry(self) -> None:
-        last = self.lead.metrics().last
-        self.cluster.error(self.lead.propose(object()), ConversionError)
-        self.assertEqual(self.lead.metrics().last, last)
+        last = self.leader.metrics().last
+        self.cluster.error(self.leader.propose(object()), ConversionError)
+        self.assertEqual(self.leader.metrics().last, last)
 
     def test_invalid_session_arguments_are_refused(self) -> None:
         for arguments in ({"session": 1}, {"sequence": 1}, {"session": -1, "sequence": 1}, {"session": "1"}):
             with self.subTest(arguments):
-                waiting = self.lead.propose(["time"], **arguments)
+                waiting = self.leader.propose(["time"], **arguments)
                 self.cluster.error(waiting, ValueError)
 
     def test_proposals_that_exceed_one_batch_are_all_replicated(self) -> None:
-        waiting = [self.lead.propose(["set", str(n), "x" * 1000]) for n in range(5000)]
+        waiting = [self.leader.propose(["set", str(n), "x" * 1000]) for n in range(5000)]
         for each in waiting:
             self.cluster.result(each)
         self.cluster.settle()
@@ -112,24 +112,24 @@ class BoundedQueueTests(NodeTestCase):
 
     def test_proposals_beyond_queue_limit_are_refused_immediately(self) -> None:
         """The excess proposals fail with ``Overloaded``, and the accepted ones are applied (A-28)."""
-        waiting = [self.lead.propose(["add", "n", 1]) for _ in range(12)]
+        waiting = [self.leader.propose(["add", "n", 1]) for _ in range(12)]
         for late in waiting[10:]:
             error = self.failureResultOf(late, Overloaded).value
             self.assertEqual((error.queue, error.limit), ("proposals", 10))
         self.assertEqual([self.cluster.result(each) for each in waiting[:10]], list(range(1, 11)))
-        self.assertEqual(self.cluster.result(self.lead.propose(["add", "n", 1])), 11)
-        self.assertEqual(self.lead.metrics().pending_proposals, 0)
+        self.assertEqual(self.cluster.result(self.leader.propose(["add", "n", 1])), 11)
+        self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
     def test_reads_beyond_queue_limit_are_refused_immediately(self) -> None:
-        waiting = [self.lead.read_state(lambda state: len(state)) for _ in range(6)]
+        waiting = [self.leader.read_state(lambda state: len(state)) for _ in range(6)]
         self.failureResultOf(waiting[5], Overloaded)
         self.assertEqual([self.cluster.result(each) for each in waiting[:5]], [0] * 5)
-        self.assertEqual(self.lead.metrics().pending_reads, 0)
+        self.assertEqual(self.leader.metrics().pending_reads, 0)
 
     def test_proposals_beyond_byte_limit_are_refused_immediately(self) -> None:
         cluster = NodeCluster(self, max_pending_bytes=2000, max_proposal_bytes=1500)
-        lead = cluster.begin(1)
-        first, second = (lead.propose(["set", "a", "x" * 1200]) for _ in range(2))
+        leader = cluster.bootstrap(1)
+        first, second = (leader.propose(["set", "a", "x" * 1200]) for _ in range(2))
         self.failureResultOf(second, Overloaded)
         cluster.result(first)
 
@@ -141,14 +141,14 @@ class ReadTests(NodeTestCase):
     def test_reads_on_every_node_see_acknowledged_writes(self) -> None:
         """A follower gets its read index from the leader (H-73, H-75)."""
         for n in range(20):
-            self.cluster.result(self.lead.propose(["set", "n", n]))
+            self.cluster.result(self.leader.propose(["set", "n", n]))
             for node in self.cluster.nodes.values():
                 self.assertEqual(self.cluster.result(node.read_state(self.read)), {"n": n})
 
     def test_new_leader_reads_what_previous_leader_committed(self) -> None:
         """A new leader applies the first entry of its term before it serves a read (J-48)."""
-        self.cluster.result(self.lead.propose(["set", "n", 1]))
-        old = self.lead.node_id
+        self.cluster.result(self.leader.propose(["set", "n", 1]))
+        old = self.leader.node_id
         self.cluster.crash(old)
         new = self.cluster.leader([node_id for node_id in self.ids if node_id != old])
         read = new.read_state(lambda state: (dict(state), new.metrics().last_applied))
@@ -158,7 +158,7 @@ class ReadTests(NodeTestCase):
         self.assertEqual(applied, position - 1)
 
     def test_ensure_linearizable_waits_until_read_index_is_applied(self) -> None:
-        applied = self.cluster.result(self.lead.propose_with_index(["set", "n", 1]))
+        applied = self.cluster.result(self.leader.propose_with_index(["set", "n", 1]))
         for node in self.cluster.nodes.values():
             index = self.cluster.result(node.ensure_linearizable())
             self.assertGreaterEqual(index, applied.index)
@@ -166,11 +166,11 @@ class ReadTests(NodeTestCase):
 
     def test_follower_read_raises_not_leader_when_forwarding_is_disabled(self) -> None:
         error = self.cluster.error(self.follower.read_state(self.read, forward=False), NotLeader)
-        self.assertEqual(error.leader_id, self.lead.node_id)
+        self.assertEqual(error.leader_id, self.leader.node_id)
         self.cluster.error(self.follower.ensure_linearizable(forward=False), NotLeader)
 
     def test_stale_read_returns_immediately(self) -> None:
-        self.cluster.result(self.lead.propose(["set", "n", 1]))
+        self.cluster.result(self.leader.propose(["set", "n", 1]))
         self.cluster.settle()
         waiting = self.follower.read_state(self.read, linearizable=False)
         self.assertEqual(self.successResultOf(waiting), {"n": 1})
@@ -179,18 +179,18 @@ class ReadTests(NodeTestCase):
         def broken(_machine: Any) -> None:
             raise ZeroDivisionError
 
-        self.cluster.error(self.lead.read_state(broken), ZeroDivisionError)
-        self.cluster.result(self.lead.propose(["set", "n", 1]))
+        self.cluster.error(self.leader.read_state(broken), ZeroDivisionError)
+        self.cluster.result(self.leader.propose(["set", "n", 1]))
 
     def test_read_result_that_cannot_be_copied_is_refused_with_a_hint(self) -> None:
         """A view of a dict, for example, would change with the state."""
-        error = self.cluster.error(self.lead.read_state(lambda state: state.items()), TypeError)
+        error = self.cluster.error(self.leader.read_state(lambda state: state.items()), TypeError)
         self.assertIn("dict_items cannot be copied", str(error))
         self.assertIn("return a list", str(error))
 
     def test_deposed_leader_does_not_serve_stale_reads(self) -> None:
         """An isolated leader must not respond from its outdated state (H-71, J-53)."""
-        old = self.lead
+        old = self.leader
         self.cluster.isolate(old)
         waiting = old.read_state(self.read, timeout=10.0)
         here_only = old.read_state(self.read, timeout=10.0, forward=False)
@@ -207,17 +207,17 @@ class ReadTests(NodeTestCase):
     def test_read_without_quorum_fails_at_its_deadline(self) -> None:
         """The read ends even though no peer responds (J-47)."""
         self.cluster.network.partition(*[[self.cluster.address(node_id)] for node_id in self.ids])
-        waiting = self.lead.read_state(self.read, timeout=0.3)
+        waiting = self.leader.read_state(self.read, timeout=0.3)
         error = self.cluster.error(waiting, DeadlineExceeded, seconds=0.4)
         self.assertEqual((error.operation, error.seconds), ("read", 0.3))
 
     def test_cancelled_read_does_not_call_its_function(self) -> None:
         calls: list[Any] = []
-        waiting = self.lead.read_state(calls.append)
+        waiting = self.leader.read_state(calls.append)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
         self.cluster.run(1.0)
-        self.assertEqual((calls, self.lead.metrics().pending_reads), ([], 0))
+        self.assertEqual((calls, self.leader.metrics().pending_reads), ([], 0))
 
 
 class ElectionTests(NodeTestCase):
@@ -234,7 +234,7 @@ class ElectionTests(NodeTestCase):
             raise ZeroDivisionError
 
         end = node.on_role_change(broken)
-        self.cluster.result(self.lead.transfer_leadership(node.node_id))
+        self.cluster.result(self.leader.transfer_leadership(node.node_id))
         self.cluster.until(lambda: node.is_leader)
         self.assertEqual(leaders[-1], node.node_id)
         self.assertEqual((roles[-1], gone), ("leader", []))
@@ -246,30 +246,30 @@ class ElectionTests(NodeTestCase):
         node = self.follower
         self.cluster.run(3.0)
         term = node.metrics().term
-        self.cluster.crash(self.lead.node_id)
+        self.cluster.crash(self.leader.node_id)
         self.cluster.run(1.6)  # long enough for the followers to grant votes again
         self.cluster.result(node.trigger("elect"))
         self.cluster.until(lambda: self.cluster.leader().metrics().term > term)
 
     def test_trigger_heartbeat_contacts_followers_immediately(self) -> None:
         self.cluster.run(1.0)
-        self.cluster.until(lambda: not any(p.responded_within(0.1) for p in self.lead.metrics().replication.values()))
-        self.cluster.result(self.lead.trigger("heartbeat"))
+        self.cluster.until(lambda: not any(p.responded_within(0.1) for p in self.leader.metrics().replication.values()))
+        self.cluster.result(self.leader.trigger("heartbeat"))
         self.cluster.run(0.02, step=0.005)
-        self.assertTrue(all(p.responded_within(0.03) for p in self.lead.metrics().replication.values()))
+        self.assertTrue(all(p.responded_within(0.03) for p in self.leader.metrics().replication.values()))
         with self.assertRaises(ValueError):
-            _ = self.lead.trigger("nonsense")
+            _ = self.leader.trigger("nonsense")
 
     def test_properties_report_members_and_leader(self) -> None:
         for node in self.cluster.nodes.values():
             self.assertEqual(node.voter_ids, {1, 2, 3})
             self.assertEqual(node.learner_ids, frozenset())
-            self.assertEqual(node.leader_id, self.lead.node_id)
+            self.assertEqual(node.leader_id, self.leader.node_id)
             leader = node.leader_member()
             assert leader is not None
-            self.assertEqual(leader.peer_address, self.lead.address)
-        self.assertEqual(self.lead.metrics().replication.keys(), {1, 2, 3} - {self.lead.node_id})
-        self.assertTrue(self.lead.metrics().recovered)
+            self.assertEqual(leader.peer_address, self.leader.address)
+        self.assertEqual(self.leader.metrics().replication.keys(), {1, 2, 3} - {self.leader.node_id})
+        self.assertTrue(self.leader.metrics().recovered)
         self.assertEqual(self.follower.metrics().replication, {})
 
 
@@ -309,12 +309,12 @@ class ServiceTests(SynchronousTestCase):
 class ClockTests(NodeTestCase):
     def test_wall_clock_jumps_affect_neither_leader_nor_elapsed_time(self) -> None:
         """The wall clock jumps a day ahead and a day back, while writes and reads keep working (H-14)."""
-        term = self.lead.metrics().term
+        term = self.leader.metrics().term
         times, elapsed = [], []
         for jump in (0.0, DAY, -DAY, 0.0):
             self.cluster.wall_error = jump
             self.cluster.run(10.0)
-            _, time_ms, elapsed_ms = self.cluster.result(self.lead.propose(["time"]))
+            _, time_ms, elapsed_ms = self.cluster.result(self.leader.propose(["time"]))
             times.append(time_ms)
             elapsed.append(elapsed_ms)
             self.assertEqual(self.cluster.result(self.follower.read_state(lambda state: len(state))), 0)
@@ -322,20 +322,20 @@ class ClockTests(NodeTestCase):
         self.assertLessEqual(times[2] - times[0], -DAY * 1000 + 60_000)
         passed = [later - earlier for earlier, later in pairwise(elapsed)]
         self.assertEqual([10, 10, 10], [round(each / 1000) for each in passed])
-        self.assertEqual((self.cluster.leader(), self.lead.metrics().term), (self.lead, term))
+        self.assertEqual((self.cluster.leader(), self.leader.metrics().term), (self.leader, term))
 
     def test_elapsed_time_does_not_jump_ahead_after_restart_and_transfer(self) -> None:
         """A jump would make leases expire early."""
-        cluster, node_id = self.cluster, self.lead.node_id
+        cluster, node_id = self.cluster, self.leader.node_id
         cluster.run(120.0, step=0.1)
         cluster.crash(node_id)
         restarted = cluster.make(node_id)
         cluster.result(cluster.leader().transfer_leadership(node_id))
-        began = cluster.clock.seconds()
+        started = cluster.clock.seconds()
         granted_ms = cluster.result(restarted.propose(["time"]))[2]
         cluster.result(restarted.transfer_leadership())
         now_ms = cluster.result(cluster.leader().propose(["time"]))[2]
-        self.assertLessEqual(now_ms - granted_ms, (cluster.clock.seconds() - began) * 1000 + 1)
+        self.assertLessEqual(now_ms - granted_ms, (cluster.clock.seconds() - started) * 1000 + 1)
 
     def test_elapsed_time_does_not_come_from_wall_clock_of_reactor(self) -> None:
         wall = Clock()

@@ -47,7 +47,7 @@ class ChainCluster(DiskCluster):
     def __init__(self, test: SynchronousTestCase, *ids: int, **settings: Any) -> None:
         super().__init__(test, application=lambda: ({}, chain), **settings)
         self.log_settings["tail_bytes"] = 0
-        self.begin(*ids)
+        self.bootstrap(*ids)
 
     def propose(self, commands: list[str]) -> None:
         for command in commands:
@@ -112,7 +112,7 @@ class PowerFailureTests(SynchronousTestCase):
     def test_cluster_keeps_terms_and_data_when_all_nodes_lose_power(self) -> None:
         """No node may forget its term or an acknowledged command (J-01, J-80)."""
         cluster = DiskCluster(self, snapshot_logs_since_last=50, max_in_snapshot_log_to_keep=5)
-        cluster.begin(*IDS)
+        cluster.bootstrap(*IDS)
         for _ in range(3):
             cluster.result(cluster.leader().propose_many([["add", "n", 1]] * 70))
             terms = {node_id: node.metrics().term for node_id, node in cluster.nodes.items()}
@@ -126,17 +126,17 @@ class DamageTests(SynchronousTestCase):
     def test_leader_stops_if_it_cannot_read_an_old_entry(self) -> None:
         """It sends nothing based on the failed read, and the other nodes continue with all data (J-27, S-13)."""
         cluster = ChainCluster(self, *IDS, _log_cache_bytes=0, snapshot_policy="never")
-        lead = cluster.leader()
+        leader = cluster.leader()
         behind = cluster.followers()[0]
         cluster.isolate(behind)
         cluster.propose(numbered(1, 40))
         known = behind.metrics().last
-        stopped = lead.when_stopped()
-        cluster.disks[lead.node_id].fail("read")
+        stopped = leader.when_stopped()
+        cluster.disks[leader.node_id].fail("read")
         cluster.network.heal()
         self.assertIsInstance(cluster.result(stopped), StorageFailed)
         self.assertEqual(behind.metrics().last, known)
-        del cluster.nodes[lead.node_id]
+        del cluster.nodes[leader.node_id]
         cluster.propose(["one more"])
         cluster.settle()
         self.assertEqual(cluster.states(), [chained([*numbered(1, 40), "one more"])] * 2)
@@ -159,14 +159,14 @@ class DamageTests(SynchronousTestCase):
         self.assertEqual([disk.read(each, 0, disk.size(each)) for each in wal], before)
         damaged = cluster.nodes.pop(victim)
         cluster.dead.append(damaged)
-        lead = cluster.leader()
-        term = lead.metrics().term
-        last = lead.metrics().last
+        leader = cluster.leader()
+        term = leader.metrics().term
+        last = leader.metrics().last
         vote = VoteRequest(term + 1, LogId(last.term, last.index), 1, False, True)
-        self.failureResultOf(damaged.handle(envelope_from(lead, damaged), vote), NodeStopped)
+        self.failureResultOf(damaged.handle(envelope_from(leader, damaged), vote), NodeStopped)
         cluster.run(10.0)
         cluster.propose(numbered(41, 50))
-        self.assertEqual((cluster.leader(), lead.metrics().term), (lead, term))
+        self.assertEqual((cluster.leader(), leader.metrics().term), (leader, term))
         cluster.settle()
         self.assertEqual(cluster.states(), [chained(numbered(1, 50))] * 2)
 
@@ -215,7 +215,7 @@ class RestoredBackupTests(SynchronousTestCase):
         """The leader notices that the node lacks entries that it had acknowledged, and reports that (S-23)."""
         cluster = ChainCluster(self, *IDS)
         cluster.propose(numbered(1, 10))
-        lead = cluster.leader()
+        leader = cluster.leader()
         restored, other = (node.node_id for node in cluster.followers())
         cluster.settle()
         backup = cluster.disks[restored].crash("all")
@@ -225,13 +225,13 @@ class RestoredBackupTests(SynchronousTestCase):
         cluster.power_failure(restored)
         cluster.disks[restored] = backup
         again = cluster.make(restored)
-        cluster.until(lambda: lead.metrics().replication[restored].alarmed)
-        cluster.until(lambda: again.metrics().last == lead.metrics().last)
-        self.assertFalse(lead.metrics().replication[other].alarmed)
+        cluster.until(lambda: leader.metrics().replication[restored].alarmed)
+        cluster.until(lambda: again.metrics().last == leader.metrics().last)
+        self.assertFalse(leader.metrics().replication[other].alarmed)
         cluster.power_failure(other)
-        commit = lead.metrics().commit_index
-        cluster.error(lead.propose("counted?", timeout=1.0), OutcomeUnknown)
-        self.assertEqual(lead.metrics().commit_index, commit)
+        commit = leader.metrics().commit_index
+        cluster.error(leader.propose("counted?", timeout=1.0), OutcomeUnknown)
+        self.assertEqual(leader.metrics().commit_index, commit)
         cluster.make(other)
         cluster.leader()
         cluster.settle()
@@ -271,7 +271,7 @@ class SnapshotPositionTests(SynchronousTestCase):
         for n in range(1, 9):  # The cached results precede the counters in the snapshot.
             cluster.result(node.propose(["set", "big", "x" * 60_000], session=session, sequence=n))
         cluster.result(node.propose_many([["add", key, 1] for key in keys]))
-        began = node.metrics().last_applied
+        snapshot_index = node.metrics().last_applied
         taking = node.trigger("snapshot")
         for _ in range(5):
             cluster.result(node.propose_many([["add", key, 1] for key in keys]))
@@ -280,9 +280,11 @@ class SnapshotPositionTests(SynchronousTestCase):
         self.assertEqual(application.closed, 1)
         snapshot = node.metrics().snapshot
         assert snapshot is not None
-        self.assertEqual((snapshot.index, node.metrics().last_applied), (began, began + 5 * len(keys)))
+        self.assertEqual(
+            (snapshot.index, node.metrics().last_applied), (snapshot_index, snapshot_index + 5 * len(keys))
+        )
         cluster.result(node.trigger("purge"))
-        self.assertEqual(node.metrics().purged, began)
+        self.assertEqual(node.metrics().purged, snapshot_index)
         cluster.stop(1)
         again = cluster.make(1, machine=machine(ChunkedMachine()))
         cluster.leader()
@@ -307,13 +309,13 @@ class RestartTests(SynchronousTestCase):
 
     def run_and_stop_node(self) -> None:
         """Run node 1 until its policy has triggered a snapshot, and stop it."""
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(60)]))
         self.cluster.stop(1)
 
     def test_restart_restores_state_sessions_and_identity(self) -> None:
         """They are rebuilt from the newest snapshot and the log entries after it (H-68, J-91)."""
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         session = self.cluster.result(node.register_session())
         self.cluster.result(node.propose(["add", "n", 1], session=session, sequence=1))
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(130)]))
@@ -330,10 +332,10 @@ class RestartTests(SynchronousTestCase):
 
     def test_follower_recovers_installed_snapshot_after_power_failure(self) -> None:
         """The snapshot and the log must agree after the restart (H-66)."""
-        lead = self.cluster.begin(*IDS)
+        leader = self.cluster.bootstrap(*IDS)
         node = self.cluster.followers()[0]
         self.cluster.isolate(node)
-        self.cluster.result(lead.propose_many([["set", str(n), "x" * 50] for n in range(200)]))
+        self.cluster.result(leader.propose_many([["set", str(n), "x" * 50] for n in range(200)]))
         self.cluster.network.heal()
         self.cluster.until(lambda: node.metrics().last_applied == self.cluster.leader().metrics().last_applied)
         self.cluster.power_failure(node.node_id)
@@ -380,7 +382,7 @@ class RestartTests(SynchronousTestCase):
         """The node crashed after receiving the snapshot but before resetting the log. Term and vote stay safe (S-17,
         H-66).
         """
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(20)]))
         membership = node.membership
         self.cluster.result(node.trigger("snapshot"))
@@ -410,7 +412,7 @@ class RestartTests(SynchronousTestCase):
 
     def test_disk_failure_during_snapshot_stops_node(self) -> None:
         """``when_stopped`` reports the storage error as the cause (S-12)."""
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         stopped = node.when_stopped()
         self.cluster.result(node.propose(["time"]))
         self.cluster.disks[1].fail("rename")
@@ -420,7 +422,7 @@ class RestartTests(SynchronousTestCase):
 
     def test_full_disk_fails_snapshot_but_does_not_stop_node(self) -> None:
         """The snapshot is abandoned with an error, and succeeds once there is space again (S-11)."""
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         self.cluster.result(node.propose(["set", "a", 1]))
         for full in ("create", "write", "sync", "rename"):
             with self.subTest(full):

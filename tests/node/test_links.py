@@ -25,45 +25,45 @@ def drop_large(cluster: NodeCluster, node: ConsensusNode, max_bytes: int = 1400)
 class LargeRequestTests(NodeTestCase):
     def test_leader_that_cannot_replicate_logs_error_and_steps_down(self) -> None:
         cluster, lines = self.cluster, log_lines(self)
-        drop_large(cluster, self.lead)
-        cluster.error(self.lead.propose(LARGE), OutcomeUnknown)
-        self.assertIn("writes do not commit", self.lead.metrics().not_ready)
+        drop_large(cluster, self.leader)
+        cluster.error(self.leader.propose(LARGE), OutcomeUnknown)
+        self.assertIn("writes do not commit", self.leader.metrics().not_ready)
         self.assertTrue([line for line in lines if line.startswith("error") and "writes do not commit" in line])
-        cluster.until(lambda: not self.lead.is_leader, seconds=5.0)
+        cluster.until(lambda: not self.leader.is_leader, seconds=5.0)
         self.assertIn("its entries do not reach them", lines[-1] + lines[-2])
         other = cluster.leader()
-        self.assertIsNot(other, self.lead)
+        self.assertIsNot(other, self.leader)
         cluster.result(other.propose(LARGE))
 
     def test_link_problems_mention_quic_only_if_it_is_used(self) -> None:
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
-        drop_large(cluster, self.lead)
-        _ = self.lead.propose(LARGE).addErrback(lambda _: None)
+        drop_large(cluster, self.leader)
+        _ = self.leader.propose(LARGE).addErrback(lambda _: None)
         cluster.run(30.0, step=0.05)
         for transport in ("stream", "quic"):
-            self.patch(parts(self.lead).peers, "transport", lambda _, transport=transport: transport)
-            named = {each.kind: "QUIC" in each.text for each in self.lead.metrics().problems}
+            self.patch(parts(self.leader).peers, "transport", lambda _, transport=transport: transport)
+            named = {each.kind: "QUIC" in each.text for each in self.leader.metrics().problems}
             self.assertEqual([named["no_commits"], named["link_failing"]], [transport == "quic"] * 2)
 
     def test_leader_with_failing_links_stays_if_others_lack_a_majority(self) -> None:
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
-        drop_large(cluster, self.lead)
-        _ = self.lead.propose(LARGE).addErrback(lambda _: None)
-        term = self.lead.metrics().term
+        drop_large(cluster, self.leader)
+        _ = self.leader.propose(LARGE).addErrback(lambda _: None)
+        term = self.leader.metrics().term
         cluster.run(60.0, step=0.05)
-        metrics = self.lead.metrics()
+        metrics = self.leader.metrics()
         self.assertEqual((metrics.role, metrics.term, metrics.ready), ("leader", term, False))
         self.assertEqual(
-            list(problems_of(self.lead, "link_failing")), [f"sending entries to node {self.follower.node_id}"]
+            list(problems_of(self.leader, "link_failing")), [f"sending entries to node {self.follower.node_id}"]
         )
-        drop_large(cluster, self.lead, 0)
-        cluster.until(lambda: self.lead.metrics().ready and not problems_of(self.lead, "link_failing"))
+        drop_large(cluster, self.leader, 0)
+        cluster.until(lambda: self.leader.metrics().ready and not problems_of(self.leader, "link_failing"))
 
     def test_batches_shrink_until_they_fit_through_the_link(self) -> None:
-        drop_large(self.cluster, self.lead, 20_000)
-        results = self.cluster.result(self.lead.propose_many([LARGE] * 10, timeout=60))
+        drop_large(self.cluster, self.leader, 20_000)
+        results = self.cluster.result(self.leader.propose_many([LARGE] * 10, timeout=60))
         self.assertEqual(results, [None] + [LARGE[2]] * 9)
 
     def test_follower_reports_that_it_cannot_forward_writes(self) -> None:
@@ -73,7 +73,7 @@ class LargeRequestTests(NodeTestCase):
             cluster.error(node.propose(LARGE), OutcomeUnknown)
             cluster.run(1.0)
         cluster.run(1.0)
-        task = f"forwarding writes to node {self.lead.node_id}"
+        task = f"forwarding writes to node {self.leader.node_id}"
         self.assertEqual(list(problems_of(node, "link_failing")), [task])
         self.assertTrue([line for line in lines if line.startswith("error") and task in line])
         cluster.result(node.propose(["add", "n", 1]))
@@ -82,9 +82,9 @@ class LargeRequestTests(NodeTestCase):
     def test_unreachable_member_is_not_reported_as_failing_link(self) -> None:
         self.cluster.isolate(self.follower)
         for _ in range(30):
-            self.cluster.result(self.lead.propose(LARGE))
+            self.cluster.result(self.leader.propose(LARGE))
             self.cluster.run(1.0, step=0.05)
-        self.assertEqual(problems_of(self.lead, "link_failing"), {})
+        self.assertEqual(problems_of(self.leader, "link_failing"), {})
 
     def test_check_writes_fails_on_member_that_large_entries_do_not_reach(self) -> None:
         cluster = self.cluster
@@ -92,7 +92,7 @@ class LargeRequestTests(NodeTestCase):
         checks: list[Deferred[Any]] = [node.check_writes() for node in cluster.nodes.values()]
         self.assertEqual(len({cluster.result(each) for each in checks}), 3)
         self.assertEqual(cluster.states(), [{}] * 3)
-        cluster.network.link(self.lead.address, broken.address).max_bytes = 9000
+        cluster.network.link(self.leader.address, broken.address).max_bytes = 9000
         cluster.result(other.check_writes())
         self.assertIn("receiving the committed entry", str(cluster.error(broken.check_writes())))
 
@@ -102,13 +102,13 @@ class LongLinkTests(SynchronousTestCase):
         for profile, warnings in (("lan", 2), ("wan", 0)):
             cluster, lines = NodeCluster(self, profile=profile), log_lines(self)
             cluster.network.default.delay = (0.15, 0.15)
-            leader = cluster.begin(1, 2, 3)
+            leader = cluster.bootstrap(1, 2, 3)
             cluster.run(30.0, step=0.05)
             self.assertEqual(len([line for line in lines if 'set profile = "wan"' in line]), warnings)
             self.assertEqual(len(problems_of(leader, "link_slow")), warnings)
 
     def test_wan_profile_lengthens_proposal_timeout(self) -> None:
         cluster = NodeCluster(self, profile="wan")
-        leader = cluster.begin(1, 2, 3)
+        leader = cluster.bootstrap(1, 2, 3)
         cluster.isolate(leader)
         self.assertIn("within 20 s", str(cluster.error(leader.propose(LARGE), OutcomeUnknown)))

@@ -25,8 +25,8 @@ class NewClusterTests(SynchronousTestCase):
         self.machine: type[ChunkedMachine] = Notified
         self.cluster = DiskCluster(self, application=lambda: (self.machine(),))
 
-    def begin(self, *ids: int) -> ConsensusNode:
-        leader = self.cluster.begin(*ids)
+    def start_cluster(self, *ids: int) -> ConsensusNode:
+        leader = self.cluster.bootstrap(*ids)
         self.cluster.result(leader.propose(["set", "a", 1]))
         self.cluster.settle()
         return leader
@@ -36,7 +36,7 @@ class NewClusterTests(SynchronousTestCase):
 
     def test_each_node_is_notified_once_after_restore(self) -> None:
         """The notification precedes the first stale read, needs no leader, and is not repeated after a restart."""
-        restore(self.cluster, back_up(self.cluster, self.begin(1, 2, 3)), 1, 2, 3, time_ms=77)
+        restore(self.cluster, back_up(self.cluster, self.start_cluster(1, 2, 3)), 1, 2, 3, time_ms=77)
         expected = {"a": 1, "starts": [77]}
         for node_id in (1, 2, 3):
             self.assertEqual(self.state(self.cluster.make(node_id), linearizable=False), expected)
@@ -46,7 +46,7 @@ class NewClusterTests(SynchronousTestCase):
             self.assertEqual(self.state(node), expected)
 
     def test_each_restore_from_survivors_notifies_again(self) -> None:
-        self.begin(1, 2, 3, 4, 5)
+        self.start_cluster(1, 2, 3, 4, 5)
         restore_survivors(self.cluster, 1, 2, time_ms=77)
         for node in [self.cluster.make(node_id) for node_id in (1, 2)]:
             self.assertEqual(self.state(node), {"a": 1, "starts": [77]})
@@ -54,7 +54,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(self.state(self.cluster.make(2)), {"a": 1, "starts": [77, 55]})
 
     def test_subscribers_are_notified_that_the_state_was_replaced(self) -> None:
-        index = self.begin(1, 2, 3).metrics().last.index
+        index = self.start_cluster(1, 2, 3).metrics().last.index
         restore_survivors(self.cluster, 1, time_ms=77)
         changes: list[Any] = []
         start = ConsensusNode.start
@@ -69,14 +69,14 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(changes[-1], SnapshotRestored(index + 1))
 
     def test_ordinary_no_op_entry_does_not_notify(self) -> None:
-        leader = self.begin(1, 2, 3)
+        leader = self.start_cluster(1, 2, 3)
         self.cluster.result(leader.check_writes())
         self.assertEqual(self.state(leader), {"a": 1})
 
     def test_node_with_older_toolkit_refuses_to_start_after_restore(self) -> None:
         """It would ignore the entry, and its state would differ from that of newer members."""
         self.patch(_upgrades, "TOOLKIT_LEVEL", 1)
-        backup = back_up(self.cluster, self.begin(1, 2, 3))
+        backup = back_up(self.cluster, self.start_cluster(1, 2, 3))
         restore_survivors(self.cluster, 1, time_ms=77)
         self.assertRaises(VersionTooOld, self.cluster.make, 1)
         restore(self.cluster, backup, 1, time_ms=77)
@@ -88,7 +88,7 @@ class NewClusterTests(SynchronousTestCase):
             def on_new_cluster(self, context: ApplyContext) -> None:
                 raise KeyError("a bug")
 
-        restore(self.cluster, back_up(self.cluster, self.begin(1)), 1, time_ms=77)
+        restore(self.cluster, back_up(self.cluster, self.start_cluster(1)), 1, time_ms=77)
         self.machine = Broken
         error = self.cluster.result(self.cluster.make(1).when_stopped())
         self.assertIsInstance(error, ApplyFailed)

@@ -25,8 +25,8 @@ class RegistryTests(NodeTestCase):
         self.cluster.run(5.0)
         self.lines = log_lines(self)
         self.found: list[Found] = []
-        self.lead.add_check(self.check)
-        self.node = f"node {self.lead.node_id}"
+        self.leader.add_check(self.check)
+        self.node = f"node {self.leader.node_id}"
 
     def check(self, _status: Status) -> Iterator[Found]:
         yield from self.found
@@ -39,10 +39,10 @@ class RegistryTests(NodeTestCase):
     def test_problem_is_in_the_status_and_logged_when_it_begins_and_ends(self) -> None:
         self.found.append(Found(LEAK, "has a\nleak"))
         expected = Problem("leak", "error", "has a leak", "It gets wet.", "call a plumber", "", 6)
-        self.assertEqual(self.lead.metrics().problems, (expected,))
+        self.assertEqual(self.leader.metrics().problems, (expected,))
         self.cluster.run(3.0)
         self.found.clear()
-        self.assertEqual(self.lead.metrics().problems, ())
+        self.assertEqual(self.leader.metrics().problems, ())
         self.cluster.run(3.0)
         self.assertEqual(
             self.lines,
@@ -56,14 +56,14 @@ class RegistryTests(NodeTestCase):
         lines = [f"warn {self.node} drips. What to do: wait", f"info {self.node} is dry at the tap"]
         for seconds, expected in ((5.0, []), (15.0, lines)):
             self.found.append(Found(DRIP, "drips", "the tap"))
-            self.assertEqual([each.severity for each in self.lead.metrics().problems], ["warning"])
+            self.assertEqual([each.severity for each in self.leader.metrics().problems], ["warning"])
             self.cluster.run(seconds)
             self.found.clear()
             self.cluster.run(2.0)
             self.assertEqual(self.lines, expected)
 
     def test_first_exception_is_logged_even_if_task_already_has_a_problem(self) -> None:
-        tasks = self.lead._lifecycle.background_tasks
+        tasks = self.leader._lifecycle.background_tasks
         tasks.report("counting", "the file is empty")
         for _ in range(2):
             tasks.failed("counting", Failure(KeyError("defect")))
@@ -86,8 +86,8 @@ class CheckTests(NodeTestCase):
     """The leader's checks are given a status with one field changed."""
 
     def kinds(self, **fields: Any) -> list[str]:
-        self.cluster.until(lambda: self.lead.metrics().ready)
-        found = self.lead._lifecycle.problems.find(replace(self.lead.metrics(), **fields))
+        self.cluster.until(lambda: self.leader.metrics().ready)
+        found = self.leader._lifecycle.problems.find(replace(self.leader.metrics(), **fields))
         return [each.kind.name for each in found]
 
     def test_disk_is_low_below_twice_the_needed_space(self) -> None:

@@ -44,7 +44,7 @@ class SliceTests(SynchronousTestCase):
                 cluster = NodeCluster(self)
                 turns = Turns(cluster.clock, seconds, count)
                 cluster.make_machine = lambda turns=turns: MemStateMachine({}, turns.work)  # type: ignore[misc]
-                waiting = cluster.begin(1).propose_many([bytes(size)] * count)
+                waiting = cluster.bootstrap(1).propose_many([bytes(size)] * count)
                 turns.turn()
                 cluster.result(waiting)
                 self.assertEqual(turns.done.total(), count)
@@ -53,7 +53,7 @@ class SliceTests(SynchronousTestCase):
     def test_log_is_read_once_for_many_slices(self) -> None:
         """At startup the entries may not be cached. Slow commands must not cause a read for each slice."""
         cluster = NodeCluster(self, _log_cache_bytes=0, digest_interval=0)
-        cluster.result(cluster.begin(1).propose_many([None] * 100))
+        cluster.result(cluster.bootstrap(1).propose_many([None] * 100))
         cluster.crash(1)
         turns = Turns(cluster.clock, 0.01, 100)
         read, reads = MemLogStore.read, []
@@ -69,9 +69,9 @@ class SliceTests(SynchronousTestCase):
 
     def test_many_reads_do_not_block_reactor(self) -> None:
         cluster = NodeCluster(self)
-        lead = cluster.begin(1)
+        leader = cluster.bootstrap(1)
         turns = Turns(cluster.clock, 0.004, 50)
-        waiting = [lead.read_state(turns.work) for _ in range(50)]
+        waiting = [leader.read_state(turns.work) for _ in range(50)]
         turns.turn()
         for each in waiting:
             cluster.result(each)
@@ -96,12 +96,12 @@ class SliceTests(SynchronousTestCase):
 
         lagging = 0
         cluster.make_machine = make_machine
-        lead = cluster.begin(1, 2, 3)
-        lagging = next(node_id for node_id, node in cluster.nodes.items() if node is not lead)
-        commands, path = applied[lagging - 1], (lead.address, cluster.address(lagging))
+        leader = cluster.bootstrap(1, 2, 3)
+        lagging = next(node_id for node_id, node in cluster.nodes.items() if node is not leader)
+        commands, path = applied[lagging - 1], (leader.address, cluster.address(lagging))
         cluster.network.clog(*path)
         for number in range(6):
-            cluster.result(gatherResults([lead.propose(f"{number}a"), lead.propose(f"{number}b")]))
+            cluster.result(gatherResults([leader.propose(f"{number}a"), leader.propose(f"{number}b")]))
         cluster.network.unclog(*path)
         cluster.clock.rightNow += 0.01
         turn(cluster.clock)

@@ -15,7 +15,7 @@ class SlowFunctionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self, _loop_probe_interval_ms=100)
         self.cluster.make_machine = lambda: MemStateMachine({}, lambda _state, seconds: self.block(seconds))
-        self.node = self.cluster.begin(1)
+        self.node = self.cluster.bootstrap(1)
 
     def block(self, seconds: float) -> None:
         """Let time pass without running any timer."""

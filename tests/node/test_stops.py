@@ -106,7 +106,7 @@ class EveryOperationEndsTests(SynchronousTestCase):
     def cluster_of(self, *ids: int) -> NodeCluster:
         cluster = NodeCluster(self)
         cluster.make_log = HeldLogStore
-        cluster.begin(*ids)
+        cluster.bootstrap(*ids)
         return cluster
 
     def expect_end(self, cluster: NodeCluster, node: ConsensusNode, name: str, stop: str, later: float) -> None:
@@ -181,7 +181,7 @@ def raises(*_: Any) -> Any:
 class InterruptedOperationTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
-        self.node = self.cluster.begin(1, 2, 3)
+        self.node = self.cluster.bootstrap(1, 2, 3)
 
     def test_exception_while_submitting_an_operation_fails_all_queued_ones(self) -> None:
         """The operation that hit the bug and all those queued after it must complete (H-87)."""
@@ -264,7 +264,7 @@ class CoincidentStopTests(SynchronousTestCase):
 
     def test_task_that_is_running_when_the_node_stops_fails_with_node_stopped(self) -> None:
         """A coroutine cannot be cancelled while it runs. Its caller must not get a ``CancelledError``."""
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
 
         async def work() -> None:
             await node._lifecycle.sleep(1.0)
@@ -273,14 +273,14 @@ class CoincidentStopTests(SynchronousTestCase):
         self.cluster.error(node._lifecycle.task(work()), NodeStopped)
 
     def test_sleep_outside_a_task_fails_when_node_stops(self) -> None:
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         sleep = node._lifecycle.sleep(3600)
         self.cluster.result(node.shutdown())
         self.failureResultOf(sleep, NodeStopped)
 
     def test_tasks_are_cancelled_in_the_order_they_started(self) -> None:
         """One seed has to reproduce a run, so the order must not depend on addresses in memory."""
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         ended: list[int] = []
 
         async def work() -> None:
@@ -309,7 +309,7 @@ class HangingDiskTests(SynchronousTestCase):
         """A hanging disk must not keep the process from exiting, and the stop is reported as a failure."""
         cluster = NodeCluster(self)
         cluster.make_log = HangingLogStore
-        node = cluster.begin(1)
+        node = cluster.bootstrap(1)
         cluster.logs[1].hangs = True
         stopped = node.when_stopped()
         cluster.result(node.shutdown(), seconds=2 * node._node.config.bulk_timeout + 5.0)
@@ -333,7 +333,7 @@ class StopTests(SynchronousTestCase):
     def held_leader(self) -> ConsensusNode:
         """Return a single voter whose log writes are held back."""
         self.cluster.make_log = HeldLogStore
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         self.cluster.logs[1].held = []
         return node
 
@@ -366,9 +366,9 @@ class StopTests(SynchronousTestCase):
     def test_forwarded_operations_have_unknown_outcome_after_shutdown(self) -> None:
         """The leader may have executed them, whether or not this node gets the response (J-44)."""
         cluster = NodeCluster(self)
-        lead = cluster.begin(1, 2, 3)
+        leader = cluster.bootstrap(1, 2, 3)
         node, other = cluster.followers()
-        cluster.network.cut(lead.address, node.address)
+        cluster.network.cut(leader.address, node.address)
         removing = node.remove_voter(other.node_id)
         adding = node.propose(["add", "n", 1])
         cluster.clock.advance(0)
@@ -377,7 +377,7 @@ class StopTests(SynchronousTestCase):
         self.failureResultOf(adding, OutcomeUnknown)
 
     def test_stopped_node_refuses_every_operation(self) -> None:
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         self.cluster.result(node.shutdown())
         self.failureResultOf(node.read_state(lambda machine: None, linearizable=False), NodeStopped)
         for name, operation in OPERATIONS.items():
@@ -388,7 +388,7 @@ class StopTests(SynchronousTestCase):
                     self.failureResultOf(operation(node), NodeStopped)
 
     def test_unstarted_node_refuses_operations(self) -> None:
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         other = ConsensusNode(
             node_id=2,
             address="x",
@@ -408,7 +408,7 @@ class StopTests(SynchronousTestCase):
     def test_storage_failure_stops_the_node(self) -> None:
         """The cause is reported and pending proposals fail, but the process keeps running (S-12)."""
         self.cluster.make_log = HeldLogStore
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         stopping = node.when_stopped()
         also = node.when_stopped()
         self.cluster.logs[1].broken = StorageFailed("write", "wal", "Input/output error")
@@ -424,11 +424,11 @@ class StopTests(SynchronousTestCase):
     def test_exception_in_apply_stops_node_before_last_applied_advances(self) -> None:
         """Every replica stops in the same way, and the error names the entry (H-81, J-102)."""
         cluster = NodeCluster(self)
-        lead = cluster.begin(1, 2, 3)
+        leader = cluster.bootstrap(1, 2, 3)
         cluster.settle()
-        applied = lead.metrics().last_applied
+        applied = leader.metrics().last_applied
         stopping = {node_id: node.when_stopped() for node_id, node in cluster.nodes.items()}
-        waiting = lead.propose(["raise", "a bug"])
+        waiting = leader.propose(["raise", "a bug"])
         cluster.error(waiting, OutcomeUnknown)
         cluster.run(3.0)
         # The third can only learn that the entry is committed from one of those that have stopped.
@@ -455,7 +455,7 @@ class StopTests(SynchronousTestCase):
             failure.raiseException()
 
         self.cluster.make_machine = lambda: MemStateMachine({}, apply)
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         nodes.append(node)
         self.cluster.error(node.propose("x"), OutcomeUnknown)
         cause: Any = self.cluster.result(node.when_stopped())
@@ -466,35 +466,35 @@ class StopTests(SynchronousTestCase):
     def test_leader_transfers_leadership_before_shutdown(self) -> None:
         """Proposals made before the shutdown still get their results."""
         cluster = NodeCluster(self)
-        lead = cluster.begin(1, 2, 3)
-        waiting = lead.propose(["set", "a", 1])
-        began = cluster.clock.seconds()
-        cluster.result(lead.shutdown())
+        leader = cluster.bootstrap(1, 2, 3)
+        waiting = leader.propose(["set", "a", 1])
+        started = cluster.clock.seconds()
+        cluster.result(leader.shutdown())
         self.assertIsNone(self.successResultOf(waiting))
-        self.assertLess(cluster.clock.seconds() - began, 1.0)
-        rest = [node_id for node_id in cluster.nodes if node_id != lead.node_id]
+        self.assertLess(cluster.clock.seconds() - started, 1.0)
+        rest = [node_id for node_id in cluster.nodes if node_id != leader.node_id]
         new = cluster.leader(rest)
-        self.assertLess(cluster.clock.seconds() - began, 1.5)
+        self.assertLess(cluster.clock.seconds() - started, 1.5)
         self.assertEqual(new.machine.state, {"a": 1})
 
     def test_shutdown_does_not_wait_for_members_that_stop_too(self) -> None:
         """When all nodes get SIGTERM, the transfer target may stop before or at any time during the transfer."""
         for steps in range(12):
             cluster = NodeCluster(self)
-            lead = cluster.begin(1, 2, 3)
+            leader = cluster.bootstrap(1, 2, 3)
             followers = cluster.followers()
-            began = cluster.clock.seconds()
-            stopped = lead.shutdown()
+            started = cluster.clock.seconds()
+            stopped = leader.shutdown()
             cluster.run(steps * 0.001)
             for each in followers:
                 _ = each.shutdown()
             cluster.result(stopped, seconds=7.0)
-            self.assertLess(cluster.clock.seconds() - began, lead._node.config.election_timeout_max / 2, steps)
+            self.assertLess(cluster.clock.seconds() - started, leader._node.config.election_timeout_max / 2, steps)
 
     def test_shutdown_completes_even_if_no_member_can_take_over(self) -> None:
         cluster = NodeCluster(self)
-        lead = cluster.begin(1, 2, 3)
+        leader = cluster.bootstrap(1, 2, 3)
         for node_id in (1, 2, 3):
-            if node_id != lead.node_id:
+            if node_id != leader.node_id:
                 cluster.crash(node_id)
-        cluster.result(lead.shutdown(), seconds=7.0)
+        cluster.result(leader.shutdown(), seconds=7.0)

@@ -33,11 +33,11 @@ class ReactingTestCase(NodeTestCase):
     def write_and_snapshot_without(self, node: ConsensusNode) -> int:
         """Set ``n`` to 3 while a node is cut off, so that it needs a snapshot; return the snapshot's index."""
         self.cluster.isolate(node)
-        self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 3))
-        self.cluster.result(self.lead.trigger("snapshot"))
+        self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 3))
+        self.cluster.result(self.leader.trigger("snapshot"))
         self.cluster.run(1.0)
         self.cluster.network.heal()
-        return self.lead.metrics().last_applied
+        return self.leader.metrics().last_applied
 
     def restart(self, node: ConsensusNode, before_start: Any) -> ConsensusNode:
         """Restart a node with its snapshots; call a function with the new node before it starts."""
@@ -53,7 +53,7 @@ class ReactingTestCase(NodeTestCase):
 class SubscriptionTests(ReactingTestCase):
     def test_every_node_reports_commands_in_order(self) -> None:
         seen = [changes_at(node) for node in self.cluster.nodes.values()]
-        first = self.lead.metrics().last.index + 1
+        first = self.leader.metrics().last.index + 1
         self.cluster.result(self.follower.propose_many([["add", "n", 2], ["fail", "no"], ["add", "n", 3]]))
         self.cluster.settle()
         for changes in seen:
@@ -68,23 +68,23 @@ class SubscriptionTests(ReactingTestCase):
             self.assertEqual(changes, expected)
 
     def test_entries_that_change_nothing_are_not_reported(self) -> None:
-        changes = changes_at(self.lead)
-        session = self.cluster.result(self.lead.register_session())
+        changes = changes_at(self.leader)
+        session = self.cluster.result(self.leader.register_session())
         for _ in range(2):
-            self.cluster.result(self.lead.propose(["add", "n", 1], session=session, sequence=1))
-        self.cluster.result(self.lead.check_writes())
+            self.cluster.result(self.leader.propose(["add", "n", 1], session=session, sequence=1))
+        self.cluster.result(self.leader.check_writes())
         self.assertEqual(changes, [CommandApplied(session + 1, ["add", "n", 1], 1)])
 
     def test_subscriber_sees_state_of_its_change_and_runs_before_proposer(self) -> None:
         order: list[Any] = []
 
         def read(change: Change) -> None:
-            self.assertEqual(self.lead.metrics().last_applied, change.index)
-            order.append(self.successResultOf(self.lead.read_state(dict, linearizable=False)))
+            self.assertEqual(self.leader.metrics().last_applied, change.index)
+            order.append(self.successResultOf(self.leader.read_state(dict, linearizable=False)))
 
-        self.lead.on_state_change(read)
+        self.leader.on_state_change(read)
         for _ in range(2):
-            _ = self.lead.propose(["add", "n", 1]).addCallback(order.append)
+            _ = self.leader.propose(["add", "n", 1]).addCallback(order.append)
         self.cluster.until(lambda: len(order) == 4)
         self.assertEqual(order, [{"n": 1}, 1, {"n": 2}, 2])
 
@@ -93,17 +93,17 @@ class SubscriptionTests(ReactingTestCase):
         changes, states = changes_at(node), list[Any]()
         node.on_state_change(lambda _: states.append(self.successResultOf(node.read_state(dict, linearizable=False))))
         index = self.write_and_snapshot_without(node)
-        after, _ = self.cluster.result(self.lead.propose_with_index(["add", "n", 1]))
+        after, _ = self.cluster.result(self.leader.propose_with_index(["add", "n", 1]))
         self.cluster.settle()
         self.assertEqual(changes, [SnapshotRestored(index), CommandApplied(after, ["add", "n", 1], 4)])
         self.assertEqual(states, [{"n": 3}, {"n": 4}])
 
     def test_subscriber_added_before_start_gets_snapshot_and_replayed_commands(self) -> None:
         node, changes = self.follower, list[Change]()
-        index, _ = self.cluster.result(self.lead.propose_with_index(["add", "n", 1]))
+        index, _ = self.cluster.result(self.leader.propose_with_index(["add", "n", 1]))
         self.cluster.settle()
         self.cluster.result(node.trigger("snapshot"))
-        self.cluster.result(self.lead.propose(["add", "n", 1]))
+        self.cluster.result(self.leader.propose(["add", "n", 1]))
         self.cluster.settle()
         self.restart(node, lambda new: new.on_state_change(changes.append))
         self.cluster.settle()
@@ -114,7 +114,7 @@ class SubscriptionTests(ReactingTestCase):
             if change.result < 5:
                 _ = node.propose(["add", "n", 1])
 
-        for node in (self.lead, self.follower):
+        for node in (self.leader, self.follower):
             self.cluster.result(node.propose(["set", "n", 0]))
             self.cluster.settle()
             unsubscribe = node.on_state_change(count_on)
@@ -128,25 +128,25 @@ class SubscriptionTests(ReactingTestCase):
             if change.result % 2:
                 sys.exit("odd")
 
-        self.lead.on_state_change(faulty)
-        changes = changes_at(self.lead)
-        self.assertEqual(self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 6)), [1, 2, 3, 4, 5, 6])
+        self.leader.on_state_change(faulty)
+        changes = changes_at(self.leader)
+        self.assertEqual(self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 6)), [1, 2, 3, 4, 5, 6])
         self.assertEqual(len(changes), 6)
         self.assertEqual(len(self.flushLoggedErrors(SystemExit)), 1, "once, and not for each entry")
-        self.assertEqual(failing_tasks(self.lead), {f"calling {faulty.__qualname__}": "SystemExit: odd"})
+        self.assertEqual(failing_tasks(self.leader), {f"calling {faulty.__qualname__}": "SystemExit: odd"})
         self.cluster.run(61.0, step=0.1)
-        self.assertEqual(failing_tasks(self.lead), {})
+        self.assertEqual(failing_tasks(self.leader), {})
 
     def test_subscriber_is_not_called_after_unsubscribing(self) -> None:
         changes: list[Change] = []
-        self.lead.on_state_change(lambda _: unsubscribe())
-        unsubscribe = self.lead.on_state_change(changes.append)
-        self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 2))
+        self.leader.on_state_change(lambda _: unsubscribe())
+        unsubscribe = self.leader.on_state_change(changes.append)
+        self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 2))
         self.assertEqual(changes, [])
 
     def test_subscriber_may_shut_node_down(self) -> None:
         cluster = NodeCluster(self)
-        node = cluster.begin(1)
+        node = cluster.bootstrap(1)
         changes = changes_at(node)
         node.on_state_change(lambda _: node.shutdown())
         cluster.result(node.propose_many([["add", "n", 1]] * 3))
@@ -155,7 +155,7 @@ class SubscriptionTests(ReactingTestCase):
     def test_subscriber_may_shut_node_down_during_start(self) -> None:
         """The cluster's cleanup checks that no timer is left."""
         self.cluster = NodeCluster(self)
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         self.cluster.result(node.trigger("snapshot"))
         node = self.restart(node, lambda new: new.on_state_change(lambda _: new.shutdown()))
         self.assertIsNone(self.cluster.result(node.when_stopped()))
@@ -164,26 +164,26 @@ class SubscriptionTests(ReactingTestCase):
         async def never_awaited(_change: Change) -> None:
             pass
 
-        self.assertRaises(TypeError, self.lead.on_state_change, never_awaited)
+        self.assertRaises(TypeError, self.leader.on_state_change, never_awaited)
 
 
 class WaitTests(ReactingTestCase):
     def test_wait_until_fires_with_copy_of_first_truthy_value(self) -> None:
         node = self.follower
         waiting = node.wait_until(lambda state: state.get("jobs"))
-        self.cluster.result(self.lead.propose(["set", "jobs", []]))
+        self.cluster.result(self.leader.propose(["set", "jobs", []]))
         self.cluster.settle()
         self.assertNoResult(waiting)
-        self.cluster.result(self.lead.propose(["set", "jobs", ["sweep"]]))
+        self.cluster.result(self.leader.propose(["set", "jobs", ["sweep"]]))
         self.cluster.result(waiting).clear()
         self.assertEqual(self.successResultOf(node.wait_until(lambda state: state["jobs"])), ["sweep"])
 
     def test_condition_is_checked_only_after_entries_are_applied(self) -> None:
         self.cluster.settle()
         calls: list[object] = []
-        waiting = self.lead.wait_until(calls.append, timeout=5.0)
+        waiting = self.leader.wait_until(calls.append, timeout=5.0)
         self.cluster.error(waiting, DeadlineExceeded)
-        self.cluster.result(self.lead.propose(["add", "n", 1]))
+        self.cluster.result(self.leader.propose(["add", "n", 1]))
         self.assertEqual(len(calls), 1)
 
     def test_wait_until_fires_after_snapshot_is_installed(self) -> None:
@@ -204,7 +204,7 @@ class WaitTests(ReactingTestCase):
 
         self.cluster = NodeCluster(self, **self.settings)
         self.cluster.make_machine = lambda: MemStateMachine(InPlace())
-        self.lead = self.cluster.begin(1, 2, 3)
+        self.leader = self.cluster.bootstrap(1, 2, 3)
         node = self.follower
         self.write_and_snapshot_without(node)
         self.cluster.until(lambda: node.metrics().replacing)
@@ -214,7 +214,7 @@ class WaitTests(ReactingTestCase):
 
     def test_wait_until_can_be_called_before_start(self) -> None:
         waits: list[Deferred[Any]] = []
-        self.cluster.result(self.lead.propose(["add", "n", 1]))
+        self.cluster.result(self.leader.propose(["add", "n", 1]))
         self.cluster.settle()
         self.cluster.result(self.follower.trigger("snapshot"))
         self.restart(self.follower, lambda new: waits.append(new.wait_until(lambda state: state["n"])))
@@ -223,7 +223,7 @@ class WaitTests(ReactingTestCase):
     def test_faulty_condition_fails_only_its_own_wait(self) -> None:
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(ChunkedMachine())
-        node = cluster.begin(1)
+        node = cluster.bootstrap(1)
         raises = node.wait_until(lambda machine: machine.state and machine.state["other"])
         waits = node.wait_until(lambda machine: machine.state and Deferred())
         self.assertEqual(cluster.result(node.propose(["add", "n", 1])), 1)

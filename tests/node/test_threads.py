@@ -45,7 +45,7 @@ class WrongThreadTests(NodeTestCase):
         self.assertIn("blockingCallFromThread", str(error))
 
     def test_every_method_raises_in_wrong_thread_and_has_no_effect(self) -> None:
-        node: Any = self.lead
+        node: Any = self.leader
         before = node.metrics().last
         for name, function in vars(ConsensusNode).items():
             if inspect.isfunction(function) and not name.startswith("_") and name not in LOOKUPS:
@@ -58,11 +58,11 @@ class WrongThreadTests(NodeTestCase):
         self.assertEqual((node.metrics().last, node.metrics().stopped, node.running), (before, False, Service.running))
 
     def test_stopping_leader_work_raises_in_wrong_thread(self) -> None:
-        self.assert_refused(self.lead.while_leader(lambda node, leadership: Deferred()))
+        self.assert_refused(self.leader.while_leader(lambda node, leadership: Deferred()))
 
     def test_stopped_node_also_raises_in_wrong_thread(self) -> None:
-        self.cluster.result(self.lead.shutdown())
-        self.assert_refused(self.lead.propose, 1)
+        self.cluster.result(self.leader.shutdown())
+        self.assert_refused(self.leader.propose, 1)
 
     def test_node_can_be_created_in_one_thread_and_run_in_another(self) -> None:
         text = IN_BACKGROUND.replace("7001", str(*free_ports(1)))

@@ -70,7 +70,7 @@ class UpgradeTests(UpgradeTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.install(counter(1))
-        self.cluster.begin(1, 2, 3)
+        self.cluster.bootstrap(1, 2, 3)
 
     def restart(self, node_id: int, release: int, **settings: Any) -> ConsensusNode:
         return self.replace(node_id, counter(release), **settings)
@@ -90,8 +90,8 @@ class UpgradeTests(UpgradeTestCase):
             self.restart(3, 2)
             self.cluster.until(lambda: self.levels() == {"2.2"})
             self.cluster.settle()
-        said = [line for line in map(eventAsText, logs) if "works at application version 2 now" in line]
-        self.assertEqual(len(said), 3, "every node logs that the upgrade is final")
+        messages = [line for line in map(eventAsText, logs) if "works at application version 2 now" in line]
+        self.assertEqual(len(messages), 3, "every node logs that the upgrade is final")
         for node_id in (1, 2, 3):
             self.cluster.result(self.propose(node_id, "multiply", 2))
         self.cluster.settle()
@@ -117,12 +117,12 @@ class UpgradeTests(UpgradeTestCase):
         self.restart(2, 2)
         self.cluster.crash(3)
         self.cluster.run(5.0)
-        lead = self.cluster.leader()
-        self.assertEqual(lead.metrics().held_back_by, (3,))
-        self.assertEqual((lead.metrics().toolkit_level, lead.metrics().application_version), (2, 2))
-        self.cluster.result(lead.remove_voter(3))
+        leader = self.cluster.leader()
+        self.assertEqual(leader.metrics().held_back_by, (3,))
+        self.assertEqual((leader.metrics().toolkit_level, leader.metrics().application_version), (2, 2))
+        self.cluster.result(leader.remove_voter(3))
         self.cluster.until(lambda: self.levels() == {"2.2"})
-        self.assertEqual(lead.metrics().held_back_by, ())
+        self.assertEqual(leader.metrics().held_back_by, ())
 
     def test_upgrade_can_be_undone_while_a_member_holds_it_back(self) -> None:
         """With ``hold_feature_levels``, all members run the new release but none can use a new command."""
@@ -178,9 +178,9 @@ def limiter(version: int, take: Any = (KEY,), state: Any = (COUNT,)) -> Applicat
 
 
 class DeclaredTypesTests(UpgradeTestCase):
-    def begin(self, application: Application) -> None:
+    def start_cluster(self, application: Application) -> None:
         self.install(application)
-        self.cluster.begin(1, 2, 3)
+        self.cluster.bootstrap(1, 2, 3)
 
     def take(self, node: ConsensusNode, *fields: Any) -> Any:
         command: Any = node._types.request
@@ -193,7 +193,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.settle()
 
     def test_new_field_can_be_used_once_all_members_know_it(self) -> None:
-        self.begin(limiter(1))
+        self.start_cluster(limiter(1))
         second = limiter(2, (KEY, COST))
         new = self.replace(1, second)
         for count, leader in enumerate((1, 2)):
@@ -206,7 +206,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertEqual(self.cluster.result(self.take(self.cluster.nodes[3], 5)), [9, 2])
 
     def test_upgraded_member_can_be_downgraded_after_taking_snapshot(self) -> None:
-        self.begin(limiter(1))
+        self.start_cluster(limiter(1))
         new = self.replace(1, limiter(2, (KEY, COST), (COUNT, ("denied", list[str], field(default_factory=list)))))
         self.cluster.result(self.take(new))
         self.cluster.settle()
@@ -214,7 +214,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
 
     def test_snapshot_fails_if_old_version_could_not_read_it(self) -> None:
-        self.begin(limiter(1))
+        self.start_cluster(limiter(1))
         new = self.replace(1, limiter(2, state=(COUNT, ("denied", int, field(default=0)))))
         self.cluster.result(self.take(new))
         self.cluster.settle()
@@ -248,7 +248,7 @@ class DeclaredTypesTests(UpgradeTestCase):
             return Application({}, lambda state, command, context: seen.append(context.version), version=version)
 
         self.cluster.settings["snapshot_policy"] = "never"
-        self.begin(release(1))
+        self.start_cluster(release(1))
         self.cluster.result(self.cluster.leader().propose(None))
         self.upgrade_all(release(3))
         self.cluster.result(self.cluster.leader().propose(None))
@@ -265,7 +265,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertEqual(seen, [3, 3, 3])
 
     def test_new_cluster_starts_at_version_of_its_application(self) -> None:
-        self.begin(limiter(7, (KEY, COST)))
+        self.start_cluster(limiter(7, (KEY, COST)))
         self.assertEqual(self.cluster.result(self.take(self.cluster.leader(), 5)), [5, 7])
 
     def test_newly_added_timers_do_not_fire_before_upgrade_completes(self) -> None:
@@ -275,7 +275,7 @@ class DeclaredTypesTests(UpgradeTestCase):
             return Application({"due": 0}, lambda state, command: None, version=version, **timers)
 
         timers = {"next_timer": lambda state: state.get("due"), "on_timer": lambda state, context: state.clear()}
-        self.begin(release(1))
+        self.start_cluster(release(1))
         self.assertIn("timers are new", self.refusal(1, release(1, **timers), TypesChanged).changes)
         new = self.replace(1, release(2, **timers))
         self.cluster.settle()
@@ -287,7 +287,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertIn("timers were removed", self.refusal(1, release(3), TypesChanged).changes)
 
     def test_changed_types_need_a_new_version(self) -> None:
-        self.begin(limiter(1))
+        self.start_cluster(limiter(1))
         for snapshot in (False, True):
             if snapshot:
                 self.cluster.result(self.replace(1, limiter(1)).trigger("snapshot"))
@@ -296,7 +296,7 @@ class DeclaredTypesTests(UpgradeTestCase):
                 self.assertIn(part, str(error))
 
     def test_incompatible_changes_are_refused_in_any_version(self) -> None:
-        self.begin(limiter(1))
+        self.start_cluster(limiter(1))
         for application, change in (
             (limiter(2, ()), "request.Take.key was removed"),
             (limiter(2, [("key", bytes)]), "request.Take.key has changed its type from str to bytes"),
@@ -307,8 +307,8 @@ class DeclaredTypesTests(UpgradeTestCase):
             self.assertIn(change, self.refusal(1, application, TypesChanged).changes)
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [1, 1])
 
-    def test_the_version_does_not_rise_while_members_have_different_types(self) -> None:
-        self.begin(limiter(1))
+    def test_version_does_not_rise_while_members_have_different_types(self) -> None:
+        self.start_cluster(limiter(1))
         second = limiter(2, (KEY, COST))
         self.replace(3, limiter(2, (KEY, ("price", int, field(default=1)))))
         self.replace(2, second)
@@ -322,7 +322,7 @@ class DeclaredTypesTests(UpgradeTestCase):
 
     def test_new_member_stops_if_its_types_conflict_with_recorded_ones(self) -> None:
         """Its version is newer, so only the log or the leader's snapshot reveals the conflict."""
-        self.begin(limiter(1))
+        self.start_cluster(limiter(1))
         leader = self.cluster.leader()
         self.cluster.result(self.take(leader))
         self.install(limiter(2, [("key", bytes)]))
@@ -350,14 +350,14 @@ class DeclaredTypesTests(UpgradeTestCase):
 
     def test_field_type_can_be_widened_unless_it_is_a_single_class(self) -> None:
         mail, sms = make_dataclass("Mail", [("to", str)]), make_dataclass("Sms", [("to", str)])
-        self.begin(limiter(1, [KEY, ("notify", mail)]))
+        self.start_cluster(limiter(1, [KEY, ("notify", mail)]))
         error = self.refusal(1, limiter(2, [KEY, ("notify", mail | sms)]), TypesChanged)
         self.assertIn("request.Take.notify has changed its type", error.changes)
         node = self.replace(1, limiter(2, [("key", str | int), ("notify", mail | None)]))
         self.cluster.until(lambda: node.metrics().ready)
 
     def test_node_with_different_types_cannot_be_added(self) -> None:
-        self.begin(limiter(1))
+        self.start_cluster(limiter(1))
         self.install(limiter(1, (KEY, COST)))
         self.cluster.make(4)
         error = self.cluster.error(self.cluster.leader().add_learner(4, self.cluster.address(4)), MembershipRefused)
@@ -389,7 +389,7 @@ class NameTests(UpgradeTestCase):
         self.assertEqual((node.metrics().application, node.metrics().problems), ("seats", ()))
 
     def test_member_does_not_start_with_another_application(self) -> None:
-        self.cluster.begin(1, 2, 3)
+        self.cluster.bootstrap(1, 2, 3)
         self.cluster.settle()
         self.cluster.result(self.cluster.nodes[1].trigger("snapshot"))
         for node_id in (1, 2):
@@ -398,7 +398,7 @@ class NameTests(UpgradeTestCase):
             self.assertIn("the cluster runs seats, and this node runs other", str(error))
 
     def test_node_with_another_application_can_neither_join_nor_be_added(self) -> None:
-        leader = self.cluster.begin(1, 2, 3)
+        leader = self.cluster.bootstrap(1, 2, 3)
         self.install(self.other)
         node = self.cluster.make(4)
         error = self.cluster.error(leader.add_learner(4, node.address), MembershipRefused)
@@ -416,7 +416,7 @@ class GuideTests(UpgradeTestCase):
     def test_example_can_be_upgraded_from_version_1_to_version_2(self) -> None:
         old, new = (runpy.run_path(str(EXAMPLES / f"limiter_{version}.py")) for version in (1, 2))
         self.install(old["limiter"])
-        self.cluster.begin(1, 2, 3)
+        self.cluster.bootstrap(1, 2, 3)
         result, nodes = self.cluster.result, self.cluster.nodes
         self.replace(1, new["limiter"])
         allowed = [result(nodes[node_id].propose(names["Take"]("a"))) for node_id, names in [(1, new), (2, old)] * 6]

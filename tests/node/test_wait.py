@@ -18,52 +18,54 @@ from ..kits.turns import turn
 
 class WaitTests(NodeTestCase):
     def test_applied_index_fires_once_the_entry_is_applied(self) -> None:
-        index = self.lead.metrics().last_applied + 1
+        index = self.leader.metrics().last_applied + 1
         waiting = self.follower.wait.applied_index_at_least(index, timeout=5.0)
         self.cluster.run(1.0)
         self.assertNoResult(waiting)
-        self.cluster.result(self.lead.propose(["time"]))
+        self.cluster.result(self.leader.propose(["time"]))
         self.assertEqual(self.cluster.result(waiting).last_applied, index)
 
     def test_leader_and_role_fire_when_leadership_moves(self) -> None:
         node = self.follower
         term = node.metrics().term + 1
         waiting = [node.wait.current_leader(node.node_id), node.wait.state("leader")]
-        self.cluster.result(self.lead.transfer_leadership(node.node_id))
+        self.cluster.result(self.leader.transfer_leadership(node.node_id))
         for each in waiting:
             self.assertEqual(self.cluster.result(each).term, term)
-        self.cluster.result(self.lead.wait.current_leader(timeout=5.0))
+        self.cluster.result(self.leader.wait.current_leader(timeout=5.0))
 
     def test_voter_ids_must_match_exactly(self) -> None:
-        self.cluster.result(self.lead.wait.voter_ids({1, 2, 3}, timeout=1.0))
-        error = self.cluster.error(self.lead.wait.voter_ids({1, 2}, timeout=0.5), DeadlineExceeded)
+        self.cluster.result(self.leader.wait.voter_ids({1, 2, 3}, timeout=1.0))
+        error = self.cluster.error(self.leader.wait.voter_ids({1, 2}, timeout=0.5), DeadlineExceeded)
         self.assertEqual(error.operation, "waiting for the voters [1, 2]")
 
     def test_wait_fires_immediately_if_condition_already_holds(self) -> None:
-        self.successResultOf(self.lead.wait.metrics(lambda metrics: metrics.role == "leader"))
+        self.successResultOf(self.leader.wait.metrics(lambda metrics: metrics.role == "leader"))
 
     def test_wait_fails_at_its_timeout(self) -> None:
         """The error names what the caller was waiting for (J-47)."""
-        error = self.cluster.error(self.lead.wait.metrics(lambda m: False, 0.5, "rain"), DeadlineExceeded, seconds=0.6)
+        error = self.cluster.error(
+            self.leader.wait.metrics(lambda m: False, 0.5, "rain"), DeadlineExceeded, seconds=0.6
+        )
         self.assertEqual(error.operation, "waiting for rain")
 
     def test_exception_in_predicate_fails_the_wait(self) -> None:
-        self.failureResultOf(self.lead.wait.metrics(lambda m: bool(1 / 0)), ZeroDivisionError)
+        self.failureResultOf(self.leader.wait.metrics(lambda m: bool(1 / 0)), ZeroDivisionError)
         calls: list[Any] = []
 
         def fails_later(_metrics: Any) -> bool:
             calls.append(None)
             return bool(len(calls) > 1 and 1 / 0)
 
-        waiting = self.lead.wait.metrics(fails_later)
-        self.cluster.result(self.lead.propose(["time"]))
+        waiting = self.leader.wait.metrics(fails_later)
+        self.cluster.result(self.leader.propose(["time"]))
         self.failureResultOf(waiting, ZeroDivisionError)
 
     def test_wait_can_be_cancelled(self) -> None:
-        waiting = self.lead.wait.metrics(lambda m: False, 5.0)
+        waiting = self.leader.wait.metrics(lambda m: False, 5.0)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
-        self.cluster.result(self.lead.propose(["time"]))
+        self.cluster.result(self.leader.propose(["time"]))
 
 
 class _Item(Deferred[Any]):

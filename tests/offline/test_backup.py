@@ -354,13 +354,13 @@ class OutflowTests(SynchronousTestCase):
 class NodeBackupTests(NodeTestCase):
     def test_backup_contains_exactly_the_writes_acknowledged_before_it(self) -> None:
         """This holds at the leader and at a follower."""
-        for node in (self.lead, self.follower):
-            self.cluster.result(self.lead.propose(["set", "key", node.node_id]))
-            before = self.lead.metrics().commit_index
+        for node in (self.leader, self.follower):
+            self.cluster.result(self.leader.propose(["set", "key", node.node_id]))
+            before = self.leader.metrics().commit_index
             reader = self.cluster.result(node.backup())
             self.assertGreaterEqual(reader.manifest.point.last.index, before)
             self.assertEqual(frozenset({1, 2, 3}), reader.manifest.point.membership.voters)
-            self.cluster.result(self.lead.propose(["set", "key", 0]))
+            self.cluster.result(self.leader.propose(["set", "key", 0]))
             restored: Any = MemStateMachine({}, lambda _state, _command: None)
             sessions, chunks = SessionLoader(), []
             while (chunk := self.cluster.result(reader.next_chunk())) is not None:
@@ -375,16 +375,16 @@ class NodeBackupTests(NodeTestCase):
     def test_only_a_stale_backup_succeeds_without_a_leader(self) -> None:
         """It contains everything that the member knows to be committed."""
         cluster = self.cluster
-        cluster.result(self.lead.propose(["set", "key", 1]))
+        cluster.result(self.leader.propose(["set", "key", 1]))
         for node in list(cluster.nodes.values()):
-            if node is not self.lead:
+            if node is not self.leader:
                 cluster.crash(node.node_id)
         cluster.run(10.0)
         for forward in (True, False):
-            self.assertEqual("not_leader", cluster.error(self.lead.backup(1.0, forward=forward)).code)
-        uncommitted = self.lead.propose(["set", "key", 2])
-        reader = cluster.result(self.lead.backup(linearizable=False))
-        self.assertEqual(self.lead.metrics().commit_index, reader.manifest.point.last.index)
+            self.assertEqual("not_leader", cluster.error(self.leader.backup(1.0, forward=forward)).code)
+        uncommitted = self.leader.propose(["set", "key", 2])
+        reader = cluster.result(self.leader.backup(linearizable=False))
+        self.assertEqual(self.leader.metrics().commit_index, reader.manifest.point.last.index)
         reader.close()
         cluster.error(uncommitted)
 
@@ -395,11 +395,11 @@ class NodeBackupTests(NodeTestCase):
         self.assertEqual("not_leader", self.cluster.error(node.backup(linearizable=False)).code)
 
     def test_real_node_serves_a_valid_backup_over_http(self) -> None:
-        http: Any = StubTreq(client_resource(self.lead, self.lead.machine, self.cluster.clock))
+        http: Any = StubTreq(client_resource(self.leader, self.leader.machine, self.cluster.clock))
         asked = http.get("http://127.0.0.1/v1/backup")
         body: Any = asked.addCallback(lambda response: response.content())
         self.cluster.until(lambda: http.flush() or bool(body.called and not body.paused))
         backup = BackupFile(io.BytesIO(self.successResultOf(body)))
         backup.verify()
-        self.assertEqual(self.lead.cluster_id, backup.header.cluster_id)
-        self.assertEqual(self.lead.cluster_name, backup.header.cluster_name)
+        self.assertEqual(self.leader.cluster_id, backup.header.cluster_id)
+        self.assertEqual(self.leader.cluster_name, backup.header.cluster_name)

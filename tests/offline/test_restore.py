@@ -208,7 +208,7 @@ class NewClusterTests(SynchronousTestCase):
         return set(states[0]) - {"new", "versions"}
 
     def test_new_cluster_has_the_writes_of_the_survivor_that_is_ahead(self) -> None:
-        leader = self.cluster.begin(1, 2, 3, 4, 5)
+        leader = self.cluster.bootstrap(1, 2, 3, 4, 5)
         behind, ahead = [node_id for node_id in range(1, 6) if node_id != leader.node_id][:2]
         self.put("both")
         self.cluster.settle()
@@ -222,7 +222,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(self.keys(1, 2, 3), {"both", "one"})
 
     def test_single_node_with_damage_keeps_the_writes_before_the_damage(self) -> None:
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         self.put("in the snapshot")
         self.cluster.result(node.trigger("snapshot"))
         self.put("in the log", "damaged")
@@ -237,7 +237,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(self.keys(1), {"in the snapshot", "in the log"})
 
     def test_id_of_a_removed_member_can_be_reused_after_a_restore(self) -> None:
-        leader = self.cluster.begin(1, 2, 3)
+        leader = self.cluster.bootstrap(1, 2, 3)
         removed = leader.node_id % 3 + 1
         self.put("before")
         self.cluster.power_failure(removed)
@@ -248,7 +248,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(self.keys(removed, 9), {"before", "after"})
 
     def test_entries_are_applied_at_their_original_application_version(self) -> None:
-        self.cluster.begin(1)
+        self.cluster.bootstrap(1)
         self.put("old")
         self.cluster.power_failure(1)
         self.cluster.version = 2
@@ -263,7 +263,7 @@ class NewClusterTests(SynchronousTestCase):
         self.flushLoggedErrors(VersionTooOld)
 
     def test_write_that_is_repeated_in_its_session_is_applied_once(self) -> None:
-        leader = self.cluster.begin(1)
+        leader = self.cluster.bootstrap(1)
         session = self.cluster.result(leader.register_session())
         self.cluster.result(leader.propose(["set", "a", 1], session=session, sequence=1))
         restore_survivors(self.cluster, 1, time_ms=NOW_MS)
@@ -272,7 +272,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(self.state(node), {"a": 1, "versions": [1]})
 
     def test_restored_cluster_elects_leaders_after_the_terms_were_exhausted(self) -> None:
-        self.cluster.begin(1)
+        self.cluster.bootstrap(1)
         self.put("low term")
         self.cluster.power_failure(1)
         log = self.cluster.log_store(1)

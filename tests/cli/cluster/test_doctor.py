@@ -144,7 +144,7 @@ class ClusterTests(NodeTestCase):
     def test_a_majority_that_has_just_died(self) -> None:
         """The survivor still calls itself ready."""
         self.cluster.run(5)
-        survivor = self.lead
+        survivor = self.leader
         dead = tuple(node.node_id for node in self.cluster.followers())
         for node_id in dead:
             self.cluster.crash(node_id)
@@ -157,7 +157,7 @@ class ClusterTests(NodeTestCase):
 
     def test_a_leader_that_has_just_died(self) -> None:
         self.cluster.run(5)
-        dead = self.lead.node_id
+        dead = self.leader.node_id
         self.cluster.crash(dead)
         answers = self.answers(silent=(dead,))
         self.assertFalse(works([*answers.values()]))
@@ -165,7 +165,7 @@ class ClusterTests(NodeTestCase):
 
     def test_members_that_reach_this_machine_but_not_each_other(self) -> None:
         self.cluster.run(5)
-        leader, answers = self.lead, self.answers()
+        leader, answers = self.leader, self.answers()
         for node in self.cluster.followers():
             self.cluster.crash(node.node_id)  # after they have answered here
         self.assertFalse(works([*self.with_view_of(leader, answers).values()]))
@@ -178,7 +178,7 @@ class ClusterTests(NodeTestCase):
         for finding in examine_cluster([*answers.values()]):
             self.assertNotIn("majority", finding.problem)
             self.assertNotIn("restore", finding.remedy)
-        answers = self.with_view_of(self.lead, answers)
+        answers = self.with_view_of(self.leader, answers)
         self.assertTrue(works([*answers.values()]))
         self.assertEqual(
             self.findings(answers),
@@ -273,10 +273,12 @@ class ClusterTests(NodeTestCase):
     def test_a_cluster_that_survives_no_loss(self) -> None:
         self.cluster.run(5)
         for voters in (1, 2):
-            answers = self.answers(ids=(self.lead.node_id,))
-            others = [each for each in status_of(answers[self.lead.node_id]).members if each.id != self.lead.node_id]
-            own = status_of(answers[self.lead.node_id]).member(self.lead.node_id)
-            change(answers, self.lead.node_id, members=(own, *others[: voters - 1]))
+            answers = self.answers(ids=(self.leader.node_id,))
+            others = [
+                each for each in status_of(answers[self.leader.node_id]).members if each.id != self.leader.node_id
+            ]
+            own = status_of(answers[self.leader.node_id]).member(self.leader.node_id)
+            change(answers, self.leader.node_id, members=(own, *others[: voters - 1]))
             *_, found = (each for each in examine_cluster([*answers.values()]) if each.subject == "The cluster")
             self.assertIn(f"has only {voters} voter", found.problem)
             self.assertIn("zconsensus init DIRECTORY --join", found.remedy)

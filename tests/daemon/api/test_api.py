@@ -826,7 +826,7 @@ class ClusterTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = self.make_cluster()
-        self.leader = self.cluster.begin(1, 2, 3).node_id
+        self.leader = self.cluster.bootstrap(1, 2, 3).node_id
         self.follower = min({1, 2, 3} - {self.leader})
         self.http: dict[int, Any] = {}
         for node_id, node in self.cluster.nodes.items():

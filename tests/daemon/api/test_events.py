@@ -66,7 +66,7 @@ class Watcher:
 class WatchTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
-        self.node = self.cluster.begin(1, 2, 3)
+        self.node = self.cluster.bootstrap(1, 2, 3)
         self.leader = self.cluster.leader()
         self.cluster.settle()
         self.asked = 0

@@ -80,7 +80,7 @@ class ClusterTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = DiskCluster(self, application=lambda: (KeyValueMachine(),))
-        self.lead = self.cluster.begin(1, 2, 3)
+        self.lead = self.cluster.bootstrap(1, 2, 3)
         self.others = [node.metrics().node_id for node in self.cluster.followers()]
         self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.lead._node.turns)
         self.store = KeyValueService(self.lead)

@@ -31,7 +31,7 @@ class OverloadTests(SynchronousTestCase):
                 return super().range(*arguments, **options)
 
         cluster.make_machine = lambda: MemStateMachine(SlowMachine())
-        lead = self.lead = cluster.begin(1, 2, 3)
+        lead = self.lead = cluster.bootstrap(1, 2, 3)
         turns = lead._node.turns
         self.site = client_site(parse(BOOTSTRAP), clock, 400, turns)
         resource = client_resource(lead, lead.machine, clock, components=Components(site=self.site))

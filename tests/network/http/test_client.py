@@ -79,12 +79,12 @@ class CallTests(LoopbackCase):
     async def test_connections_are_not_logged(self) -> None:
         """Twisted logs each one by default, and an unreachable peer is called several times a second."""
         port = self.reactor.listenTCP(0, Factory(), interface="127.0.0.1")
-        nobody = f"127.0.0.1:{port.getHost().port}"
+        closed_address = f"127.0.0.1:{port.getHost().port}"
         await port.stopListening()
         with capturedLogs() as events:
             self.listen(limited_site(Resource(), limits=self.site.limits, reactor=self.reactor))
             await self.call(REQUESTS["vote"])
-            self.assertIn("refused", await self.unreachable(self.call(REQUESTS["vote"], nobody), sent=False))
+            self.assertIn("refused", await self.unreachable(self.call(REQUESTS["vote"], closed_address), sent=False))
         self.assertEqual([line for line in map(eventAsText, events) if "factory" in line], [])
 
     async def test_bodies_are_freed_without_garbage_collection(self) -> None:

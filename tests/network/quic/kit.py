@@ -124,7 +124,7 @@ class Caller:
         return self.stream.call(ENVELOPE, request, 60)
 
 
-class Members(SynchronousTestCase):
+class CertificateTestCase(SynchronousTestCase):
     """Provides a CA, and collects log events."""
 
     def setUp(self) -> None:
@@ -151,7 +151,7 @@ class Members(SynchronousTestCase):
         return PeerTls(*paths, str(self.crl))
 
 
-class SimulatedCase(Members):
+class SimulatedCase(CertificateTestCase):
     """Node 2 listens, and node 1 can call it."""
 
     def setUp(self) -> None:

@@ -23,7 +23,7 @@ from zlayer_consensus.errors import AddressInUse
 from zlayer_consensus.network import Envelope
 from zlayer_consensus.network.quic import QuicNetwork
 
-from .kit import Members
+from .kit import CertificateTestCase
 
 
 def append(state: list[str], command: str) -> int:
@@ -31,7 +31,7 @@ def append(state: list[str], command: str) -> int:
     return len(state)
 
 
-class EmbeddedTests(Members, TestCase):
+class EmbeddedTests(CertificateTestCase, TestCase):
     timeout = 300
 
     def services(self, count: int) -> list[Any]:

@@ -20,12 +20,12 @@ from zlayer_consensus.network.quic import QuicListener, QuicNetwork, _aioquic
 from zlayer_consensus.testing import NetworkContract
 from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 
-from .kit import Members
+from .kit import CertificateTestCase
 
 reactor: Any = _reactor
 
 
-class Sockets(Members, TestCase):
+class SocketTestCase(CertificateTestCase, TestCase):
     timeout = 300
 
     def setUp(self) -> None:
@@ -72,13 +72,13 @@ class _OnlyQuic(QuicNetwork):
         return opened.addBoth(lambda _: call(address, envelope, request, timeout, progress))
 
 
-class QuicContractTests(NetworkContract, Sockets):
+class QuicContractTests(NetworkContract, SocketTestCase):
     """Every call that can use QUIC does so."""
 
     def make_network(self) -> INetwork:
         return _OnlyQuic(reactor, tls=self.member, connect_timeout=PATIENCE)
 
-    serve, stop_serving = Sockets.serve, Sockets.stop_serving
+    serve, stop_serving = SocketTestCase.serve, SocketTestCase.stop_serving
 
     @pytest.mark.slow
     def test_largest_messages(self) -> Any:
@@ -88,7 +88,7 @@ class QuicContractTests(NetworkContract, Sockets):
         raise SkipTest("each node needs a certificate; see test_cluster.py")
 
 
-class FallbackTests(Sockets):
+class FallbackTests(SocketTestCase):
     """The network's timers run on a simulated clock, which only moves when a test says so."""
 
     async def start(self, **settings: Any) -> None:

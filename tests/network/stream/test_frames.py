@@ -81,11 +81,11 @@ class ReaderTests(SynchronousTestCase):
         """The callback is asked only once about the frame."""
         asked: list[tuple[int, int, int]] = []
 
-        def begin(*head: int) -> bool:
+        def reject(*head: int) -> bool:
             asked.append(head)  # type: ignore[arg-type]
             return False
 
-        reader = FrameReader(LIMITS, begin)
+        reader = FrameReader(LIMITS, reject)
         unwanted, ping = (REQUEST, APPEND, 0, 7, bytes(1 << 20)), (PING, 0, 0, 8, b"")
         data, found, most = encoded(unwanted) + encoded(ping), [], 0
         for at in range(0, len(data), 1000):

@@ -24,7 +24,7 @@ class CommandCheckTests(NodeTestCase):
     def test_write_that_has_waited_for_a_leader_is_checked_once(self) -> None:
         """One of the two nodes wins the election, and the other forwards to it."""
         cluster = self.cluster
-        cluster.crash(self.lead.node_id)
+        cluster.crash(self.leader.node_id)
         keys = ("large", "bug", "small")
         writes = [[node.propose(["add", key, 1]) for key in keys] for node in cluster.nodes.values()]
         for large, bug, small in writes:

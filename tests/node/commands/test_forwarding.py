@@ -58,7 +58,7 @@ class ForwardSpy:
         self.sizes: list[int] = []
         self.bytes: list[int] = []
         self.now = self.peak = 0
-        self.answer: Callable[[ProposeRequest], Deferred[RpcReply]] | None = None
+        self.respond: Callable[[ProposeRequest], Deferred[RpcReply]] | None = None
         cluster.network.attach(node.address, self)
         self.node_id = node.node_id
 
@@ -80,8 +80,8 @@ class ForwardSpy:
             self.now -= 1
             return result
 
-        answer: Callable[[Any], Deferred[RpcReply]] = self.answer or (lambda each: self.node.handle(envelope, each))
-        return answer(request).addBoth(ended)
+        respond: Callable[[Any], Deferred[RpcReply]] = self.respond or (lambda each: self.node.handle(envelope, each))
+        return respond(request).addBoth(ended)
 
 
 def outcomes(cluster: NodeCluster, waiting: list[Deferred[Any]], seconds: float = 30.0) -> list[Any]:
@@ -101,24 +101,24 @@ def outcomes(cluster: NodeCluster, waiting: list[Deferred[Any]], seconds: float 
 
 class ForwardingTests(NodeTestCase):
     def watch(self) -> ForwardSpy:
-        return ForwardSpy(self.cluster, self.lead)
+        return ForwardSpy(self.cluster, self.leader)
 
     def hold(self, spy: ForwardSpy) -> Deferred[RpcReply]:
         """Withhold the response to the next forwarded request until the test fires the returned Deferred."""
         held: Deferred[RpcReply] = Deferred()
 
         def once(_: ProposeRequest) -> Deferred[RpcReply]:
-            spy.answer = None
+            spy.respond = None
             return held
 
-        spy.answer = once
+        spy.respond = once
         return held
 
     def test_leader_does_not_delay_entries_for_follower_that_forwards(self) -> None:
         cluster, node = self.cluster, self.follower
         cluster.network.default.delay, cluster.step = (0.0001, 0.0001), 0.0001
         # The quorum does not need this follower.
-        cluster.network.link(node.address, self.lead.address).delay = (0.0005, 0.0005)
+        cluster.network.link(node.address, self.leader.address).delay = (0.0005, 0.0005)
         for number in range(30):
             index, _ = cluster.result(node.propose_with_index(["set", "x", number]))
             self.assertEqual(node.metrics().last.index, index)
@@ -135,9 +135,9 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(sum(spy.sizes), 3000)
         self.assertLessEqual(max(spy.sizes), MAX_FORWARDED)
         self.assertLess(len(spy.sizes), 20)
-        self.assertTrue(self.lead.is_leader)
+        self.assertTrue(self.leader.is_leader)
         self.assertEqual(node.metrics().pending_proposals, 0)
-        self.assertEqual(self.lead.metrics().pending_proposals, 0)
+        self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
     def test_queued_proposals_are_batched_with_next_one_at_follower(self) -> None:
         """A caller often proposes again as soon as it has a result, and each extra batch is expensive."""
@@ -161,12 +161,12 @@ class ForwardingTests(NodeTestCase):
 
     def test_queued_proposals_are_batched_with_next_one_at_leader(self) -> None:
         sizes = self.appended()
-        self.propose_behind_another(self.lead, 3)
+        self.propose_behind_another(self.leader, 3)
         self.assertEqual(sizes, [1, 4])
 
     def test_callers_that_got_results_together_are_batched_together_again(self) -> None:
         """The batch waits for the last of those callers, and no longer."""
-        for node in (self.lead, self.follower):
+        for node in (self.leader, self.follower):
             sizes = self.appended()
             outcomes(self.cluster, [node.propose(["set", "x", n]) for n in range(10)])
             waiting = []
@@ -179,11 +179,11 @@ class ForwardingTests(NodeTestCase):
 
     def test_queued_proposals_wait_only_briefly_for_slow_batch(self) -> None:
         self.cluster.network.default.delay = (0.5, 0.5)
-        core = parts(self.lead).core
+        core = parts(self.leader).core
         before = core.last.index
         waiting = []
         for seconds, appended in ((0, 1), (0, 1), (0.01, 3)):
-            waiting.append(self.lead.propose(["set", "x", 1]))
+            waiting.append(self.leader.propose(["set", "x", 1]))
             self.cluster.clock.advance(seconds)
             self.assertEqual(core.last.index, before + appended)
         _ = outcomes(self.cluster, waiting)
@@ -267,7 +267,7 @@ class ForwardingTests(NodeTestCase):
 
     def test_leader_crash_makes_only_the_sent_batch_unknown(self) -> None:
         """The other proposals go to the next leader or are definitely refused (J-42, J-44)."""
-        node, dead = self.follower, self.lead
+        node, dead = self.follower, self.leader
         waiting = [node.propose(["add", "n", 1], timeout=10.0) for _ in range(1000)]
         self.cluster.clock.pump([0.001] * 3)
         self.cluster.crash(dead.node_id)
@@ -283,7 +283,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(node.metrics().pending_proposals, 0)
 
     def test_queued_proposals_go_to_new_leader_if_old_one_does_not_respond(self) -> None:
-        old, node = self.lead, self.follower
+        old, node = self.leader, self.follower
         held = self.hold(self.watch())
         stuck = node.propose(["set", "x", 1], timeout=60.0)
         self.cluster.run(0.1)
@@ -297,10 +297,10 @@ class ForwardingTests(NodeTestCase):
 
     def test_batch_of_another_term_is_refused(self) -> None:
         """A request that was delayed until the same node leads again must not be applied after later ones (H-88)."""
-        envelope = envelope_from(self.follower, self.lead)
+        envelope = envelope_from(self.follower, self.leader)
         proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),) * 2
-        for term in (self.lead.metrics().term - 1, self.lead.metrics().term + 1):
-            waiting = self.lead.handle(envelope, ProposeRequest(term, 1, 1, proposals))
+        for term in (self.leader.metrics().term - 1, self.leader.metrics().term + 1):
+            waiting = self.leader.handle(envelope, ProposeRequest(term, 1, 1, proposals))
             reply: Any = self.cluster.result(waiting)
             self.assertEqual([each.error for each in reply.outcomes], ["not_leader"] * 2)
 
@@ -323,14 +323,14 @@ class ForwardingTests(NodeTestCase):
 
     def test_duplicate_is_detected_after_many_other_requests(self) -> None:
         """A duplicate is recognized however late it arrives, whatever other requests came in between (J-42)."""
-        envelope, term = envelope_from(self.follower, self.lead), self.lead.metrics().term
+        envelope, term = envelope_from(self.follower, self.leader), self.leader.metrics().term
 
         def send(envelope: Envelope, oldest: int, number: int, payload: bytes = b"\xff") -> str:
             request = ProposeRequest(term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 1000, False),))
-            reply: Any = self.cluster.result(self.lead.handle(envelope, request))
+            reply: Any = self.cluster.result(self.leader.handle(envelope, request))
             return str(reply.outcomes[0].error)
 
-        command = self.lead._types.encode_request(["add", "n", 1])
+        command = self.leader._types.encode_request(["add", "n", 1])
         self.assertEqual("", send(envelope, 1, 1, command))
         for n in range(1030):
             non_member = replace(envelope, sender_id=100 + n, sender_incarnation=n.to_bytes(16, "big"))
@@ -339,7 +339,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual("outcome_unknown", send(envelope, 1, 1, command))
         self.assertEqual("conversion", send(envelope, 2000, 2000))
         self.assertEqual("outcome_unknown", send(envelope, 1500, 1999, command))  # the sender no longer waits for it
-        self.assertEqual(1, self.lead.machine.state["n"])
+        self.assertEqual(1, self.leader.machine.state["n"])
 
     def test_duplicate_filter_uses_bounded_memory(self) -> None:
         """The bound holds even if the oldest pending request never reaches the leader."""
@@ -354,13 +354,13 @@ class ForwardingTests(NodeTestCase):
 
     def test_node_stopped_response_from_leader_is_an_unknown_outcome(self) -> None:
         """The leader may have accepted a duplicate of the request before it stopped (J-44)."""
-        self.watch().answer = lambda _: fail(NodeStopped())
+        self.watch().respond = lambda _: fail(NodeStopped())
         self.cluster.error(self.follower.propose(["set", "a", 1]), OutcomeUnknown)
 
     def test_node_removed_response_from_leader_is_an_unknown_outcome(self) -> None:
         """A duplicate of the request may have been accepted before the sender was removed (J-42, J-44)."""
         node = self.follower
-        self.watch().answer = lambda _: fail(NodeRemoved(node.node_id))
+        self.watch().respond = lambda _: fail(NodeRemoved(node.node_id))
         self.cluster.error(node.propose(["set", "a", 1]), OutcomeUnknown)
         self.assertIsInstance(self.cluster.result(node.when_stopped()), NodeRemoved)
 
@@ -368,7 +368,7 @@ class ForwardingTests(NodeTestCase):
         """The leader may have accepted a duplicate before its restart, so a definite failure would be wrong (J-42,
         J-44).
         """
-        old = self.lead
+        old = self.leader
         term = old.metrics().term
         envelope = envelope_from(self.follower, old)
         self.cluster.crash(old.node_id)
@@ -380,7 +380,7 @@ class ForwardingTests(NodeTestCase):
 
     def test_duplicate_has_unknown_outcome_after_leader_has_stepped_down(self) -> None:
         """``not_leader`` would mean that the command was not executed (J-42, J-44)."""
-        old = self.lead
+        old = self.leader
         envelope = envelope_from(self.follower, old)
         proposal = ForwardedProposal(old._types.encode_request(["add", "n", 1]), 1, 0, 0, 1000, False)
         request = ProposeRequest(old.metrics().term, 1, 1, (proposal,))
@@ -393,7 +393,7 @@ class ForwardingTests(NodeTestCase):
     def test_follower_shutdown_completes_every_forwarded_proposal(self) -> None:
         """Those that were sent have an unknown outcome, and those still queued fail definitely (J-45)."""
         node = self.follower
-        self.cluster.network.cut(node.address, self.lead.address)
+        self.cluster.network.cut(node.address, self.leader.address)
         waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(2000)]
         self.cluster.clock.advance(0)
         stopping = node.shutdown()
@@ -409,8 +409,8 @@ class ForwardingTests(NodeTestCase):
         node = self.follower
         waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(1000)]
         self.cluster.clock.advance(0)
-        self.cluster.result(self.lead.shutdown())
-        del self.cluster.nodes[self.lead.node_id]
+        self.cluster.result(self.leader.shutdown())
+        del self.cluster.nodes[self.leader.node_id]
         found = Counter(type(each) for each in outcomes(self.cluster, waiting, 10.0))
         self.assertEqual(found.total(), 1000)
         self.cluster.leader()
@@ -426,7 +426,7 @@ class ForwardingTests(NodeTestCase):
             (TargetMismatch(1, 2), OutcomeUnknown),
             (ClusterMismatch("ours", "theirs"), OutcomeUnknown),
             (PeerRefused("it may be a copy"), OutcomeUnknown),
-            (SenderUnconfirmed(2, "it does not answer"), OutcomeUnknown),
+            (SenderUnconfirmed(2, "it does not respond"), OutcomeUnknown),
         ):
             self.hold(spy).errback(error)
             self.cluster.error(node.propose(["set", "x", 1]), expected)
@@ -439,7 +439,7 @@ class ForwardingTests(NodeTestCase):
 
     def test_unexpected_decoding_error_fails_only_its_own_proposal(self) -> None:
         """The leader keeps running and applies the rest of the batch."""
-        types = self.lead._types
+        types = self.leader._types
         decode = types.decode_request
 
         def faulty_decode(payload: bytes) -> Any:
@@ -455,7 +455,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual((first, third), (None, 1))
         assert isinstance(second, InvalidMessage)
         self.assertIn("strange", second.detail)
-        self.assertTrue(self.lead.is_leader)
+        self.assertTrue(self.leader.is_leader)
 
     def test_results_that_exceed_reply_size_are_reported_as_unavailable(self) -> None:
         """All commands are applied, and the results that fit are returned (A-28)."""
@@ -467,7 +467,7 @@ class ForwardingTests(NodeTestCase):
 
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, big)
-        cluster.begin(1, 2, 3)
+        cluster.bootstrap(1, 2, 3)
         found = cluster.result(cluster.followers()[0].propose_many([1, 2, 3, 4]))
         self.assertEqual([type(each) for each in found], [str, str, ResultUnavailable, ResultUnavailable])
         cluster.settle()
@@ -475,23 +475,23 @@ class ForwardingTests(NodeTestCase):
 
     def test_leader_limits_concurrent_forwarded_operations(self) -> None:
         """It executes at most 64 at a time for other nodes (A-28)."""
-        envelope = envelope_from(self.follower, self.lead)
+        envelope = envelope_from(self.follower, self.leader)
         forever: list[Deferred[Any]] = []
 
         async def stuck(*_: object) -> Any:
             forever.append(Deferred())
             return await forever[-1]
 
-        self.patch(parts(self.lead).admin, "execute", stuck)
+        self.patch(parts(self.leader).admin, "execute", stuck)
         term = self.follower.metrics().term
         requests = [OperateRequest(term, 0, n, "remove_learner", b"\xa1gnode_id\x09", 1000) for n in range(66)]
-        waiting: list[Deferred[Any]] = [self.lead.handle(envelope, each) for each in requests[:65]]
+        waiting: list[Deferred[Any]] = [self.leader.handle(envelope, each) for each in requests[:65]]
         self.failureResultOf(waiting[-1], Overloaded)
         for each in forever:
             each.callback(None)
         for each in waiting[:-1]:
             self.assertEqual(self.successResultOf(each).error, "")
-        again: Deferred[Any] = self.lead.handle(envelope, requests[65])
+        again: Deferred[Any] = self.leader.handle(envelope, requests[65])
         forever[-1].callback(None)
         self.assertEqual(self.successResultOf(again).error, "")
 
@@ -506,7 +506,7 @@ class PipelineTests(NodeTestCase):
         self.cluster.settle()
         self.cluster.network.default.delay = (0.04, 0.04)
         self.node = self.follower
-        self.spy = ForwardSpy(self.cluster, self.lead)
+        self.spy = ForwardSpy(self.cluster, self.leader)
 
     def propose(self, count: int, first: int = 0) -> list[Deferred[Any]]:
         """Propose 100 commands a second."""
@@ -518,12 +518,12 @@ class PipelineTests(NodeTestCase):
 
     def send(self, number: int, oldest: int = 1, padding: int = 0, **envelope: Any) -> Deferred[Any]:
         """Give the leader a batch that sets ``x`` to its number."""
-        payload = self.lead._types.encode_request(["set", "x", [number, "p" * padding]])
+        payload = self.leader._types.encode_request(["set", "x", [number, "p" * padding]])
         request = ProposeRequest(
-            self.lead.metrics().term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 9000, False),)
+            self.leader.metrics().term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 9000, False),)
         )
-        return parts(self.lead).requests._forwarded.propose(
-            replace(envelope_from(self.node, self.lead), **envelope), request
+        return parts(self.leader).requests._forwarded.propose(
+            replace(envelope_from(self.node, self.leader), **envelope), request
         )
 
     def errors(self, *replies: Deferred[Any]) -> list[str]:
@@ -546,7 +546,7 @@ class PipelineTests(NodeTestCase):
         self.assertGreater(self.spy.peak, 4)
 
     def test_batches_in_flight_are_limited_if_leader_does_not_respond(self) -> None:
-        self.spy.answer = lambda _: Deferred()
+        self.spy.respond = lambda _: Deferred()
         waiting = self.propose(120)
         self.assertEqual(self.spy.peak, 32)
         _ = outcomes(self.cluster, waiting)
@@ -561,7 +561,7 @@ class PipelineTests(NodeTestCase):
         """The old leader refuses the batches in flight, and they are sent to the new leader in order."""
         target = next(each for each in self.cluster.followers() if each is not self.node)
         waiting = self.propose(30)
-        transfer = self.lead.transfer_leadership(target.node_id)
+        transfer = self.leader.transfer_leadership(target.node_id)
         waiting += self.propose(60, first=30)
         self.cluster.result(transfer)
         self.assertEqual(outcomes(self.cluster, waiting), [None, *range(89)])
@@ -573,23 +573,23 @@ class PipelineTests(NodeTestCase):
             refusal: Deferred[RpcReply] = Deferred()
 
             def refuse_once(_: ProposeRequest, refusal: Deferred[RpcReply] = refusal) -> Deferred[RpcReply]:
-                self.spy.answer = None
+                self.spy.respond = None
                 return refusal
 
-            self.spy.answer = refuse_once
-            self.patch(parts(self.lead).requests._forwarded, "_must_wait", lambda *_: False)
+            self.spy.respond = refuse_once
+            self.patch(parts(self.leader).requests._forwarded, "_must_wait", lambda *_: False)
             self.cluster.run(0.3)
             waiting = self.propose(1)
             self.cluster.run(0.02)
             waiting += self.propose(2, first=1)
             self.cluster.clock.callLater(delay, refusal.callback, ProposeReply((not_leader,)))
             self.assertIsInstance(outcomes(self.cluster, waiting)[0], NotLeader)
-            self.assertEqual(self.lead.machine.state["x"], 2)
+            self.assertEqual(self.leader.machine.state["x"], 2)
 
     def test_out_of_order_batch_waits_for_a_limited_time(self) -> None:
         second = self.send(2)
-        self.cluster.run(self.lead._node.config.control_timeout - 0.1)
-        self.assertNotIn("x", self.lead.machine.state)
+        self.cluster.run(self.leader._node.config.control_timeout - 0.1)
+        self.assertNotIn("x", self.leader.machine.state)
         self.assertEqual(self.errors(second), [""])
         self.assertEqual(self.errors(self.send(1)), ["outcome_unknown"])
 
@@ -611,14 +611,14 @@ class PipelineTests(NodeTestCase):
 
     def test_waiting_batch_fails_when_leader_stops(self) -> None:
         waiting = self.send(2)
-        self.lead._node.lifecycle.abort()
+        self.leader._node.lifecycle.abort()
         self.cluster.error(waiting, NodeStopped, 0.1)
 
     def test_write_to_new_leader_does_not_wait_for_batch_sent_to_old_leader(self) -> None:
-        self.spy.answer = lambda _: Deferred()
+        self.spy.respond = lambda _: Deferred()
         [stuck] = self.propose(1)
         target = next(each for each in self.cluster.followers() if each is not self.node)
-        self.cluster.result(self.lead.transfer_leadership(target.node_id))
+        self.cluster.result(self.leader.transfer_leadership(target.node_id))
         self.cluster.run(0.2)
         self.cluster.result(self.node.propose(["set", "x", 1]), 0.25)
         self.cluster.error(stuck, OutcomeUnknown)

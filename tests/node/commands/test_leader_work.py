@@ -52,45 +52,45 @@ class LeaderWorkTestCase(NodeTestCase):
 
     def lead_again(self) -> None:
         """Transfer leadership away from the leader and back to it."""
-        self.cluster.result(self.lead.transfer_leadership())
-        self.cluster.result(self.cluster.leader().transfer_leadership(self.lead.node_id))
+        self.cluster.result(self.leader.transfer_leadership())
+        self.cluster.result(self.cluster.leader().transfer_leadership(self.leader.node_id))
         self.cluster.leader()
         self.cluster.settle()
 
 
 class StartAndEndTests(LeaderWorkTestCase):
     def test_work_runs_only_on_current_leader(self) -> None:
-        work, first = self.start_on_all_nodes(), self.lead.metrics().term
-        self.assertEqual(list(work.running), [self.lead.node_id])
+        work, first = self.start_on_all_nodes(), self.leader.metrics().term
+        self.assertEqual(list(work.running), [self.leader.node_id])
         self.lead_again()
-        self.assertEqual(list(work.running), [self.lead.node_id])
+        self.assertEqual(list(work.running), [self.leader.node_id])
         self.assertEqual([each.term for each in work.started], [first, first + 1, first + 2])
 
     def test_work_starts_after_all_earlier_entries_are_applied(self) -> None:
         work = self.start_on_all_nodes()
-        self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 3))
+        self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 3))
         self.assertEqual(self.follower.machine.state, {}, "the followers do not know of the commit yet")
         for node in self.cluster.followers():
             parts(node).applier.pause()
-        self.cluster.crash(self.lead.node_id)
-        lead = self.cluster.leader()
+        self.cluster.crash(self.leader.node_id)
+        leader = self.cluster.leader()
         self.cluster.run(1.0)
         self.assertEqual(len(work.started), 1)
-        parts(lead).applier.resume()
+        parts(leader).applier.resume()
         self.cluster.until(lambda: len(work.started) == 2)
         self.assertEqual(work.states[1], {"n": 3})
 
     def test_work_is_cancelled_when_isolated_leader_steps_down(self) -> None:
         work = self.start_on_all_nodes()
-        self.cluster.isolate(self.lead)
-        self.cluster.until(lambda: not self.lead.is_leader)
-        self.assertNotIn(self.lead.node_id, work.running)
+        self.cluster.isolate(self.leader)
+        self.cluster.until(lambda: not self.leader.is_leader)
+        self.assertNotIn(self.leader.node_id, work.running)
 
     def test_work_that_returns_runs_once_per_term(self) -> None:
         async def once(_node: ConsensusNode, leadership: Leadership) -> None:
             await leadership.propose(["add", "n", 1])
 
-        self.lead.while_leader(once)
+        self.leader.while_leader(once)
         self.cluster.run(5.0)
         self.lead_again()
         self.cluster.run(5.0)
@@ -98,7 +98,7 @@ class StartAndEndTests(LeaderWorkTestCase):
 
     def test_removed_work_is_cancelled_and_not_restarted(self) -> None:
         work = Work()
-        remove = self.lead.while_leader(work)
+        remove = self.leader.while_leader(work)
         remove()
         remove()
         self.lead_again()
@@ -122,7 +122,7 @@ class StartAndEndTests(LeaderWorkTestCase):
             await node.shutdown()
             await work(node, leadership)
 
-        cluster.begin(1).while_leader(stop)
+        cluster.bootstrap(1).while_leader(stop)
         cluster.run(1.0)
         self.assertEqual((len(work.started), work.running), (1, {}))
 
@@ -136,7 +136,7 @@ class ProposeTests(LeaderWorkTestCase):
         self.assertEqual(self.cluster.result(self.leadership.propose(["add", "n", 2])), 2)
 
     def test_leadership_propose_fails_after_its_term_has_ended(self) -> None:
-        self.cluster.result(self.lead.transfer_leadership())
+        self.cluster.result(self.leader.transfer_leadership())
         self.cluster.error(self.leadership.propose(["add", "n", 1]), NotLeader)
         self.lead_again()
         self.cluster.error(self.leadership.propose(["add", "n", 1]), NotLeader)
@@ -146,11 +146,11 @@ class ProposeTests(LeaderWorkTestCase):
     def test_leadership_propose_fails_immediately_during_transfer(self) -> None:
         target = self.follower
         self.cluster.isolate(target)
-        transfer = self.lead.transfer_leadership(target.node_id)
-        ordinary, own = self.lead.propose(["add", "ordinary", 1]), self.leadership.propose(["add", "own", 1])
+        transfer = self.leader.transfer_leadership(target.node_id)
+        ordinary, own = self.leader.propose(["add", "ordinary", 1]), self.leadership.propose(["add", "own", 1])
         self.cluster.clock.advance(0)
         self.failureResultOf(own, TransferInProgress)
-        self.assertEqual(list(parts(self.lead).forwards._waiting), [ordinary])
+        self.assertEqual(list(parts(self.leader).forwards._waiting), [ordinary])
         self.cluster.error(transfer)
         self.cluster.result(ordinary)
         self.assertEqual(
@@ -158,13 +158,13 @@ class ProposeTests(LeaderWorkTestCase):
         )
 
     def test_queued_command_is_not_appended_in_a_later_term(self) -> None:
-        held = self.patch(parts(self.lead).proposals, "_take_batch", list)
+        held = self.patch(parts(self.leader).proposals, "_take_batch", list)
         proposal = self.leadership.propose(["add", "own", 1], timeout=600)
         outcomes: list[Failure] = []
         _ = proposal.addErrback(outcomes.append)
         self.lead_again()
         held.restore()
-        parts(self.lead).proposals.flush_soon()
+        parts(self.leader).proposals.flush_soon()
         self.cluster.settle()
         self.assertEqual(([each.type for each in outcomes], self.cluster.states()), ([NotLeader], [{}] * 3))
 
@@ -178,9 +178,9 @@ class ProposeTests(LeaderWorkTestCase):
                 except (OutcomeUnknown, CancelledError) as error:
                     errors.append(type(error))
 
-        self.cluster.isolate(self.lead)
-        self.lead.while_leader(work)
-        self.cluster.until(lambda: not self.lead.is_leader)
+        self.cluster.isolate(self.leader)
+        self.leader.while_leader(work)
+        self.cluster.until(lambda: not self.leader.is_leader)
         self.assertEqual(errors, [OutcomeUnknown, CancelledError])
 
     def test_work_that_ignores_errors_cannot_block_reactor(self) -> None:
@@ -193,9 +193,9 @@ class ProposeTests(LeaderWorkTestCase):
                 except ConsensusError:
                     attempts.append(None)
 
-        self.cluster.isolate(self.lead)
-        self.lead.while_leader(work)
-        self.cluster.until(lambda: not self.lead.is_leader)
+        self.cluster.isolate(self.leader)
+        self.leader.while_leader(work)
+        self.cluster.until(lambda: not self.leader.is_leader)
         self.assertEqual(len(attempts), 1)
 
     def test_work_that_ignores_cancellation_is_delayed_between_attempts(self) -> None:
@@ -210,8 +210,8 @@ class ProposeTests(LeaderWorkTestCase):
                     times.append(self.cluster.clock.seconds())
 
         self.cluster.network.default.delay = (0.001, 0.001)
-        self.lead.while_leader(work)
-        self.cluster.result(self.lead.shutdown())
+        self.leader.while_leader(work)
+        self.cluster.result(self.leader.shutdown())
         self.cluster.until(lambda: len(times) == 1000, seconds=60)
         self.assertLess(max(map(times.count, times)), 5)
 
@@ -231,18 +231,18 @@ class FailureTests(LeaderWorkTestCase):
                 raise KeyError("defect")
             await work(node, leadership)
 
-        self.lead.while_leader(faulty)
+        self.leader.while_leader(faulty)
         self.cluster.until(lambda: bool(work.running))
         self.assertGreaterEqual(attempts[2] - attempts[0], 2.0)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
-        status, _ = self.cluster.result(self.follower.ask_status(self.lead.node_id))
+        status, _ = self.cluster.result(self.follower.ask_status(self.leader.node_id))
         self.assertIn("faulty as the leader: KeyError: 'defect'", status.problems[0].text)
         self.cluster.run(61.0, step=0.1)
-        self.assertEqual(failing_tasks(self.lead), {})
+        self.assertEqual(failing_tasks(self.leader), {})
 
     def test_domain_error_in_work_is_reported_as_failure(self) -> None:
-        self.lead.while_leader(lambda _, leadership: leadership.propose(["fail", "no"]))
-        self.cluster.until(lambda: bool(failing_tasks(self.lead)))
+        self.leader.while_leader(lambda _, leadership: leadership.propose(["fail", "no"]))
+        self.cluster.until(lambda: bool(failing_tasks(self.leader)))
         self.assertEqual(len(self.flushLoggedErrors(ConsensusError)), 1)
 
     def test_errors_caused_by_losing_leadership_are_not_reported(self) -> None:
@@ -253,10 +253,10 @@ class FailureTests(LeaderWorkTestCase):
         nodes = list(self.cluster.nodes.values())
         for node in nodes:
             node.while_leader(busy)
-        for target in (self.follower, self.lead):
+        for target in (self.follower, self.leader):
             self.cluster.run(0.1)
             self.cluster.result(self.cluster.leader().transfer_leadership(target.node_id))
-        self.cluster.stop(self.lead.node_id)
+        self.cluster.stop(self.leader.node_id)
         self.cluster.isolate(self.cluster.leader())
         self.cluster.run(5.0)
         self.assertEqual([failing_tasks(node) for node in nodes], [{}] * 3)
@@ -271,11 +271,11 @@ class FailureTests(LeaderWorkTestCase):
                 if not gate.called:
                     await gate
 
-        self.lead.while_leader(stubborn)
+        self.leader.while_leader(stubborn)
         self.lead_again()
-        self.cluster.until(lambda: bool(failing_tasks(self.lead)))
+        self.cluster.until(lambda: bool(failing_tasks(self.leader)))
         self.assertEqual(len([line for line in lines if "must not ignore CancelledError" in line]), 1)
         self.assertEqual(len(work.started), 1)
         gate.callback(None)
-        self.assertEqual(work.running[self.lead.node_id].term, self.lead.metrics().term)
-        self.assertEqual(failing_tasks(self.lead), {})
+        self.assertEqual(work.running[self.leader.node_id].term, self.leader.metrics().term)
+        self.assertEqual(failing_tasks(self.leader), {})

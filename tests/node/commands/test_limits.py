@@ -29,21 +29,21 @@ INVALID_TIMEOUTS: tuple[Any, ...] = (
 class TimeoutTests(NodeTestCase):
     def test_every_operation_refuses_invalid_timeouts(self) -> None:
         """Leader and follower both return a failed Deferred, and nothing stays pending (H-87)."""
-        before = self.lead.metrics()
-        for node in (self.lead, self.follower):
+        before = self.leader.metrics()
+        for node in (self.leader, self.follower):
             for name, operation in OPERATIONS_WITH_TIMEOUT.items():
                 for timeout in INVALID_TIMEOUTS:
                     with self.subTest(f"{name}, {timeout!r}"):
                         error = self.failureResultOf(operation(node, timeout), ValueError).value
                         self.assertIn(repr(timeout), str(error))
         self.cluster.run(1.0)
-        self.assertEqual(self.lead.metrics().last, before.last)
+        self.assertEqual(self.leader.metrics().last, before.last)
         for node in self.cluster.nodes.values():
             metrics = node.metrics()
             self.assertEqual((metrics.stopped, metrics.pending_proposals, metrics.pending_reads), (False, 0, 0))
 
     def test_longest_and_shortest_valid_timeouts_are_accepted(self) -> None:
-        for node in (self.lead, self.follower):
+        for node in (self.leader, self.follower):
             for timeout in (86_400, 86_400.0, 1, None):
                 self.cluster.result(node.propose(["set", "key", 1], timeout=timeout))
                 self.assertEqual(self.cluster.result(node.read_state(lambda state: state["key"], timeout)), 1)
@@ -55,12 +55,12 @@ class CallerTests(NodeTestCase):
     def test_reads_from_non_member_cannot_crowd_out_members(self) -> None:
         """Lazy reads wait for the next heartbeat, and one stream can deliver thousands of them before then."""
         self.cluster.settle()
-        envelope = envelope_from(self.follower, self.lead)
-        non_member = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_run_id=RunId(1, b"stranger"))
-        term = self.lead.metrics().term
-        reads = [self.lead.handle(non_member, ReadIndexRequest(term, number, lazy=True)) for number in range(5000)]
+        envelope = envelope_from(self.follower, self.leader)
+        non_member = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_run_id=RunId(1, b"s" * 8))
+        term = self.leader.metrics().term
+        reads = [self.leader.handle(non_member, ReadIndexRequest(term, number, lazy=True)) for number in range(5000)]
         self.failureResultOf(reads.pop(), Overloaded)
-        read = self.lead.handle(envelope, ReadIndexRequest(term, 1))
+        read = self.leader.handle(envelope, ReadIndexRequest(term, 1))
         self.assertIsInstance(self.cluster.result(read), ReadIndexReply)
         self.cluster.result(reads[0])
         for refused in reads:

@@ -18,18 +18,18 @@ from ...kits.node_cluster import NodeTestCase, envelope_from
 class UnknownOutcomeTests(NodeTestCase):
     def test_timeout_after_append_is_an_unknown_outcome(self) -> None:
         """The entry is in the log and may still be committed (H-87, J-44)."""
-        self.cluster.isolate(self.lead)
-        waiting = self.lead.propose(["set", "a", 1], timeout=0.5)
+        self.cluster.isolate(self.leader)
+        waiting = self.leader.propose(["set", "a", 1], timeout=0.5)
         self.cluster.error(waiting, OutcomeUnknown, seconds=0.6)
-        self.assertEqual(self.lead.metrics().pending_proposals, 1)
+        self.assertEqual(self.leader.metrics().pending_proposals, 1)
         self.cluster.network.heal()
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"a": 1}] * 3)
-        self.assertEqual(self.lead.metrics().pending_proposals, 0)
+        self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
     def test_overwritten_proposal_fails_definitely(self) -> None:
         """Once another leader's entry is applied at its index, the proposal can never be committed (J-44, J-45)."""
-        old = self.lead
+        old = self.leader
         self.cluster.isolate(old)
         waiting = old.propose(["set", "a", "lost"], timeout=60.0)
         new = self.cluster.leader([node.node_id for node in self.cluster.followers()])
@@ -42,7 +42,7 @@ class UnknownOutcomeTests(NodeTestCase):
 
     def test_truncated_proposals_release_their_queue_slots(self) -> None:
         """A slot is freed once the entry is gone from the log and no caller waits for it (J-45)."""
-        old = self.lead
+        old = self.leader
         self.cluster.isolate(old)
         waiting = [old.propose(["set", "a", n], timeout=timeout) for n, timeout in enumerate([0.5, 0.5, 20.0])]
         outcomes = [self.cluster.outcome(each) for each in waiting[:2]]
@@ -59,7 +59,7 @@ class UnknownOutcomeTests(NodeTestCase):
 
     def test_proposal_committed_by_next_leader_succeeds(self) -> None:
         """The old leader lost its leadership but not the entry, so it still gets the result."""
-        old = self.lead
+        old = self.leader
         follower = self.follower
         third = next(i for i in self.ids if i not in (old.node_id, follower.node_id))
         self.cluster.network.partition([self.cluster.address(third)], [old.address, follower.address])
@@ -74,20 +74,20 @@ class UnknownOutcomeTests(NodeTestCase):
         self.assertEqual(self.cluster.result(waiting), 1)
 
     def test_cancelling_does_not_undo_an_appended_proposal(self) -> None:
-        waiting = self.lead.propose(["set", "a", 1])
+        waiting = self.leader.propose(["set", "a", 1])
         self.cluster.clock.advance(0)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"a": 1}] * 3)
-        self.assertEqual(self.lead.metrics().pending_proposals, 0)
+        self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
     def test_cancelling_a_queued_proposal_releases_its_slot(self) -> None:
-        waiting = self.lead.propose(["set", "a", 1])
+        waiting = self.leader.propose(["set", "a", 1])
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
         self.cluster.run(0.5)
-        self.assertEqual(self.lead.metrics().pending_proposals, 0)
+        self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
     def test_proposal_without_leader_fails_definitely(self) -> None:
         """Nothing was sent, so the command cannot have been executed (J-42)."""
@@ -100,25 +100,25 @@ class UnknownOutcomeTests(NodeTestCase):
     def test_lost_reply_to_forwarded_proposal_is_an_unknown_outcome(self) -> None:
         """The request arrived, so it must not be sent again (J-42)."""
         node = self.follower
-        self.cluster.network.cut(self.lead.address, node.address)
+        self.cluster.network.cut(self.leader.address, node.address)
         waiting = node.propose(["add", "n", 1], timeout=1.0)
         self.cluster.error(waiting, OutcomeUnknown)
         self.cluster.network.heal()
         self.cluster.settle()
-        self.assertEqual(self.lead.machine.state, {"n": 1})
+        self.assertEqual(self.leader.machine.state, {"n": 1})
         self.assertEqual(node.metrics().pending_proposals, 0)
 
     def test_forwarding_to_closed_port_fails_definitely(self) -> None:
         """The connection was refused, so the command cannot have been executed (J-42)."""
         node = self.follower
         # It keeps sending heartbeats, so it stays the leader.
-        self.cluster.network.detach(self.lead.address, silent=True)
+        self.cluster.network.detach(self.leader.address, silent=True)
         self.cluster.error(node.propose(["add", "n", 1]), NotLeader)
-        self.cluster.network.attach(self.lead.address, self.lead)
+        self.cluster.network.attach(self.leader.address, self.leader)
 
     def test_forwarded_proposal_is_not_forwarded_again(self) -> None:
         """A node that is no longer the leader refuses it."""
-        old = self.lead
+        old = self.leader
         node, other = self.cluster.followers()
         self.cluster.network.cut(other.address, node.address)  # it does not learn of the new leader
         self.cluster.result(old.transfer_leadership(other.node_id))
@@ -131,14 +131,14 @@ class UnknownOutcomeTests(NodeTestCase):
 class DeposedTests(NodeTestCase):
     def depose(self) -> None:
         """Have a follower ask for the leader's vote in a later term, as after a transfer."""
-        node, metrics = self.follower, self.lead.metrics()
+        node, metrics = self.follower, self.leader.metrics()
         vote = VoteRequest(metrics.term + 1, LogId(metrics.last.term, metrics.last.index), 1, False, True)
-        _ = self.lead.handle(envelope_from(node, self.lead), vote).addErrback(lambda _: None)
-        self.assertFalse(self.lead.is_leader)
+        _ = self.leader.handle(envelope_from(node, self.leader), vote).addErrback(lambda _: None)
+        self.assertFalse(self.leader.is_leader)
 
     def test_proposal_not_appended_before_step_down_fails_definitely(self) -> None:
         """The command never reached the log (H-33)."""
-        waiting = self.lead.propose(["set", "a", 1], forward=False)
+        waiting = self.leader.propose(["set", "a", 1], forward=False)
         self.depose()
         self.cluster.error(waiting, NotLeader)
         self.cluster.leader()
@@ -148,18 +148,18 @@ class DeposedTests(NodeTestCase):
     def test_proposal_appended_before_step_down_has_unknown_outcome(self) -> None:
         """The entry may still be committed after the caller's timeout (H-33)."""
         self.cluster.network.partition(*[[self.cluster.address(node_id)] for node_id in self.ids])
-        last = self.lead.metrics().last.index
-        waiting = self.lead.propose(["set", "a", 1], forward=False, timeout=1.0)
+        last = self.leader.metrics().last.index
+        waiting = self.leader.propose(["set", "a", 1], forward=False, timeout=1.0)
         self.cluster.clock.advance(0)
-        self.assertEqual(self.lead.metrics().last.index, last + 1)
+        self.assertEqual(self.leader.metrics().last.index, last + 1)
         self.depose()
         self.cluster.error(waiting, OutcomeUnknown)
 
     def test_heartbeat_from_deposed_leader_is_rejected(self) -> None:
         """The follower replies with the newer term, and the leader does not change (H-33)."""
-        metrics = self.lead.metrics()
+        metrics = self.leader.metrics()
         node = self.follower
-        envelope = envelope_from(self.lead, node)
+        envelope = envelope_from(self.leader, node)
         self.depose()
         new = self.cluster.leader()
         reply: Any = self.cluster.result(node.handle(envelope, HeartbeatRequest(metrics.term, 0, 1)))

@@ -27,13 +27,13 @@ def add(state: dict[str, list[str]], name: str) -> None:
     state.setdefault(name[0], []).append(name)
 
 
-def answer(state: dict[str, list[str]], query: Members | Count) -> object:
+def run_query(state: dict[str, list[str]], query: Members | Count) -> object:
     if isinstance(query, Members):
         return state[query.group]
     return "many" if query.wrong else len(state)
 
 
-GROUPS: zc.Application[str, None, dict[str, list[str]]] = zc.Application({}, add, query=answer)
+GROUPS: zc.Application[str, None, dict[str, list[str]]] = zc.Application({}, add, query=run_query)
 
 
 def test_query_sees_acknowledged_writes_and_adds_no_entry() -> None:

@@ -73,14 +73,14 @@ class ResultTestCase(SynchronousTestCase):
         self.cluster.make_machine = lambda: MemStateMachine(
             {}, apply, exceptions_are_results=self.exceptions_are_results
         )
-        self.lead = self.cluster.begin(1, 2, 3)
+        self.leader = self.cluster.bootstrap(1, 2, 3)
         self.follower = self.cluster.followers()[0]
 
     def ways(self) -> list[Callable[[Any], Any]]:
         """Return functions that propose at a leader or a follower: without a session, in one, and as a retry."""
 
         def in_session(node: ConsensusNode, again: ConsensusNode | None) -> Callable[[Any], Any]:
-            session = self.cluster.result(self.lead.register_session())
+            session = self.cluster.result(self.leader.register_session())
 
             def propose(command: Any) -> Any:
                 first = node.propose(command, session=session, sequence=1)
@@ -91,14 +91,14 @@ class ResultTestCase(SynchronousTestCase):
 
             return propose
 
-        lead, follower = self.lead, self.follower
+        leader, follower = self.leader, self.follower
         return [
-            lead.propose,
+            leader.propose,
             follower.propose,
-            in_session(lead, None),
+            in_session(leader, None),
             in_session(follower, None),
-            in_session(lead, follower),
-            in_session(follower, lead),
+            in_session(leader, follower),
+            in_session(follower, leader),
         ]
 
     def assert_healthy(self) -> None:
@@ -116,14 +116,14 @@ class IsolationTests(ResultTestCase):
         for propose in self.ways():
             result = self.cluster.result(propose(["add", {"name": "a"}]))
             result["name"] = "changed"
-        everything = self.cluster.result(self.lead.propose(["all"]))
+        everything = self.cluster.result(self.leader.propose(["all"]))
         everything["jobs"].clear()
         self.assert_healthy()
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}] * 6})
 
     def test_changing_a_command_after_proposing_does_not_change_state(self) -> None:
         job = {"name": "a"}
-        for node in (self.lead, self.follower):
+        for node in (self.leader, self.follower):
             waiting = node.propose(["add", job])
             job["name"] = "b"
             self.cluster.result(waiting)
@@ -133,7 +133,7 @@ class IsolationTests(ResultTestCase):
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}] * 2})
 
     def test_changing_error_details_does_not_change_state(self) -> None:
-        self.cluster.result(self.lead.propose(["add", {"name": "a"}]))
+        self.cluster.result(self.leader.propose(["add", {"name": "a"}]))
         for propose in self.ways():
             error = self.cluster.error(propose(["refuse"]), DomainError)
             self.assertIs(type(error), DomainError)
@@ -144,10 +144,10 @@ class IsolationTests(ResultTestCase):
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}]})
 
     def test_changing_a_read_result_does_not_change_state(self) -> None:
-        self.cluster.result(self.lead.propose(["add", {"name": "a"}]))
+        self.cluster.result(self.leader.propose(["add", {"name": "a"}]))
         self.cluster.settle()
         for linearizable in (True, False):
-            for node in (self.lead, self.follower):
+            for node in (self.leader, self.follower):
                 waiting = node.read_state(lambda state: state["jobs"], linearizable=linearizable)
                 self.cluster.result(waiting)[0]["name"] = "changed"
         self.assert_healthy()
@@ -185,15 +185,15 @@ class ConversionTests(ResultTestCase):
         self.assertEqual(len(self.cluster.states()[0]["jobs"]), len(self.ways()))
 
     def test_retry_gets_same_error_from_new_leader(self) -> None:
-        session = self.cluster.result(self.lead.register_session())
+        session = self.cluster.result(self.leader.register_session())
 
         def ask(node: ConsensusNode) -> ConsensusError:
             waiting = node.propose(["ours"], session=session, sequence=1)
             error: ConsensusError = self.cluster.error(waiting, ResultUnavailable)
             return error
 
-        first = ask(self.lead)
-        self.cluster.crash(self.lead.node_id)
+        first = ask(self.leader)
+        self.cluster.crash(self.leader.node_id)
         again = ask(self.cluster.leader())
         self.assertEqual(again.attributes(), first.attributes())
         self.cluster.settle()
@@ -233,7 +233,7 @@ class RaisingTests(ResultTestCase):
             with self.subTest(command):
                 cluster = NodeCluster(self)
                 cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
-                node = cluster.begin(1)
+                node = cluster.bootstrap(1)
                 session = cluster.result(node.register_session())
                 cluster.error(node.propose(command, session=session, sequence=1), OutcomeUnknown)
                 self.assertIsInstance(cluster.result(node.when_stopped()), ApplyFailed)
@@ -243,7 +243,7 @@ class RaisingTests(ResultTestCase):
         """``apply`` may run inside an unrelated ``except`` block, whose exception becomes the ``__context__``."""
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
-        node = cluster.begin(1)
+        node = cluster.bootstrap(1)
         try:
             raise OSError
         except OSError:
@@ -254,7 +254,7 @@ class RaisingTests(ResultTestCase):
         """It cannot be a result, because another version may be able to decode it."""
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
-        node = cluster.begin(1)
+        node = cluster.bootstrap(1)
         self.patch(node._types, "decode_request", lambda data: 1 / 0)
         cluster.error(node.propose(["all"]), OutcomeUnknown)
         cause: Any = cluster.result(node.when_stopped())

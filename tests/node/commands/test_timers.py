@@ -33,14 +33,14 @@ def timer_entries(node: ConsensusNode) -> list[int]:
 
 
 class TimersTestCase(SynchronousTestCase):
-    def begin(self, make: Callable[[], MemStateMachine] = function_machine, **settings: Any) -> ConsensusNode:
+    def start_cluster(self, make: Callable[[], MemStateMachine] = function_machine, **settings: Any) -> ConsensusNode:
         self.cluster = cluster = NodeCluster(self, **settings)
         cluster.make_machine = make
-        lead = cluster.begin(1, 2, 3)
+        leader = cluster.bootstrap(1, 2, 3)
         self.fired: dict[int, list[TimerFired]] = {}
         for node in cluster.nodes.values():
             self.watch(node)
-        return lead
+        return leader
 
     def watch(self, node: ConsensusNode) -> None:
         fired = self.fired[node.node_id] = []
@@ -48,9 +48,9 @@ class TimersTestCase(SynchronousTestCase):
 
     def set(self, name: str, ms: int | None) -> float:
         """Set an alarm; return when that was proposed."""
-        lead = self.cluster.leader()
+        leader = self.cluster.leader()
         now = self.cluster.clock.seconds()
-        self.cluster.result(lead.propose([name, ms]))
+        self.cluster.result(leader.propose([name, ms]))
         return now
 
     def until_none_left(self) -> float:
@@ -60,23 +60,23 @@ class TimersTestCase(SynchronousTestCase):
 
 class FiringTests(TimersTestCase):
     def test_timer_of_function_application_fires_in_idle_cluster(self) -> None:
-        self.assert_fires_in_idle_cluster(self.begin(digest_interval=0))  # a digest would add an entry
+        self.assert_fires_in_idle_cluster(self.start_cluster(digest_interval=0))  # a digest would add an entry
 
     def test_timer_of_state_machine_class_fires_in_idle_cluster(self) -> None:
-        self.assert_fires_in_idle_cluster(self.begin(lambda: MemStateMachine(Alarms())))
+        self.assert_fires_in_idle_cluster(self.start_cluster(lambda: MemStateMachine(Alarms())))
 
-    def assert_fires_in_idle_cluster(self, lead: ConsensusNode) -> None:
-        began = self.set("a", 700)
-        self.assertTrue(0.699 <= self.until_none_left() - began < 0.75)
+    def assert_fires_in_idle_cluster(self, leader: ConsensusNode) -> None:
+        started = self.set("a", 700)
+        self.assertTrue(0.699 <= self.until_none_left() - started < 0.75)
         self.cluster.settle()
-        last = lead.metrics().last.index
+        last = leader.metrics().last.index
         self.assertEqual(list(self.fired.values()), [[TimerFired(last, "a")]] * 3)
-        self.assertEqual(len(timer_entries(lead)), 1)
+        self.assertEqual(len(timer_entries(leader)), 1)
         self.cluster.run(20.0, step=0.1)
-        self.assertEqual(lead.metrics().last.index, last, "without a timer, an idle cluster writes nothing")
+        self.assertEqual(leader.metrics().last.index, last, "without a timer, an idle cluster writes nothing")
 
     def test_earlier_timer_fires_first_even_if_set_later(self) -> None:
-        self.begin()
+        self.start_cluster()
         self.set("late", 60_000)
         self.cluster.run(0.1)
         self.set("early", 100)
@@ -85,52 +85,52 @@ class FiringTests(TimersTestCase):
 
     def test_only_timer_entries_fire_timers(self) -> None:
         """A command may clear a timer that is already due. No timer entry is then written for it."""
-        lead = self.begin()
-        self.cluster.result(lead.propose_many([["a", 0], ["a", None]]))
+        leader = self.start_cluster()
+        self.cluster.result(leader.propose_many([["a", 0], ["a", None]]))
         self.cluster.run(1.0)
-        self.assertEqual((self.fired[lead.node_id], timer_entries(lead)), ([], []))
+        self.assertEqual((self.fired[leader.node_id], timer_entries(leader)), ([], []))
 
     def test_timer_renewed_before_timer_entry_is_applied_does_not_fire(self) -> None:
-        lead = self.begin()
+        leader = self.start_cluster()
         self.set("a", 100)
         self.cluster.run(0.05)
         self.cluster.network.default.delay = (0.2, 0.2)
         self.set("a", 60_000)
         self.cluster.settle()
-        self.assertEqual((len(timer_entries(lead)), self.fired[lead.node_id]), (1, []))
+        self.assertEqual((len(timer_entries(leader)), self.fired[leader.node_id]), (1, []))
 
     def test_many_due_timers_fire_in_order_at_limited_rate(self) -> None:
-        lead = self.begin()
+        leader = self.start_cluster()
         self.cluster.network.default.delay = (0.0, 0.0)
-        self.cluster.result(lead.propose_many([[f"{n:02}", 100] for n in range(50)]))
+        self.cluster.result(leader.propose_many([[f"{n:02}", 100] for n in range(50)]))
         self.until_none_left()
-        self.assertEqual([each.result for each in self.fired[lead.node_id]], [f"{n:02}" for n in range(50)])
-        times = timer_entries(lead)
+        self.assertEqual([each.result for each in self.fired[leader.node_id]], [f"{n:02}" for n in range(50)])
+        times = timer_entries(leader)
         self.assertGreaterEqual(min(b - a for a, b in pairwise(times)), 9)
-        self.assertEqual(failing_tasks(lead), {})
+        self.assertEqual(failing_tasks(leader), {})
 
     def test_busy_leader_does_not_call_next_timer_after_every_entry(self) -> None:
         asked: list[None] = []
-        lead = self.begin(lambda: function_machine(next_timer=lambda _: asked.append(None)))
+        leader = self.start_cluster(lambda: function_machine(next_timer=lambda _: asked.append(None)))
         self.cluster.network.default.delay, self.cluster.step = (0.0, 0.0), 0.0001
         for _ in range(50):
-            self.cluster.result(lead.propose(["a", None]))
+            self.cluster.result(leader.propose(["a", None]))
         self.assertLessEqual(len(asked), 2)
 
 
 class FailureTests(TimersTestCase):
     def test_elections_delay_timer_by_only_a_few_seconds(self) -> None:
         """The leader records the elapsed time regularly. Otherwise each new leader would restart the 30 seconds."""
-        self.begin()
-        began = self.set("a", 30_000)
+        self.start_cluster()
+        started = self.set("a", 30_000)
         for _ in range(2):
             self.cluster.run(11.0, step=0.05)
             self.cluster.result(self.cluster.leader().transfer_leadership())
-        self.assertTrue(30 <= self.until_none_left() - began < 37)
+        self.assertTrue(30 <= self.until_none_left() - started < 37)
         self.assertLessEqual(len(timer_entries(self.cluster.leader())), 11)
 
     def test_timer_fires_despite_frequent_elections(self) -> None:
-        self.begin()
+        self.start_cluster()
         self.set("a", 10_000)
         for _ in range(9):
             self.cluster.run(2.0, step=0.05)
@@ -138,48 +138,48 @@ class FailureTests(TimersTestCase):
         self.assertEqual([len(fired) for fired in self.fired.values()], [1, 1, 1])
 
     def test_leader_without_quorum_appends_only_one_timer_entry(self) -> None:
-        lead = self.begin()
+        leader = self.start_cluster()
         self.set("a", 100)
         self.cluster.settle()
-        self.cluster.isolate(lead)
+        self.cluster.isolate(leader)
         self.cluster.run(10.0)
-        self.assertEqual((len(timer_entries(lead)), self.fired[lead.node_id]), (1, []))
+        self.assertEqual((len(timer_entries(leader)), self.fired[leader.node_id]), (1, []))
         self.cluster.network.heal()
         self.cluster.until(lambda: all(self.fired.values()))
         self.assertEqual(self.fired[1], self.fired[2])
         self.assertEqual(self.fired[1], self.fired[3])
 
     def test_timer_restored_from_snapshot_fires_on_new_leader(self) -> None:
-        lead = self.begin(max_in_snapshot_log_to_keep=0)
+        leader = self.start_cluster(max_in_snapshot_log_to_keep=0)
         self.set("a", 20_000)
-        self.cluster.result(lead.trigger("snapshot"))
+        self.cluster.result(leader.trigger("snapshot"))
         node = self.cluster.make(4)
-        self.cluster.result(lead.add_voter(4, self.cluster.address(4)))
+        self.cluster.result(leader.add_voter(4, self.cluster.address(4)))
         self.assertIsNotNone(node.metrics().snapshot)
         self.watch(node)
-        self.cluster.result(lead.transfer_leadership(4))
+        self.cluster.result(leader.transfer_leadership(4))
         self.until_none_left()
         self.assertEqual([each.result for each in self.fired[4]], ["a"])
 
     def test_timer_fires_after_failed_leadership_transfer(self) -> None:
-        lead = self.begin()
+        leader = self.start_cluster()
         target = self.cluster.followers()[0]
         self.set("a", 200)
         self.cluster.isolate(target)
-        self.cluster.error(lead.transfer_leadership(target.node_id))
+        self.cluster.error(leader.transfer_leadership(target.node_id))
         self.until_none_left()
-        self.assertTrue(lead.is_leader)
+        self.assertTrue(leader.is_leader)
 
     def test_timers_are_paused_while_disks_are_full(self) -> None:
-        lead = self.begin()
+        leader = self.start_cluster()
         self.set("a", 2000)
-        last = lead.metrics().last
-        for node in (*self.cluster.followers(), lead):  # the leader last, or it would transfer leadership
+        last = leader.metrics().last
+        for node in (*self.cluster.followers(), leader):  # the leader last, or it would transfer leadership
             self.patch(parts(node).space, "_is_short", lambda *_: True)
             parts(node).driver.disk_full(True)
             self.cluster.run(0.6)
         self.cluster.run(5.0)
-        self.assertEqual(lead.metrics().last, last)
+        self.assertEqual(leader.metrics().last, last)
         for node in self.cluster.nodes.values():
             self.patch(parts(node).space, "_is_short", lambda *_: False)
             parts(node).driver.disk_full(False)
@@ -188,44 +188,50 @@ class FailureTests(TimersTestCase):
 
 class MistakeTests(TimersTestCase):
     def test_timer_that_stays_due_is_reported(self) -> None:
-        lines, lead = log_lines(self), self.begin(lambda: function_machine(on_timer=lambda *_: None))
-        began = self.set("a", 0)
-        self.cluster.until(lambda: bool(failing_tasks(lead)))
-        self.assertIn("on_timer must remove", failing_tasks(lead)["running timers"])
+        lines, leader = log_lines(self), self.start_cluster(lambda: function_machine(on_timer=lambda *_: None))
+        started = self.set("a", 0)
+        self.cluster.until(lambda: bool(failing_tasks(leader)))
+        self.assertIn("on_timer must remove", failing_tasks(leader)["running timers"])
         self.cluster.run(1.0)
-        self.assertLessEqual(len(timer_entries(lead)), 100 * (self.cluster.clock.seconds() - began))
+        self.assertLessEqual(len(timer_entries(leader)), 100 * (self.cluster.clock.seconds() - started))
         self.assertEqual(len([line for line in lines if line.startswith("error") and "is still due" in line]), 1)
         self.set("a", None)
-        self.cluster.until(lambda: not failing_tasks(lead), 1.0)
+        self.cluster.until(lambda: not failing_tasks(leader), 1.0)
 
     def test_timer_that_is_rescheduled_with_no_delay_is_reported(self) -> None:
         self.patch(_timers, "_STUCK_AFTER", 10)
-        lead = self.begin(lambda: function_machine(on_timer=lambda state, context: set_alarm(state, ["a", 0], context)))
+        leader = self.start_cluster(
+            lambda: function_machine(on_timer=lambda state, context: set_alarm(state, ["a", 0], context))
+        )
         self.set("a", 0)
-        self.cluster.until(lambda: "running timers" in failing_tasks(lead))
+        self.cluster.until(lambda: "running timers" in failing_tasks(leader))
 
     def test_backlog_of_due_timers_is_not_reported_as_stuck(self) -> None:
         self.patch(_timers, "_STUCK_AFTER", 10)
-        lines, lead = log_lines(self), self.begin()
-        self.cluster.result(lead.propose_many([[str(n), n] for n in range(30)]))
+        lines, leader = log_lines(self), self.start_cluster()
+        self.cluster.result(leader.propose_many([[str(n), n] for n in range(30)]))
         self.until_none_left()
         self.assertEqual([line for line in lines if "is still due" in line], [])
 
     def test_invalid_next_timer_result_is_reported_on_leader_only(self) -> None:
         """Nothing is in the log, so no node has to stop."""
-        lead = self.begin(lambda: function_machine(next_timer=lambda alarms: "soon" if "a" in alarms else None))
+        leader = self.start_cluster(
+            lambda: function_machine(next_timer=lambda alarms: "soon" if "a" in alarms else None)
+        )
         self.set("a", 0)
         self.cluster.run(1.0)
-        self.assertIn("TypeError", failing_tasks(lead)["running timers"])
+        self.assertIn("TypeError", failing_tasks(leader)["running timers"])
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
-        self.cluster.result(lead.transfer_leadership())
+        self.cluster.result(leader.transfer_leadership())
         self.cluster.run(1.0)
-        self.assertEqual(failing_tasks(lead), {})
+        self.assertEqual(failing_tasks(leader), {})
         self.assertIn("running timers", failing_tasks(self.cluster.leader()))
         self.flushLoggedErrors(TypeError)
 
     def test_next_timer_may_return_a_decimal(self) -> None:
-        self.begin(lambda: function_machine(next_timer=lambda alarms: Decimal(alarms["a"]) if "a" in alarms else None))
+        self.start_cluster(
+            lambda: function_machine(next_timer=lambda alarms: Decimal(alarms["a"]) if "a" in alarms else None)
+        )
         self.set("a", 500)
         self.cluster.until(lambda: all(self.fired.values()), 2.0)
 
@@ -233,11 +239,11 @@ class MistakeTests(TimersTestCase):
         def refuse(_alarms: object, _context: ApplyContext) -> None:
             raise DomainError("no", "there is nobody to refuse")
 
-        lead = self.begin(lambda: function_machine(on_timer=refuse))
+        leader = self.start_cluster(lambda: function_machine(on_timer=refuse))
         self.set("a", 0)
-        cause = self.cluster.result(lead.when_stopped())
+        cause = self.cluster.result(leader.when_stopped())
         assert isinstance(cause, ApplyFailed)
-        self.assertEqual((cause.command, cause.index), ("a timer", lead.metrics().last_applied + 1))
+        self.assertEqual((cause.command, cause.index), ("a timer", leader.metrics().last_applied + 1))
         self.cluster.close()
         self.assertTrue(self.flushLoggedErrors(DomainError))
 

@@ -34,7 +34,7 @@ class WaitingTests(NodeTestCase):
     def test_writes_wait_out_leader_crash_and_stay_in_order(self) -> None:
         """One of the two remaining nodes becomes the leader, and the other forwards to it."""
         cluster = self.cluster
-        cluster.crash(self.lead.node_id)
+        cluster.crash(self.leader.node_id)
         writes: dict[int, list[Deferred[Any]]] = {node_id: [] for node_id in cluster.nodes}
         for _ in range(40):
             for node_id, node in cluster.nodes.items():
@@ -58,11 +58,11 @@ class WaitingTests(NodeTestCase):
 
     def test_writes_wait_out_failed_leadership_transfer(self) -> None:
         self.cluster.isolate(self.follower)
-        transfer = self.lead.transfer_leadership(self.follower.node_id)
-        hurried = self.lead.propose(["add", "n", 1], timeout=0.5)
+        transfer = self.leader.transfer_leadership(self.follower.node_id)
+        hurried = self.leader.propose(["add", "n", 1], timeout=0.5)
         writes: list[Deferred[Any]] = []
         for _ in range(40):
-            writes += count(self.lead, 1)
+            writes += count(self.leader, 1)
             self.cluster.run(0.1)
         self.cluster.error(transfer)
         self.cluster.error(hurried, TransferInProgress)
@@ -72,12 +72,12 @@ class WaitingTests(NodeTestCase):
         """The old leader's refusal arrives after the next write has gone to the new leader."""
         cluster, network = self.cluster, self.cluster.network
         node, target = cluster.followers()
-        network.clog(node.address, self.lead.address)
+        network.clog(node.address, self.leader.address)
         [first] = count(node, 1)
         cluster.run(0.05)
-        cluster.result(self.lead.transfer_leadership(target.node_id))
+        cluster.result(self.leader.transfer_leadership(target.node_id))
         self.assertEqual(cluster.result(count(node, 1)[0]), 1)
-        network.unclog(node.address, self.lead.address)
+        network.unclog(node.address, self.leader.address)
         cluster.error(first, NotLeader, seconds=0.1)
 
     def test_node_refuses_writes_immediately_after_two_election_timeouts_without_leader(self) -> None:
@@ -103,19 +103,19 @@ class WaitingTests(NodeTestCase):
 
     def test_lost_write_neither_blocks_nor_overtakes_later_ones(self) -> None:
         cluster, node = self.cluster, self.follower
-        link = cluster.network.link(node.address, self.lead.address)
+        link = cluster.network.link(node.address, self.leader.address)
         link.delay = (20.0, 20.0)
         late = node.propose(["set", "k", "late"], timeout=600)
         cluster.run(0.02)
         link.delay = (0.001, 0.001)
         cluster.result(node.propose(["set", "k", "next"]))
         cluster.error(late, OutcomeUnknown)
-        self.assertEqual(self.lead.machine.state["k"], "next")
+        self.assertEqual(self.leader.machine.state["k"], "next")
 
     def test_large_write_on_a_slow_link_is_not_overtaken(self) -> None:
         """A single HTTP request shows no progress for seconds, and the leader would refuse it after a later one."""
         cluster, node = self.cluster, self.follower
-        link = cluster.network.link(node.address, self.lead.address)
+        link = cluster.network.link(node.address, self.leader.address)
         link.delay = (3.0, 3.0)
         large = node.propose(["set", "k", "x" * 100_000], timeout=60)
         cluster.run(0.02)

@@ -106,13 +106,13 @@ class ProbeTests(SynchronousTestCase):
     def test_node_runs_probe_with_its_own_interval_and_clock(self) -> None:
         """The cluster's cleanup checks that the probe leaves no timer behind."""
         cluster = NodeCluster(self, _loop_probe_interval_ms=10)
-        lead = cluster.begin(1)
+        leader = cluster.bootstrap(1)
         cluster.clock.advance(0.25)
-        loop: Any = lead.metrics().loop
+        loop: Any = leader.metrics().loop
         self.assertEqual(loop.interval, 0.01)
         self.assertGreaterEqual(loop.longest, 0.24)
         self.assertEqual(loop.stalls, 1)
-        self.assertIsNone(NodeCluster(self).begin(1).metrics().loop)
+        self.assertIsNone(NodeCluster(self).bootstrap(1).metrics().loop)
 
 
 class ReactorTests(TestCase):

@@ -20,7 +20,7 @@ class ReadinessTests(NodeTestCase):
         self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()))
 
     def fill(self, count: int = 200) -> None:
-        self.cluster.result(self.lead.propose_many([["set", str(n), "x" * 1000] for n in range(count)]))
+        self.cluster.result(self.leader.propose_many([["set", str(n), "x" * 1000] for n in range(count)]))
 
     def test_node_without_cluster_is_not_ready(self) -> None:
         node = self.cluster.make(4)
@@ -36,7 +36,7 @@ class ReadinessTests(NodeTestCase):
         self.fill()
         self.cluster.network.default.delay = (0.1, 0.1)
         node = self.cluster.make(victim)
-        acknowledged = self.lead.metrics().last_applied
+        acknowledged = self.leader.metrics().last_applied
         seen: list[str] = []
 
         def ready() -> bool:
@@ -60,12 +60,12 @@ class ReadinessTests(NodeTestCase):
     def test_followers_stay_ready_while_leader_shuts_down(self) -> None:
         """A load balancer must not drop every node because one was shut down."""
         rest = self.cluster.followers()
-        stopped = self.lead.shutdown()
+        stopped = self.leader.shutdown()
         for _ in range(600):
             self.cluster.clock.advance(0.01)
             self.assertEqual([node.metrics().not_ready for node in rest], ["", ""])
         self.successResultOf(stopped)
-        self.assertEqual(self.lead.metrics().not_ready, "the node has stopped")
+        self.assertEqual(self.leader.metrics().not_ready, "the node has stopped")
 
     def test_node_with_stalled_disk_is_not_ready(self) -> None:
         """Entries that are only in memory do not count towards a quorum."""
@@ -83,28 +83,28 @@ class ReadinessTests(NodeTestCase):
         self.cluster.crash(node.node_id)
         again = self.cluster.make(node.node_id, self.cluster.emptied(node.node_id))
         self.cluster.run(10.0)
-        self.assertEqual(again.metrics().last_applied, self.lead.metrics().last_applied)
+        self.assertEqual(again.metrics().last_applied, self.leader.metrics().last_applied)
         self.assertIn("does not count towards a quorum", again.metrics().not_ready)
 
     def test_permanent_learner_becomes_ready(self) -> None:
         node = self.cluster.make(4)
-        self.cluster.result(self.lead.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.address))
         self.cluster.result(node.wait.ready(timeout=5.0))
 
     def test_future_voter_is_not_ready_until_it_is_promoted(self) -> None:
         """The first entry that names the node already says that it will be promoted."""
         self.fill()
         self.cluster.network.default.delay = (0.05, 0.05)
-        for node_id, add in ((4, self.lead.add_voter), (5, self._add_learner_for_promotion)):
+        for node_id, add in ((4, self.leader.add_voter), (5, self._add_learner_for_promotion)):
             node = self.cluster.make(node_id)
             adding = add(node_id, node.address)
             self.cluster.until(lambda node=node: node.metrics().ready)  # type: ignore[misc]
-            self.assertIn(node_id, self.lead.membership.voters)
-            self.assertFalse(self.lead.membership.joint and node_id in self.lead.membership.outgoing)
+            self.assertIn(node_id, self.leader.membership.voters)
+            self.assertFalse(self.leader.membership.joint and node_id in self.leader.membership.outgoing)
             self.cluster.result(adding)
 
     def _add_learner_for_promotion(self, node_id: int, address: str) -> Any:
-        return self.lead.add_learner(node_id, address, auto_promote=True, blocking=False)
+        return self.leader.add_learner(node_id, address, auto_promote=True, blocking=False)
 
     def test_readiness_checks_send_few_messages_in_idle_cluster(self) -> None:
         """Each follower sends one small request per second, in addition to the usual heartbeats."""
@@ -126,9 +126,9 @@ class ReadinessTests(NodeTestCase):
         def write() -> None:
             number = len(written)
             written.append(0)
-            lead = next((node for node in cluster.nodes.values() if node.is_leader), None)
-            if lead is not None:
-                done = lead.propose(["set", str(number), "x" * 1000], forward=False)
+            leader = next((node for node in cluster.nodes.values() if node.is_leader), None)
+            if leader is not None:
+                done = leader.propose(["set", str(number), "x" * 1000], forward=False)
                 _ = done.addCallbacks(lambda _: written.__setitem__(number, 1), lambda _: None)
 
         def load(seconds: float) -> int:

@@ -15,7 +15,7 @@ from ...kits.node_cluster import NodeTestCase, parts
 
 class StatusTests(NodeTestCase):
     def test_ask_status_returns_status_of_each_member(self) -> None:
-        cluster, leader = self.cluster, self.lead
+        cluster, leader = self.cluster, self.leader
         for number in range(3):
             cluster.result(leader.propose(["set", str(number), number]))
         cluster.settle()
@@ -30,16 +30,16 @@ class StatusTests(NodeTestCase):
     def test_status_with_a_problem_fits_into_one_packet(self) -> None:
         """It has to arrive over a link that drops large packets."""
         self.cluster.run(5.0)
-        self.lead.repeat("counting", lambda: "the file is empty", 0.1)
+        self.leader.repeat("counting", lambda: "the file is empty", 0.1)
         self.cluster.run(0.2)
-        reply = parts(self.lead).status.reply(StatusRequest(1 << 62))
+        reply = parts(self.leader).status.reply(StatusRequest(1 << 62))
         self.assertLess(len(reply.status), 1000)
 
     def test_status_with_unknown_fields_is_accepted(self) -> None:
         """A member of a later version may send more."""
         reply = StatusReply(zlib.compress(b'{"id": 2, "term": 7, "new": [1]}'), ())
         self.patch(parts(self.follower).status, "reply", lambda _: reply)
-        status, _ = self.cluster.result(self.lead.ask_status(self.follower.node_id))
+        status, _ = self.cluster.result(self.leader.ask_status(self.follower.node_id))
         self.assertEqual((status.node_id, status.term), (2, 7))
 
     def test_invalid_status_is_refused(self) -> None:
@@ -47,10 +47,10 @@ class StatusTests(NodeTestCase):
         invalid = b"", b"\xff", b'{"id": "two"}', b'{"new": ' + b"[" * 100_000, too_long
         for data in (b"not compressed", *map(zlib.compress, invalid)):
             self.patch(parts(self.follower).status, "reply", lambda _, data=data: StatusReply(data, ()))
-            self.cluster.error(self.lead.ask_status(self.follower.node_id), InvalidMessage)
+            self.cluster.error(self.leader.ask_status(self.follower.node_id), InvalidMessage)
 
     def test_ask_status_returns_only_events_after_given_time(self) -> None:
-        cluster, leader = self.cluster, self.lead
+        cluster, leader = self.cluster, self.leader
         _, before = cluster.result(leader.ask_status(leader.node_id))
         led = f"node {leader.node_id} is leader in term {leader.metrics().term}"
         self.assertIn(led, [each.text for each in before])
@@ -66,7 +66,7 @@ class StatusTests(NodeTestCase):
         self.assertEqual([each.at_ms for each in events.since(0)], [5000, 5001, 5002, 7000])
 
     def test_ask_status_fails_for_unreachable_peer_or_stopped_node(self) -> None:
-        leader = self.lead
+        leader = self.leader
         silent = self.cluster.followers()[0]
         self.cluster.crash(silent.node_id)
         self.cluster.error(leader.ask_status(silent.node_id), PeerUnreachable)

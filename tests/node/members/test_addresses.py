@@ -32,30 +32,30 @@ class AddressTests(NodeTestCase):
 
     def refused(self, node: ConsensusNode, reason: str, address: str, client_address: str = "") -> str:
         """Check that a change of address is refused and has no effect, and return the error's detail."""
-        before = self.lead.membership
+        before = self.leader.membership
         changing = self.follower.change_address(node.node_id, address, client_address)
         error = self.cluster.error(changing, MembershipRefused)
         self.assertEqual(error.reason, reason)
-        self.assertEqual(self.lead.membership, before)
+        self.assertEqual(self.leader.membership, before)
         return str(error.detail)
 
     def test_change_address_records_new_address_of_moved_member(self) -> None:
         """The client address comes from the member itself."""
         node = self.follower
         self.move(node, "elsewhere:1")
-        membership = self.cluster.result(self.lead.change_address(node.node_id, "elsewhere:1"))
+        membership = self.cluster.result(self.leader.change_address(node.node_id, "elsewhere:1"))
         member = membership.members[node.node_id]
         self.assertEqual((member.peer_address, member.former_address), ("elsewhere:1", node.address))
         self.assertEqual((member.client_address, member.planned), (node.client_address, False))
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
         self.assertEqual(node.machine.state, {"a": 1})
-        error = self.cluster.error(self.lead.change_address(9, "elsewhere:2"), MembershipRefused)
+        error = self.cluster.error(self.leader.change_address(9, "elsewhere:2"), MembershipRefused)
         self.assertEqual(error.reason, "unknown_member")
 
     def test_address_where_nothing_listens_is_refused(self) -> None:
         """This includes the leader's own address, which forwarded requests depend on."""
-        for node in (self.follower, self.lead):
+        for node in (self.follower, self.leader):
             detail = self.refused(node, "unreachable", "elsewhere:1")
             self.assertIn(f"node {node.node_id} does not respond at elsewhere:1: the connection was refused", detail)
 
@@ -75,73 +75,75 @@ class AddressTests(NodeTestCase):
         """It may work for the leader, but not for members on other machines."""
         for address in ("127.0.0.1:7001", "localhost:7001", "[::1]:7001"):
             with self.subTest(address):
-                self.cluster.network.attach(address, self.lead)
-                detail = self.refused(self.lead, "wrong_address", address)
+                self.cluster.network.attach(address, self.leader)
+                detail = self.refused(self.leader, "wrong_address", address)
                 self.assertIn(f"{address} is a loopback address", detail)
         newcomer = self.cluster.make(4)
         self.cluster.network.attach("localhost:7004", newcomer)
-        error = self.cluster.error(self.lead.add_learner(4, "localhost:7004"), MembershipRefused)
+        error = self.cluster.error(self.leader.add_learner(4, "localhost:7004"), MembershipRefused)
         self.assertEqual(error.reason, "wrong_address")
 
     def test_client_address_that_differs_from_advertised_one_is_refused(self) -> None:
         node = self.follower
-        detail = self.refused(node, "wrong_address", node.address, self.lead.client_address)
-        self.assertIn(f"says that clients reach it at {node.client_address}, not at {self.lead.client_address}", detail)
+        detail = self.refused(node, "wrong_address", node.address, self.leader.client_address)
+        self.assertIn(
+            f"says that clients reach it at {node.client_address}, not at {self.leader.client_address}", detail
+        )
         newcomer = self.cluster.make(4)
-        adding = self.lead.add_voter(4, newcomer.address, self.lead.client_address)
+        adding = self.leader.add_voter(4, newcomer.address, self.leader.client_address)
         self.assertEqual(self.cluster.error(adding, MembershipRefused).reason, "wrong_address")
-        self.assertNotIn(4, self.lead.membership.members)
+        self.assertNotIn(4, self.leader.membership.members)
 
     def test_client_address_of_new_voter_is_filled_in_automatically(self) -> None:
         newcomer = self.cluster.make(4)
-        self.cluster.result(self.lead.add_voter(4, newcomer.address))
-        self.cluster.result(self.lead.transfer_leadership(4))
-        self.cluster.until(lambda: self.lead.leader_id == 4)
-        error = self.cluster.error(self.lead.propose(["set", "a", 1], forward=False), NotLeader)
+        self.cluster.result(self.leader.add_voter(4, newcomer.address))
+        self.cluster.result(self.leader.transfer_leadership(4))
+        self.cluster.until(lambda: self.leader.leader_id == 4)
+        error = self.cluster.error(self.leader.propose(["set", "a", 1], forward=False), NotLeader)
         self.assertEqual((error.leader_id, error.leader_client_address), (4, newcomer.client_address))
 
     def test_forced_change_records_planned_address_and_keeps_former_one(self) -> None:
         """With ``force`` the address is not verified. The last working address survives any number of plans."""
         node = self.follower
         for address in ("planned:1", "elsewhere:1"):
-            changing = self.lead.change_address(node.node_id, address, "there:2", force=True)
+            changing = self.leader.change_address(node.node_id, address, "there:2", force=True)
             member = self.cluster.result(changing).members[node.node_id]
             self.assertEqual((member.peer_address, member.client_address, member.planned), (address, "there:2", True))
             self.assertEqual(member.former_address, node.address)
         self.move(node, "elsewhere:1")
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
 
     def test_learner_with_planned_address_can_be_promoted(self) -> None:
         """The learner is still reached at its current address."""
         node = self.cluster.make(4)
-        self.cluster.result(self.lead.add_learner(4, node.address))
-        self.cluster.result(self.lead.change_address(4, "planned:1", force=True))
+        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.change_address(4, "planned:1", force=True))
         self.cluster.run(1.0)
-        membership = self.cluster.result(self.lead.add_voter(4))
+        membership = self.cluster.result(self.leader.add_voter(4))
         self.assertIn(4, membership.voters)
         self.assertEqual(membership.members[4].peer_address, "planned:1")
 
     def test_forced_change_refuses_client_address_of_another_member(self) -> None:
         """Clients would be sent to the wrong node."""
-        taken = self.lead.client_address
-        changing = self.lead.change_address(self.follower.node_id, "planned:1", taken, force=True)
+        taken = self.leader.client_address
+        changing = self.leader.change_address(self.follower.node_id, "planned:1", taken, force=True)
         error = self.cluster.error(changing, MembershipRefused)
         self.assertEqual((error.reason, taken in error.detail), ("duplicate", True))
 
     def test_planned_move_can_be_withdrawn(self) -> None:
         node = self.follower
-        self.cluster.result(self.lead.change_address(node.node_id, "planned:1", force=True))
-        member = self.cluster.result(self.lead.change_address(node.node_id, node.address)).members[node.node_id]
+        self.cluster.result(self.leader.change_address(node.node_id, "planned:1", force=True))
+        member = self.cluster.result(self.leader.change_address(node.node_id, node.address)).members[node.node_id]
         self.assertEqual((member.peer_address, member.former_address, member.planned), (node.address, "", False))
 
     def test_forwarding_survives_leader_address_that_only_leader_can_reach(self) -> None:
         """An example is the address of a local bridge, which every machine has."""
-        self.cluster.network.attach("bridge:1", self.lead)
+        self.cluster.network.attach("bridge:1", self.leader)
         for node in self.cluster.followers():
             self.cluster.network.cut(node.address, "bridge:1")
-        membership = self.cluster.result(self.lead.change_address(self.lead.node_id, "bridge:1"))
-        self.assertEqual(membership.members[self.lead.node_id].peer_address, "bridge:1")
+        membership = self.cluster.result(self.leader.change_address(self.leader.node_id, "bridge:1"))
+        self.assertEqual(membership.members[self.leader.node_id].peer_address, "bridge:1")
         self.cluster.run(10.0)
         for node in self.cluster.followers():
             self.cluster.result(node.propose(["set", "a", node.node_id]))

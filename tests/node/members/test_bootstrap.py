@@ -54,7 +54,7 @@ class BootstrapTests(SynchronousTestCase):
         ids = {node.cluster_id for node in self.cluster.nodes.values()}
         self.assertEqual(len(ids), 1)
         other = NodeCluster(self, seed=2)
-        self.assertNotEqual(ids, {other.begin(1, 2, 3).cluster_id})
+        self.assertNotEqual(ids, {other.bootstrap(1, 2, 3).cluster_id})
 
     def test_bootstrap_waits_for_all_initial_members(self) -> None:
         """No node writes to its log before the last member has called ``bootstrap``."""
@@ -106,7 +106,7 @@ class BootstrapTests(SynchronousTestCase):
 
     def test_bootstrap_with_longer_list_does_not_add_a_member(self) -> None:
         """The error tells the new node to use ``join``."""
-        self.cluster.begin(1)
+        self.cluster.bootstrap(1)
         newcomer = self.cluster.make(2)
         error = self.cluster.error(newcomer.bootstrap(self.members(1, 2)), BootstrapMismatch)
         self.assertIn("has no member 2: start this node with 'join'", error.detail)
@@ -136,15 +136,15 @@ class BootstrapTests(SynchronousTestCase):
 
     def test_repeated_bootstrap_changes_nothing(self) -> None:
         """It may be called at every start with any list, whose addresses are only used as hints."""
-        lead = self.cluster.begin(1, 2, 3)
-        last = lead.metrics().last
-        lists = ((3, 1, 2), (1, 2), (lead.node_id, 7, 8), (7, 8), ())
+        leader = self.cluster.bootstrap(1, 2, 3)
+        last = leader.metrics().last
+        lists = ((3, 1, 2), (1, 2), (leader.node_id, 7, 8), (7, 8), ())
         for node in self.cluster.nodes.values():
             for ids in lists:
                 self.cluster.result(node.bootstrap(self.members(*ids)))
             self.cluster.result(node.bootstrap())
         self.cluster.run(10.0)
-        self.assertEqual((lead.metrics().last, lead.voter_ids), (last, {1, 2, 3}))
+        self.assertEqual((leader.metrics().last, leader.voter_ids), (last, {1, 2, 3}))
 
     def late_member(self) -> ConsensusNode:
         """Return node 3, restarted after it had responded to the others' bootstrap but had written nothing."""
@@ -239,11 +239,11 @@ class BootstrapTests(SynchronousTestCase):
 class JoinTests(NodeTestCase):
     def test_join_completes_when_node_is_added(self) -> None:
         node = self.cluster.make(4)
-        joining = node.join(["nowhere:1", self.lead.address])
+        joining = node.join(["nowhere:1", self.leader.address])
         self.cluster.run(1.0)
         self.assertNoResult(joining)
-        self.assertEqual(node.cluster_id, self.lead.cluster_id)
-        self.cluster.result(self.lead.add_voter(4, node.address))
+        self.assertEqual(node.cluster_id, self.leader.cluster_id)
+        self.cluster.result(self.leader.add_voter(4, node.address))
         self.cluster.result(joining)
         self.cluster.result(node.join(["nowhere:1"]))
 
@@ -261,27 +261,27 @@ class JoinTests(NodeTestCase):
     def test_joining_node_stays_with_first_cluster_it_finds(self) -> None:
         """Later calls of ``join`` or ``bootstrap`` cannot move it to another cluster (H-30)."""
         node = self.cluster.make(4)
-        joining = node.join([self.lead.address])
+        joining = node.join([self.leader.address])
         self.cluster.run(1.0)
         other = self.cluster.make(5)
         self.cluster.result(other.bootstrap())
         again = node.join([other.address])
         self.cluster.result(node.bootstrap())
         self.cluster.run(5.0)
-        self.assertEqual(node.cluster_id, self.lead.cluster_id)
+        self.assertEqual(node.cluster_id, self.leader.cluster_id)
         self.assertEqual(node.metrics().last.index, 0)
-        self.cluster.result(self.lead.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.address))
         self.cluster.result(again)
         self.cluster.result(joining)
 
     def test_removed_id_cannot_join_again(self) -> None:
         """Node ids are never reused (H-49)."""
         node = self.cluster.make(4)
-        self.cluster.result(self.lead.add_learner(4, node.address))
-        self.cluster.result(self.lead.remove_learner(4))
+        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.remove_learner(4))
         self.cluster.result(node.when_stopped())
         back = self.cluster.make(4, log=MemLogStore(4))
-        self.cluster.error(back.join([self.lead.address]), NodeRemoved)
+        self.cluster.error(back.join([self.leader.address]), NodeRemoved)
 
 
 class EnvelopeTests(NodeTestCase):
@@ -292,12 +292,12 @@ class EnvelopeTests(NodeTestCase):
         self.node = self.follower
         self.cluster.settle()
         metrics = self.node.metrics()
-        lead = self.lead.metrics()
-        run_id = self.lead._log_store.run_id
+        leader = self.leader.metrics()
+        run_id = self.leader._log_store.run_id
         self.envelope = Envelope(
             self.node.cluster_id,
-            lead.node_id,
-            bytes.fromhex(lead.incarnation),
+            leader.node_id,
+            bytes.fromhex(leader.incarnation),
             metrics.node_id,
             bytes.fromhex(metrics.incarnation),
             run_id,
@@ -334,7 +334,7 @@ class EnvelopeTests(NodeTestCase):
         self.refused(InvalidMessage, sender_id=self.node.node_id)
         self.assertIn("wiped or replaced", str(self.refused(IncarnationMismatch, target_incarnation=bytes(16))))
         error = self.refused(IncarnationMismatch, sender_incarnation=bytes(16))
-        self.assertEqual(error.node_id, self.lead.node_id)
+        self.assertEqual(error.node_id, self.leader.node_id)
 
     def test_unknown_sender_from_same_cluster_is_accepted(self) -> None:
         """The receiver's membership may be out of date."""
@@ -345,8 +345,8 @@ class EnvelopeTests(NodeTestCase):
         """This applies once the receiver has committed the removal (H-47, J-65)."""
         gone = next(node for node in self.cluster.followers() if node is not self.node)
         incarnation = bytes.fromhex(gone.metrics().incarnation)
-        self.cluster.result(self.lead.remove_voter(gone.node_id))
-        self.cluster.result(self.lead.propose(["time"]))
+        self.cluster.result(self.leader.remove_voter(gone.node_id))
+        self.cluster.result(self.leader.propose(["time"]))
         self.cluster.run(1.0)
         error = self.refused(NodeRemoved, sender_id=gone.node_id, sender_incarnation=incarnation)
         self.assertEqual(error.node_id, gone.node_id)
@@ -355,7 +355,7 @@ class EnvelopeTests(NodeTestCase):
         """The request has no effect, and the node keeps running (H-15, A-24)."""
         self.refused(InvalidMessage, request=HeartbeatRequest(1 << 62, 0, 1))
         self.refused(InvalidMessage, request=VoteRequest(-1, LogId(0, 0), 1))
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
 
     def test_stopped_node_refuses_requests(self) -> None:
         node = self.node
@@ -392,7 +392,7 @@ class EnvelopeTests(NodeTestCase):
         reply = self.cluster.result(self.deliver(request=request, **open_one))
         assert isinstance(reply, IdentifyReply)
         self.assertEqual((reply.node_id, reply.cluster_id), (self.node.node_id, self.envelope.cluster_id))
-        self.assertEqual(reply.leader_id, self.lead.node_id)
+        self.assertEqual(reply.leader_id, self.leader.node_id)
         self.failureResultOf(self.deliver(request=request, target_id=9), TargetMismatch)
         self.failureResultOf(self.deliver(request=request, cluster_id=bytes(16)), ClusterMismatch)
         self.failureResultOf(self.deliver(request=request, target_incarnation=bytes(16)), IncarnationMismatch)

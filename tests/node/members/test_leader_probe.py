@@ -19,7 +19,7 @@ class LeaderProbeTests(SynchronousTestCase):
         self.cluster = cluster = NodeCluster(self)
         self.envelopes: dict[tuple[int, int], Envelope] = {}
         cluster.network.tap = lambda _, each, __: self.envelopes.__setitem__((each.sender_id, each.target_id), each)
-        self.leader = cluster.begin(1, 2, 3)
+        self.leader = cluster.bootstrap(1, 2, 3)
         cluster.settle()
         self.followers = cluster.followers()
 

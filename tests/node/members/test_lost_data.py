@@ -37,17 +37,17 @@ class LostDataTests(LostDataTestCase):
         self.assertEqual((metrics.term, metrics.role, metrics.cluster_id), (0, "learner", ""))
         self.assertIn(f"knows it as node {victim} (node-{victim})", metrics.not_ready)
         self.assertEqual(len([line for line in lines if "mount its volume" in line]), 1)
-        self.assertEqual(self.lead.voter_ids, set(self.ids))
+        self.assertEqual(self.leader.voter_ids, set(self.ids))
         self.cluster.crash(victim)
         back = self.cluster.make(victim, log=log.reopened())
         self.cluster.result(back.bootstrap([self.cluster.member(node_id) for node_id in self.ids]))
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
         self.assertEqual(back.machine.state, {"a": 1})
 
     def test_replace_member_gives_empty_member_a_new_id(self) -> None:
         """The request may go to a follower. The node becomes a voter once it has caught up."""
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
         victim = self.follower.node_id
         node = self.restart_empty(victim)
         self.bootstrap(node)
@@ -55,9 +55,9 @@ class LostDataTests(LostDataTestCase):
         other = next(each for each in self.cluster.followers() if each is not node)
         self.cluster.result(other.replace_member(victim))
         self.cluster.result(self.waiting)
-        self.cluster.until(lambda: node.node_id in self.lead.voter_ids and not self.lead.membership.joint)
+        self.cluster.until(lambda: node.node_id in self.leader.voter_ids and not self.leader.membership.joint)
         self.assertEqual(node.node_id, victim + 1000)
-        membership = self.lead.membership
+        membership = self.leader.membership
         self.assertEqual((membership.tombstones, len(membership.voters)), ({victim}, 3))
         self.assertEqual(membership.members[node.node_id].name, f"node-{victim}")
         self.cluster.until(lambda: node.metrics().ready)
@@ -71,25 +71,25 @@ class LostDataTests(LostDataTestCase):
         self.cluster.crash(victim)
         self.cluster.addresses[victim] = "new:7000"
         node = self.restart_empty(victim)
-        waiting = node.join([self.lead.address])
+        waiting = node.join([self.leader.address])
         self.cluster.run(5.0)
         self.assertTrue([line for line in lines if f"zconsensus member replace {victim} new:7000" in line])
-        error = self.cluster.error(self.lead.replace_member(victim), MembershipRefused)
+        error = self.cluster.error(self.leader.replace_member(victim), MembershipRefused)
         self.assertEqual(error.reason, "unreachable")
         self.assertIn("runs at another address now, name that, too", error.detail)
-        self.cluster.result(self.lead.replace_member(victim, "new:7000"))
+        self.cluster.result(self.leader.replace_member(victim, "new:7000"))
         self.cluster.result(waiting)
-        self.cluster.until(lambda: victim + 1000 in self.lead.voter_ids and victim not in self.lead.voter_ids)
-        self.assertEqual(self.lead.membership.members[victim + 1000].peer_address, "new:7000")
+        self.cluster.until(lambda: victim + 1000 in self.leader.voter_ids and victim not in self.leader.voter_ids)
+        self.assertEqual(self.leader.membership.members[victim + 1000].peer_address, "new:7000")
 
     def test_member_running_with_its_data_is_not_replaced(self) -> None:
         """A second machine was started with the same configuration."""
         victim = self.follower.node_id
         second = self.cluster.make(9)
-        error = self.cluster.error(self.lead.replace_member(victim, second.address), MembershipRefused)
+        error = self.cluster.error(self.leader.replace_member(victim, second.address), MembershipRefused)
         self.assertEqual(error.reason, "invalid")
         self.assertIn("has its data, and runs at", error.detail)
-        self.assertEqual(self.lead.voter_ids, set(self.ids))
+        self.assertEqual(self.leader.voter_ids, set(self.ids))
 
     def test_member_that_moved_with_its_data_is_not_replaced_at_old_address(self) -> None:
         """The leader has the new address from its configuration, but has not tried it yet."""
@@ -100,19 +100,21 @@ class LostDataTests(LostDataTestCase):
         self.cluster.run(5.0)
         self.cluster.addresses[victim] = "new:7000"
         self.cluster.make(victim, log=log.reopened())
-        self.bootstrap(self.lead)
-        self.assertIn("has its data", self.cluster.error(self.lead.replace_member(victim), MembershipRefused).detail)
+        self.bootstrap(self.leader)
+        self.assertIn("has its data", self.cluster.error(self.leader.replace_member(victim), MembershipRefused).detail)
 
     def test_unknown_running_or_unreachable_member_is_not_replaced(self) -> None:
         victim = self.follower.node_id
-        self.assertEqual(self.cluster.error(self.lead.replace_member(9), MembershipRefused).reason, "unknown_member")
-        self.assertEqual(self.cluster.error(self.lead.replace_member(victim), MembershipRefused).reason, "invalid")
+        self.assertEqual(self.cluster.error(self.leader.replace_member(9), MembershipRefused).reason, "unknown_member")
+        self.assertEqual(self.cluster.error(self.leader.replace_member(victim), MembershipRefused).reason, "invalid")
         self.cluster.crash(victim)
-        self.assertEqual(self.cluster.error(self.lead.replace_member(victim), MembershipRefused).reason, "unreachable")
+        self.assertEqual(
+            self.cluster.error(self.leader.replace_member(victim), MembershipRefused).reason, "unreachable"
+        )
         self.cluster.make(victim, log=MemLogStore(victim))
         # The member may still be running elsewhere, because it responded recently.
-        self.assertEqual(self.cluster.error(self.lead.replace_member(victim), MembershipRefused).reason, "invalid")
-        self.assertEqual(self.lead.voter_ids, set(self.ids))
+        self.assertEqual(self.cluster.error(self.leader.replace_member(victim), MembershipRefused).reason, "invalid")
+        self.assertEqual(self.leader.voter_ids, set(self.ids))
 
     def test_node_cannot_join_with_id_of_a_replacement_member(self) -> None:
         """The id is in use, so this node is not a member that lost its data."""
@@ -120,10 +122,10 @@ class LostDataTests(LostDataTestCase):
         node = self.restart_empty(victim)
         self.bootstrap(node)
         self.cluster.run(5.0)
-        self.cluster.result(self.lead.replace_member(victim))
+        self.cluster.result(self.leader.replace_member(victim))
         self.cluster.result(self.waiting)
         intruder = self.cluster.make(victim + 1000, log=MemLogStore(victim + 1000))
-        error = self.cluster.error(intruder.join([self.lead.address]), BootstrapMismatch)
+        error = self.cluster.error(intruder.join([self.leader.address]), BootstrapMismatch)
         self.assertIn(f"the id {victim + 1000} belongs to node-{victim}", error.detail)
 
 
@@ -153,17 +155,17 @@ class ReplaceLostTests(ReplaceLostTestCase):
             node = self.restart_empty(victim)
             self.bootstrap(node)
             if generation == 1:
-                self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
+                self.cluster.until(lambda: victim + 1000 in self.leader.membership.members)
                 self.assertEqual(node.node_id, victim)
         self.cluster.until(lambda: self.settled(*rest, victim + 2000), 60.0)
-        self.assertEqual(self.lead.membership.tombstones, {victim, victim + 1000})
+        self.assertEqual(self.leader.membership.tombstones, {victim, victim + 1000})
 
     def test_replacement_survives_restart_before_it_learns_its_id(self) -> None:
         """It finds itself in the membership by the incarnation of its data directory."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
         self.bootstrap(self.restart_empty(victim))
-        self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
+        self.cluster.until(lambda: victim + 1000 in self.leader.membership.members)
         self.cluster.crash(victim)
         self.bootstrap(self.cluster.make(victim))
         self.cluster.until(lambda: self.settled(*rest, victim + 1000))
@@ -182,12 +184,12 @@ class ReplaceLostTests(ReplaceLostTestCase):
     def test_replaced_learner_stays_a_learner(self) -> None:
         """It is already a member, so its log does not ask the operator to add it."""
         self.cluster.make(6)
-        self.cluster.result(self.lead.add_learner(6, self.cluster.address(6)))
+        self.cluster.result(self.leader.add_learner(6, self.cluster.address(6)))
         lines = log_lines(self)
-        joining = self.restart_empty(6).join([self.lead.address])
+        joining = self.restart_empty(6).join([self.leader.address])
         self.cluster.result(joining)
         self.assertFalse([line for line in lines if "waits to be added" in line])
-        self.assertEqual((self.lead.learner_ids, self.lead.voter_ids), ({1006}, set(self.ids)))
+        self.assertEqual((self.leader.learner_ids, self.leader.voter_ids), ({1006}, set(self.ids)))
 
     def assert_not_replaced(self, victim: int, reason: str) -> None:
         """Check that the member stays, and that the leader logs and returns the reason."""
@@ -195,7 +197,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.cluster.run(5.0)
         self.assertTrue(self.settled(*self.ids))
         self.assertIn(reason, next(line for line in lines if f"node {victim} is not replaced" in line))
-        self.assertIn(reason, self.cluster.error(self.lead.replace_member(victim), MembershipRefused).detail)
+        self.assertIn(reason, self.cluster.error(self.leader.replace_member(victim), MembershipRefused).detail)
 
     def test_blank_node_with_another_name_does_not_replace_member(self) -> None:
         victim = self.follower.node_id
@@ -226,7 +228,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
     def test_partitioned_member_is_not_replaced(self) -> None:
         self.cluster.isolate(self.follower)
         self.cluster.run(10.0)
-        self.assertEqual(self.lead.membership.tombstones, set())
+        self.assertEqual(self.leader.membership.tombstones, set())
 
 
 class SeveralLostTests(ReplaceLostTestCase):
@@ -241,7 +243,7 @@ class SeveralLostTests(ReplaceLostTestCase):
         seen: list[tuple[int, int]] = []
 
         def done() -> bool:
-            membership = self.lead.membership
+            membership = self.leader.membership
             seen.append((len(membership.auto_promote), len(membership.voters)))
             return self.settled(*rest, one + 1000, two + 1000)
 
@@ -264,10 +266,10 @@ class SeveralLostTests(ReplaceLostTestCase):
     def test_crashed_replacement_does_not_block_next_replacement(self) -> None:
         one, two = (node.node_id for node in self.cluster.followers()[:2])
         self.bootstrap(self.restart_empty(one))
-        self.cluster.until(lambda: one + 1000 in self.lead.membership.members)
+        self.cluster.until(lambda: one + 1000 in self.leader.membership.members)
         self.cluster.crash(one)
         self.bootstrap(self.restart_empty(two))
-        self.cluster.until(lambda: two + 1000 in self.lead.voter_ids, 20.0)
+        self.cluster.until(lambda: two + 1000 in self.leader.voter_ids, 20.0)
 
     def test_nothing_is_replaced_if_majority_lost_its_data(self) -> None:
         """With three of five empty, no leader is elected and no new cluster is bootstrapped."""
@@ -275,16 +277,16 @@ class SeveralLostTests(ReplaceLostTestCase):
         for victim in victims:
             self.bootstrap(self.restart_empty(victim))
         self.cluster.run(10.0)
-        self.assertEqual(self.lead.voter_ids, set(self.ids))
+        self.assertEqual(self.leader.voter_ids, set(self.ids))
         self.assertEqual([n.metrics().leads for n in self.cluster.nodes.values()], [False] * 5)
         self.assertEqual({self.cluster.nodes[victim].metrics().last.index for victim in victims}, {0})
 
     def test_next_leader_completes_interrupted_replacement(self) -> None:
         victim = self.follower.node_id
         self.bootstrap(self.restart_empty(victim))
-        self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
-        self.cluster.isolate(self.lead)
-        old = self.lead
+        self.cluster.until(lambda: victim + 1000 in self.leader.membership.members)
+        self.cluster.isolate(self.leader)
+        old = self.leader
         self.cluster.until(lambda: any(n.is_leader for n in self.cluster.nodes.values() if n is not old))
         self.cluster.network.heal()
         rest = set(self.ids) - {victim}

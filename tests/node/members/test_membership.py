@@ -26,18 +26,18 @@ class MembershipTests(NodeTestCase):
         return self.cluster.make(node_id)
 
     def fill(self, count: int = 50) -> None:
-        self.cluster.result(self.lead.propose_many([["set", str(n), n] for n in range(count)]))
+        self.cluster.result(self.leader.propose_many([["set", str(n), n] for n in range(count)]))
 
     def test_new_learner_gets_all_data_but_no_vote(self) -> None:
         """The blank node adopts the cluster on first contact, because the leader knows its incarnation."""
         self.fill()
         node = self.blank()
-        membership = self.cluster.result(self.lead.add_learner(4, node.address, "client4:8000"))
+        membership = self.cluster.result(self.leader.add_learner(4, node.address, "client4:8000"))
         self.assertIsInstance(membership, Membership)
         self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
         self.cluster.settle()
-        self.assertEqual(node.machine.state, self.lead.machine.state)
-        self.assertEqual(node.cluster_id, self.lead.cluster_id)
+        self.assertEqual(node.machine.state, self.leader.machine.state)
+        self.assertEqual(node.cluster_id, self.leader.cluster_id)
         self.assertEqual((node.metrics().role, node.learner_ids), ("learner", {4}))
         self.assertEqual(self.cluster.result(node.read_state(lambda state: len(state))), 50)
 
@@ -45,7 +45,7 @@ class MembershipTests(NodeTestCase):
         """The node is added as a learner, and promoted once it has caught up (H-44)."""
         self.fill()
         node = self.blank()
-        membership = self.cluster.result(self.lead.add_voter(4, node.address))
+        membership = self.cluster.result(self.leader.add_voter(4, node.address))
         self.assertEqual((membership.voters, membership.joint), ({1, 2, 3, 4}, False))
         self.cluster.settle()
         self.assertEqual(node.metrics().role, "follower")
@@ -66,22 +66,22 @@ class MembershipTests(NodeTestCase):
         for _ in range(2):
             self.assertEqual(self.cluster.result(self.follower.add_learner("node-4", node.address)).learners, {4})
         self.assertEqual(self.cluster.result(self.follower.add_voter("node-4")).voters, {1, 2, 3, 4})
-        self.assertIn(5, self.cluster.result(self.lead.add_voter("node-5", self.blank(5).address)).voters)
+        self.assertIn(5, self.cluster.result(self.leader.add_voter("node-5", self.blank(5).address)).voters)
 
     def test_node_with_another_name_is_not_added(self) -> None:
         node = self.blank()
-        refused = self.cluster.error(self.lead.add_voter("db-d", node.address), MembershipRefused)
+        refused = self.cluster.error(self.leader.add_voter("db-d", node.address), MembershipRefused)
         self.assertEqual(refused.reason, "wrong_node")
         self.assertEqual(refused.detail, f"node 4 (node-4) responds at {node.address}, not node db-d")
-        self.assertEqual(self.cluster.error(self.lead.add_voter("db-d"), MembershipRefused).reason, "unknown_member")
-        self.assertEqual(self.lead.learner_ids, set())
+        self.assertEqual(self.cluster.error(self.leader.add_voter("db-d"), MembershipRefused).reason, "unknown_member")
+        self.assertEqual(self.leader.learner_ids, set())
 
     def test_learner_can_be_promoted_through_follower_that_does_not_know_it(self) -> None:
         """The leader uses its own record of the learner's address."""
         node = self.cluster.make(4)
         lagging = self.follower
         self.cluster.isolate(lagging)
-        self.cluster.result(self.lead.add_learner(4, node.address, "client4:8000"))
+        self.cluster.result(self.leader.add_learner(4, node.address, "client4:8000"))
         self.assertNotIn(4, lagging.learner_ids)
         self.cluster.network.heal()
         membership = self.cluster.result(lagging.add_voter(4))
@@ -94,32 +94,32 @@ class MembershipTests(NodeTestCase):
         """A caller may retry after an unknown outcome."""
         node = self.blank()
         for _ in range(2):
-            self.assertEqual(self.cluster.result(self.lead.add_learner(4, node.address)).learners, {4})
+            self.assertEqual(self.cluster.result(self.leader.add_learner(4, node.address)).learners, {4})
         for _ in range(2):
-            self.assertEqual(self.cluster.result(self.lead.add_voter(4, node.address)).voters, {1, 2, 3, 4})
+            self.assertEqual(self.cluster.result(self.leader.add_voter(4, node.address)).voters, {1, 2, 3, 4})
 
     def test_non_blocking_add_learner_does_not_wait_for_catch_up(self) -> None:
         node = self.blank()
-        adding = self.lead.add_learner(4, node.address, blocking=False)
-        self.cluster.until(lambda: node.node_id in self.lead.learner_ids)
-        self.cluster.network.partition([node.address], [self.lead.address])
+        adding = self.leader.add_learner(4, node.address, blocking=False)
+        self.cluster.until(lambda: node.node_id in self.leader.learner_ids)
+        self.cluster.network.partition([node.address], [self.leader.address])
         self.assertEqual(self.cluster.result(adding).learners, {4})
 
     def test_slowly_responding_node_can_be_added_and_moved(self) -> None:
         """A node that has just started may take longer to respond than the heartbeat timeout allows."""
         node = self.blank()
-        self.cluster.network.link(self.lead.address, node.address).delay = (2.0, 2.0)
+        self.cluster.network.link(self.leader.address, node.address).delay = (2.0, 2.0)
         for _ in range(2):
-            adding = self.lead.add_learner(4, node.address, blocking=False)
+            adding = self.leader.add_learner(4, node.address, blocking=False)
             self.assertEqual(self.cluster.result(adding).learners, {4})
-        self.cluster.result(self.lead.change_address(4, node.address))
+        self.cluster.result(self.leader.change_address(4, node.address))
 
     def test_promotion_waits_for_unreachable_learner(self) -> None:
         node = self.blank()
-        self.cluster.result(self.lead.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.address))
         self.cluster.isolate(node)
         self.cluster.run(5.0)
-        promoting = self.lead.add_voter(4)
+        promoting = self.leader.add_voter(4)
         self.cluster.run(5.0)
         self.assertNoResult(promoting)
         self.cluster.network.heal()
@@ -128,13 +128,13 @@ class MembershipTests(NodeTestCase):
     def test_add_voter_times_out_but_promotes_learner_once_it_catches_up(self) -> None:
         """The error says that the promotion is still pending (J-47)."""
         node = self.blank()
-        adding = self.lead.add_voter(4, node.address, timeout=3.0)
-        self.cluster.until(lambda: node.node_id in self.lead.learner_ids)
-        self.cluster.network.partition([node.address], [self.lead.address])
+        adding = self.leader.add_voter(4, node.address, timeout=3.0)
+        self.cluster.until(lambda: node.node_id in self.leader.learner_ids)
+        self.cluster.network.partition([node.address], [self.leader.address])
         self.assertIn("as soon as it has caught up", str(self.cluster.error(adding, OutcomeUnknown, seconds=4.0)))
-        self.assertEqual((self.lead.voter_ids, self.lead.learner_ids), ({1, 2, 3}, {4}))
+        self.assertEqual((self.leader.voter_ids, self.leader.learner_ids), ({1, 2, 3}, {4}))
         self.cluster.network.heal()
-        self.cluster.result(self.lead.wait.voter_ids({1, 2, 3, 4}, timeout=10.0))
+        self.cluster.result(self.leader.wait.voter_ids({1, 2, 3, 4}, timeout=10.0))
 
     def test_wrong_or_unreachable_node_is_not_added(self) -> None:
         """The node at the address must have the given id, and must not belong to another cluster (J-12)."""
@@ -147,33 +147,33 @@ class MembershipTests(NodeTestCase):
         )
         for node_id, address, reason, detail in cases:
             with self.subTest(detail):
-                error = self.cluster.error(self.lead.add_learner(node_id, address), MembershipRefused)
+                error = self.cluster.error(self.leader.add_learner(node_id, address), MembershipRefused)
                 self.assertEqual(error.reason, reason)
                 self.assertIn(detail, error.detail)
-        self.assertEqual(self.lead.learner_ids, frozenset())
+        self.assertEqual(self.leader.learner_ids, frozenset())
 
     def test_removed_voter_stops_and_its_id_cannot_be_reused(self) -> None:
         """The node stops with ``NodeRemoved`` as the cause (H-47, J-65, H-49)."""
         node = self.follower
         stopped = node.when_stopped()
-        membership = self.cluster.result(self.lead.remove_voter(node.node_id))
+        membership = self.cluster.result(self.leader.remove_voter(node.node_id))
         self.assertEqual(membership.voters, {1, 2, 3} - {node.node_id})
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         del self.cluster.nodes[node.node_id]
         back = self.cluster.make(node.node_id, log=MemLogStore(node.node_id))
         for address in (back.address, "nowhere:1"):  # the address is never contacted
-            error = self.cluster.error(self.lead.add_learner(node.node_id, address), MembershipRefused)
+            error = self.cluster.error(self.leader.add_learner(node.node_id, address), MembershipRefused)
             self.assertEqual(error.reason, "tombstoned")
             self.assertIn("was used by a former member and can never be used again; 4 is free", error.detail)
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
 
     def test_removed_leader_commits_its_removal_and_then_stops(self) -> None:
         """It stays the leader until the change is committed, and responds to the request (H-42)."""
-        stopped = self.lead.when_stopped()
-        membership = self.cluster.result(self.lead.remove_voter(self.lead.node_id))
-        self.assertEqual(membership.voters, {1, 2, 3} - {self.lead.node_id})
+        stopped = self.leader.when_stopped()
+        membership = self.cluster.result(self.leader.remove_voter(self.leader.node_id))
+        self.assertEqual(membership.voters, {1, 2, 3} - {self.leader.node_id})
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
-        del self.cluster.nodes[self.lead.node_id]
+        del self.cluster.nodes[self.leader.node_id]
         new = self.cluster.leader()
         self.cluster.result(new.propose(["set", "a", 1]))
 
@@ -182,7 +182,7 @@ class MembershipTests(NodeTestCase):
         node = self.follower
         self.cluster.isolate(node)
         stopped = node.when_stopped()
-        self.cluster.result(self.lead.remove_voter(node.node_id))
+        self.cluster.result(self.leader.remove_voter(node.node_id))
         self.cluster.run(10.0)
         self.assertNoResult(stopped)
         self.cluster.network.heal()
@@ -192,7 +192,7 @@ class MembershipTests(NodeTestCase):
         """Its own snapshot has the removal, so it cannot rely on a peer to report it (H-47)."""
         node = self.follower
         stopped = node.when_stopped()
-        removing = self.lead.remove_voter(node.node_id)
+        removing = self.leader.remove_voter(node.node_id)
         self.cluster.until(lambda: node.node_id in parts(node).core.committed_membership.tombstones)
         self.cluster.until(lambda: node.metrics().last_applied >= node.metrics().commit_index)
         self.cluster.result(node.trigger("snapshot"))
@@ -212,16 +212,16 @@ class MembershipTests(NodeTestCase):
         node = self.follower
         self.cluster.crash(node.node_id)
         self.cluster.network.heal()
-        term = self.lead.metrics().term
+        term = self.leader.metrics().term
         wiped = self.cluster.make(node.node_id, log=MemLogStore(node.node_id))
         self.cluster.run(10.0)
-        self.assertEqual(self.lead.metrics().term, term)
+        self.assertEqual(self.leader.metrics().term, term)
         self.assertEqual((wiped.metrics().last.index, wiped.cluster_id), (0, b""))
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
 
     def test_malformed_forwarded_requests_are_refused(self) -> None:
         """Unknown operations, and missing, extra or mistyped arguments, change nothing (A-21)."""
-        envelope = envelope_from(self.follower, self.lead)
+        envelope = envelope_from(self.follower, self.leader)
         good = b"\xa1gnode_id\x09"
         cases = (
             ("explode", good),
@@ -236,9 +236,9 @@ class MembershipTests(NodeTestCase):
         )
         for number, (name, payload) in enumerate(cases):
             with self.subTest(name=name, payload=payload):
-                request = OperateRequest(self.lead.metrics().term, 0, number, name, payload, 1000)
-                self.cluster.error(self.lead.handle(envelope, request), InvalidMessage)
-        last = self.lead.metrics().last
+                request = OperateRequest(self.leader.metrics().term, 0, number, name, payload, 1000)
+                self.cluster.error(self.leader.handle(envelope, request), InvalidMessage)
+        last = self.leader.metrics().last
         wrong = (
             ForwardedProposal(b"\xff", 1, 0, 0, 1000, False),
             ForwardedProposal(b"\x01", 2, 0, 0, 1000, False),
@@ -247,10 +247,10 @@ class MembershipTests(NodeTestCase):
             ForwardedProposal(b"\x01", 1, 0, 0, 0, False),
         )
         reply: Any = self.cluster.result(
-            self.lead.handle(envelope, ProposeRequest(self.lead.metrics().term, 9, 9, wrong))
+            self.leader.handle(envelope, ProposeRequest(self.leader.metrics().term, 9, 9, wrong))
         )
         self.assertEqual([each.error for each in reply.outcomes], ["conversion"] + ["invalid_message"] * 4)
-        self.assertEqual(self.lead.metrics().last, last)
+        self.assertEqual(self.leader.metrics().last, last)
 
 
 class QuorumTests(NodeTestCase):
@@ -259,35 +259,35 @@ class QuorumTests(NodeTestCase):
         alive, dead = (node.node_id for node in self.cluster.followers())
         self.cluster.crash(dead)
         self.cluster.run(0.6)
-        self.assertIn(self.lead.node_id, self.lead.voter_ids)
-        error = self.cluster.error(self.lead.remove_voter(alive), MembershipRefused)
+        self.assertIn(self.leader.node_id, self.leader.voter_ids)
+        error = self.cluster.error(self.leader.remove_voter(alive), MembershipRefused)
         self.assertEqual(error.reason, "quorum_at_risk")
-        self.assertFalse(self.lead.membership.joint)
-        self.assertEqual(self.cluster.result(self.lead.remove_voter(dead)).voters, {self.lead.node_id, alive})
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.assertFalse(self.leader.membership.joint)
+        self.assertEqual(self.cluster.result(self.leader.remove_voter(dead)).voters, {self.leader.node_id, alive})
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
 
     def test_just_crashed_learner_is_not_promoted(self) -> None:
         """A cluster of two voters needs both for a quorum (H-44)."""
         for follower in self.cluster.followers():
-            self.cluster.result(self.lead.remove_voter(follower.node_id))
+            self.cluster.result(self.leader.remove_voter(follower.node_id))
         node = self.cluster.make(4)
-        self.cluster.result(self.lead.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.address))
         self.cluster.crash(4)
         self.cluster.run(0.6)
-        error = self.cluster.error(self.lead.change_membership([self.lead.node_id, 4]), MembershipRefused)
+        error = self.cluster.error(self.leader.change_membership([self.leader.node_id, 4]), MembershipRefused)
         self.assertEqual(error.reason, "not_caught_up")
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
 
 
 class TransferTests(NodeTestCase):
     def test_transfer_to_given_target_makes_it_leader(self) -> None:
         target = self.follower
-        self.assertEqual(self.cluster.result(self.lead.transfer_leadership(target.node_id)), target.node_id)
+        self.assertEqual(self.cluster.result(self.leader.transfer_leadership(target.node_id)), target.node_id)
         self.cluster.until(lambda: target.is_leader)
-        self.assertFalse(self.lead.is_leader)
+        self.assertFalse(self.leader.is_leader)
 
     def test_transfer_without_target_returns_new_leader(self) -> None:
-        taken = self.cluster.result(self.lead.transfer_leadership())
+        taken = self.cluster.result(self.leader.transfer_leadership())
         self.cluster.until(lambda: self.cluster.nodes[taken].is_leader)
 
     def test_transfer_can_be_requested_at_follower(self) -> None:

@@ -24,7 +24,7 @@ class MoveTestCase(SynchronousTestCase):
         self.lines = log_lines(self)
         # No digest entries, so that only address changes are appended.
         self.cluster = NodeCluster(self, digest_interval=0)
-        self.cluster.begin(1, 2, 3)
+        self.cluster.bootstrap(1, 2, 3)
         self.write("before")
 
     def write(self, key: str) -> None:
@@ -76,9 +76,9 @@ class AllMovedTests(MoveTestCase):
         for node_id in (1, 2, 3):
             for other in (1, 2, 3):
                 self.cluster.network.cut(f"new{node_id}:7000", f"node{other}:7000")
-        began = self.cluster.clock.seconds()
+        started = self.cluster.clock.seconds()
         self.move_all("new1:7000", "new2:7000", "new3:7000")
-        self.assertLess(self.cluster.clock.seconds() - began, 10.0)
+        self.assertLess(self.cluster.clock.seconds() - started, 10.0)
 
     def test_cluster_recovers_after_members_swap_addresses(self) -> None:
         """Another member responds at each recorded address, and must not be mistaken for the expected one."""
@@ -111,16 +111,16 @@ class AllMovedTests(MoveTestCase):
     def test_joined_member_finds_moved_leader_at_its_join_addresses(self) -> None:
         """The join list has only addresses, without ids, and no other node knows where the leader is."""
         cluster = NodeCluster(self, seed=2)
-        lead = cluster.begin(1)
-        cluster.result(lead.add_learner(4, cluster.make(4).address))
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.add_learner(4, cluster.make(4).address))
         cluster.crash(1)
         cluster.crash(4)
         cluster.addresses = {1: "new1:7000", 4: "new4:7000"}
-        lead = cluster.make(1)
-        cluster.result(lead.bootstrap([cluster.member(1), cluster.member(4)]))
+        leader = cluster.make(1)
+        cluster.result(leader.bootstrap([cluster.member(1), cluster.member(4)]))
         node = cluster.make(4)
         cluster.result(node.join(["nowhere:1", "new1:7000"]))
-        cluster.until(lambda: lead.membership.members[1].peer_address == "new1:7000")
+        cluster.until(lambda: leader.membership.members[1].peer_address == "new1:7000")
         cluster.settle()
         cluster.result(node.propose(["time"]))
 
@@ -131,16 +131,16 @@ class AllMovedTests(MoveTestCase):
         for node_id in (1, 2, 3):
             self.start(node_id, [])
         self.cluster.until(lambda: all(self.logged(i).client_address == f"client{i}:9000" for i in (1, 2, 3)))
-        lead = self.cluster.leader()
+        leader = self.cluster.leader()
         self.cluster.settle()
         error = self.cluster.error(self.cluster.followers()[0].propose(["time"], forward=False), NotLeader)
-        self.assertEqual(error.leader_client_address, f"client{lead.node_id}:9000")
+        self.assertEqual(error.leader_client_address, f"client{leader.node_id}:9000")
 
 
 class OneMovedTests(MoveTestCase):
     def victim(self, *, leads: bool = False) -> int:
-        lead = self.cluster.leader().node_id
-        return lead if leads else min({1, 2, 3} - {lead})
+        leader = self.cluster.leader().node_id
+        return leader if leads else min({1, 2, 3} - {leader})
 
     def test_address_announced_only_by_moved_node_is_not_accepted(self) -> None:
         """The node might be a copy. It logs what to do, and any other member's list is enough to confirm the move."""
@@ -151,10 +151,10 @@ class OneMovedTests(MoveTestCase):
         node = self.start(moved, self.listed(1, 2, 3))
         self.cluster.run(30.0)
         self.assertEqual((self.logged(moved).peer_address, node.leader_id), (old, None))
-        said = [line for line in self.lines if line.startswith(f"error node {moved} is at")]
-        self.assertIn(f"node {moved} is at new:7000, but its cluster looks for it at {old}", said[-1])
+        messages = [line for line in self.lines if line.startswith(f"error node {moved} is at")]
+        self.assertIn(f"node {moved} is at new:7000, but its cluster looks for it at {old}", messages[-1])
         [remedy] = (each.remedy for each in node.metrics().problems if each.kind == "wrong_address")
-        for text in (said[-1], remedy):
+        for text in (messages[-1], remedy):
             self.assertIn(f"zconsensus member move {moved} new:7000", text)
         other = next(each.node_id for each in self.cluster.followers() if each.node_id != moved)
         self.stop(other)
@@ -346,7 +346,7 @@ class OneMovedTests(MoveTestCase):
     def test_sole_member_records_its_own_new_address(self) -> None:
         """There is no other member that a copy could mislead."""
         cluster = NodeCluster(self, seed=2)
-        cluster.begin(1)
+        cluster.bootstrap(1)
         cluster.crash(1)
         cluster.addresses[1] = "new:7000"
         cluster.make(1)
@@ -359,9 +359,9 @@ class ReplacedTests(MoveTestCase):
         down, gone = (node.node_id for node in self.cluster.followers())
         self.stop(down)
         new = self.cluster.make(4)
-        lead = self.cluster.leader()
-        self.cluster.result(lead.add_learner(4, new.address))
-        self.cluster.result(lead.change_membership({lead.node_id, 4, down}, force=True))
-        back = self.start(down, self.listed(lead.node_id, down, 4))
-        self.cluster.until(lambda: back.voter_ids == {lead.node_id, 4, down})
+        leader = self.cluster.leader()
+        self.cluster.result(leader.add_learner(4, new.address))
+        self.cluster.result(leader.change_membership({leader.node_id, 4, down}, force=True))
+        back = self.start(down, self.listed(leader.node_id, down, 4))
+        self.cluster.until(lambda: back.voter_ids == {leader.node_id, 4, down})
         self.assertNotIn(gone, back.membership.members)

@@ -74,13 +74,13 @@ class RunIdTests(NodeTestCase):
         self.assertIsInstance(self.cause(impostor), DirectoryOutdated)
         del self.cluster.nodes[9]
         self.cluster.run(20.0)
-        self.assert_works(original, self.lead)
+        self.assert_works(original, self.leader)
 
     def test_copy_of_sole_voter_stops_once_original_starts(self) -> None:
         """The copy elects itself, but the learner follows only the original."""
         cluster = NodeCluster(self, seed=2)
-        lead = cluster.begin(1)
-        cluster.result(lead.add_learner(4, cluster.make(4).address))
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.add_learner(4, cluster.make(4).address))
         cluster.settle()
         copied = copy.deepcopy(cluster.logs[1])
         copied._random_bytes = Random(99).randbytes
@@ -100,20 +100,20 @@ class RunIdTests(NodeTestCase):
         self.cluster.network.cut(self.cluster.address(self.victim), other.address)
         original = self.start()
         impostor = self.cluster.make(9, copied.reopened())
-        self.cluster.network.cut(impostor.address, self.lead.address)
+        self.cluster.network.cut(impostor.address, self.leader.address)
         self.cluster.run(20.0)
         self.cluster.network.heal()
         self.assertIsInstance(self.cause(impostor), DirectoryOutdated)
         del self.cluster.nodes[9]
         self.cluster.run(20.0)
-        self.assert_works(original, self.lead, other)
+        self.assert_works(original, self.leader, other)
 
     def test_run_id_from_sender_that_was_not_yet_known_as_member_is_ignored(self) -> None:
         """Otherwise the follower would refuse the real member after it has caught up."""
         behind = self.cluster.nodes[self.victim]
         new = self.cluster.make(4)
         self.cluster.isolate(behind)
-        self.cluster.result(self.lead.add_learner(4, new.address))
+        self.cluster.result(self.leader.add_learner(4, new.address))
         greeting = envelope_from(new, behind)
         self.cluster.result(behind.handle(replace(greeting, sender_run_id=RunId(1, b"a copy's")), DIGEST))
         self.cluster.network.heal()
@@ -138,7 +138,7 @@ class RunIdTests(NodeTestCase):
         old = self.stop()
         self.start()
         self.stop()
-        self.cluster.network.cut(self.cluster.address(self.victim), self.cluster.address(self.lead.node_id))
+        self.cluster.network.cut(self.cluster.address(self.victim), self.cluster.address(self.leader.node_id))
         self.assertIsInstance(self.cause(self.cluster.make(self.victim, old.reopened())), DirectoryOutdated)
 
     def test_outdated_directory_is_detected_even_with_higher_start_counter(self) -> None:
@@ -174,7 +174,7 @@ class RunIdTests(NodeTestCase):
         self.stop()
         node = self.cluster.make(self.victim)
         self.cluster.network.detach(node.address)
-        refused = self.lead.handle(envelope_from(node, self.lead), DIGEST)
+        refused = self.leader.handle(envelope_from(node, self.leader), DIGEST)
         self.cluster.error(refused, SenderUnconfirmed)
         self.cluster.run(1.0)
         self.cluster.network.attach(node.address, node)
@@ -184,18 +184,18 @@ class RunIdTests(NodeTestCase):
 
     def message(self, **changes: Any) -> Any:
         """Deliver a heartbeat from the follower to the leader, with these changes to the envelope."""
-        envelope = envelope_from(self.cluster.nodes[self.victim], self.lead)
-        return self.lead.handle(replace(envelope, **changes), HeartbeatRequest(1, 0, 1))
+        envelope = envelope_from(self.cluster.nodes[self.victim], self.leader)
+        return self.leader.handle(replace(envelope, **changes), HeartbeatRequest(1, 0, 1))
 
     def test_certificate_of_one_member_cannot_be_used_for_another(self) -> None:
         """Any member's certificate is accepted for a node that is not known yet (A-02)."""
-        envelope, leader = envelope_from(self.cluster.nodes[self.victim], self.lead), f"node-{self.lead.node_id}"
+        envelope, leader = envelope_from(self.cluster.nodes[self.victim], self.leader), f"node-{self.leader.node_id}"
         for sender, certified in ((self.victim, leader), (self.victim, ""), (99, "")):
-            refused = self.lead.handle(replace(envelope, sender_id=sender, sender_name=certified), DIGEST)
+            refused = self.leader.handle(replace(envelope, sender_id=sender, sender_name=certified), DIGEST)
             self.assertEqual(self.failureResultOf(refused, WrongCertificate).value.peer_status, 403)
         non_member = replace(envelope, sender_id=99, sender_incarnation=b"9" * 16, sender_name=leader)
         for message in (replace(envelope, sender_name=f"node-{self.victim}"), non_member):
-            self.cluster.result(self.lead.handle(message, DIGEST))
+            self.cluster.result(self.leader.handle(message, DIGEST))
 
     def test_non_member_with_incarnation_of_a_member_is_refused(self) -> None:
         """Otherwise it could announce a later run, which would stop the member permanently."""
@@ -222,18 +222,18 @@ class RunIdTests(NodeTestCase):
 
     def test_non_member_cannot_stop_a_node_with_forged_run_ids(self) -> None:
         """Its run ids are not saved to disk, and only a few are kept in memory."""
-        later = self.lead._log_store.run_id.next(b"x" * 8)
-        self.patch(self.lead._log_store, "save_run_ids", self.fail)
+        later = self.leader._log_store.run_id.next(b"x" * 8)
+        self.patch(self.leader._log_store, "save_run_ids", self.fail)
         for n in range(1000):
             non_member = {"sender_id": 100 + n, "sender_incarnation": n.to_bytes(16, "big")}
             self.failureResultOf(self.message(**non_member, target_run_id=later), DirectoryOutdated)
             _ = self.message(**non_member, sender_run_id=RunId(9, b"y" * 8)).addErrback(lambda _: None)
-        self.assertLess(len(parts(self.lead).run_ids.newest), 20)
+        self.assertLess(len(parts(self.leader).run_ids.newest), 20)
         self.assert_works(*self.cluster.nodes.values())
 
     def test_member_stops_when_a_peer_knows_a_later_run_of_it(self) -> None:
         """It refuses every request from then on, including the one that named the later run."""
-        mine = self.lead._log_store.run_id
+        mine = self.leader._log_store.run_id
         self.failureResultOf(self.message(target_run_id=mine.next(b"x" * 8)), DirectoryOutdated)
         self.failureResultOf(self.message(), NodeStopped)
-        self.assertIsInstance(self.cause(self.lead), DirectoryOutdated)
+        self.assertIsInstance(self.cause(self.leader), DirectoryOutdated)

@@ -28,7 +28,7 @@ class OwnAddressTests(SynchronousTestCase):
             self.checks.append(self.cluster.clock.seconds())
 
     def test_successful_check_is_not_repeated(self) -> None:
-        self.cluster.begin(1, 2, 3)
+        self.cluster.bootstrap(1, 2, 3)
         self.cluster.run(120.0, step=0.1)
         self.assertEqual((len(self.checks), self.lines), (3, []))
 
@@ -70,8 +70,8 @@ class OwnAddressTests(SynchronousTestCase):
         """Some networks do not let a machine connect to its own public address."""
         for node_id in (1, 2, 3):
             self.cluster.network.cut(self.cluster.address(node_id), self.cluster.address(node_id))
-        lead = self.cluster.begin(1, 2, 3)
+        leader = self.cluster.bootstrap(1, 2, 3)
         self.cluster.run(30.0)
         self.assertEqual(len(self.lines), 3)
         self.assertIn("If the other members reach the node there, all is well", self.lines[0])
-        self.cluster.result(lead.propose(["set", "a", 1]))
+        self.cluster.result(leader.propose(["set", "a", 1]))

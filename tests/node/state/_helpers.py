@@ -27,7 +27,7 @@ def apply(state: dict[str, Any], command: Any) -> Any:
     raise DomainError("unknown", f"{command!r}")
 
 
-class SmallDisks(DiskCluster):
+class SmallDiskCluster(DiskCluster):
     """Nodes on small disks.
 
     :param reserve: whether they reserve space for snapshots.
@@ -65,7 +65,7 @@ class SmallDisks(DiskCluster):
         return number
 
 
-class SmallStoreDisks(SmallDisks):
+class SmallDiskStoreCluster(SmallDiskCluster):
     """Nodes that run the key-value store."""
 
     def state_machine(self, node_id: int) -> FileStateMachine:

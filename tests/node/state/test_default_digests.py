@@ -26,42 +26,42 @@ def digest_of(node: ConsensusNode) -> DigestStatus:
 
 
 class DigestCase(SynchronousTestCase):
-    def begin(self, *ids: int, **settings: Any) -> None:
+    def start_cluster(self, *ids: int, **settings: Any) -> None:
         self.lines = log_lines(self)
         self.cluster = NodeCluster(self, **settings)
         self.cluster.make_machine = lambda: MemStateMachine(SlowMachine(self.cluster.clock))
-        self.lead = self.cluster.begin(*ids or (1, 2, 3))
+        self.leader = self.cluster.bootstrap(*ids or (1, 2, 3))
 
     def write(self, value: Any = 1) -> None:
-        self.cluster.result(self.lead.propose(["set", "a", value]))
+        self.cluster.result(self.leader.propose(["set", "a", value]))
 
     def wait(self, seconds: float = 11.0) -> int:
         """Advance the clock, and return how many entries were appended meanwhile."""
-        before = self.lead.metrics().last.index
+        before = self.leader.metrics().last.index
         self.cluster.run(seconds, step=0.05)
-        return self.lead.metrics().last.index - before
+        return self.leader.metrics().last.index - before
 
     def assert_all_agree(self) -> None:
-        last = self.lead.metrics().last.index - 1  # the record follows
+        last = self.leader.metrics().last.index - 1  # the record follows
         seen = {(digest_of(node).index, digest_of(node).agreed) for node in self.cluster.nodes.values()}
-        self.assertEqual((seen, digest_of(self.lead).alarms), ({(last, last)}, 0))
+        self.assertEqual((seen, digest_of(self.leader).alarms), ({(last, last)}, 0))
 
 
 class EntryTests(DigestCase):
     def test_digest_entries_are_appended_after_a_change_but_not_while_idle(self) -> None:
-        self.begin()
+        self.start_cluster()
         self.assertEqual(self.wait(25), 0)
         self.write()
         self.assertEqual(self.wait(45), 2)
         self.assert_all_agree()
 
     def test_election_and_session_do_not_trigger_a_digest(self) -> None:
-        self.begin()
+        self.start_cluster()
         self.write()
         self.wait()
-        self.cluster.result(self.lead.transfer_leadership())
-        self.lead = self.cluster.leader()
-        self.cluster.result(self.lead.register_session())
+        self.cluster.result(self.leader.transfer_leadership())
+        self.leader = self.cluster.leader()
+        self.cluster.result(self.leader.register_session())
         self.assertEqual(self.wait(25), 0)
 
     def test_fired_timer_triggers_a_digest(self) -> None:
@@ -72,26 +72,26 @@ class EntryTests(DigestCase):
             next_timer=lambda state: state["due"],
             on_timer=lambda state, context: state.update(due=None),
         )
-        self.lead = self.cluster.begin(1, 2, 3)
+        self.leader = self.cluster.bootstrap(1, 2, 3)
         self.wait(35)
         self.assert_all_agree()
 
     def test_single_node_hashes_its_state_and_again_when_a_member_joins(self) -> None:
-        self.begin(1)
+        self.start_cluster(1)
         self.write()
         self.assertEqual(self.wait(25), 2)
-        self.cluster.result(self.lead.trigger("snapshot"))
-        self.cluster.result(self.lead.add_learner(2, self.cluster.make(2).address))
+        self.cluster.result(self.leader.trigger("snapshot"))
+        self.cluster.result(self.leader.add_learner(2, self.cluster.make(2).address))
         self.assertEqual(self.wait(25), 2)
         self.assert_all_agree()
 
     def test_digest_interval_of_zero_appends_no_digest_entries(self) -> None:
-        self.begin(digest_interval=0)
+        self.start_cluster(digest_interval=0)
         self.write()
         self.assertEqual(self.wait(25), 0)
 
     def test_restarted_member_hashes_only_at_newest_record_and_is_compared_again(self) -> None:
-        self.begin()
+        self.start_cluster()
         for value in range(3):
             self.write(value)
             self.wait()
@@ -105,67 +105,67 @@ class EntryTests(DigestCase):
         self.assert_all_agree()
 
     def test_snapshot_from_leader_replaces_wrong_state_and_clears_alarm(self) -> None:
-        self.begin(max_in_snapshot_log_to_keep=0)
+        self.start_cluster(max_in_snapshot_log_to_keep=0)
         node = self.cluster.followers()[0]
         node.machine.state["wrong"] = True
         self.write({"b", "a", "c"})
         self.wait()
-        self.assertTrue(digest_of(self.lead).alarm)
+        self.assertTrue(digest_of(self.leader).alarm)
         self.cluster.isolate(node)
         self.write({"c", "d", "e"})
         self.wait(14)  # until the leader has stopped polling for this digest, or it may see the wrong one again
-        self.cluster.result(self.lead.trigger("snapshot"))
-        self.cluster.result(self.lead.trigger("purge"))
+        self.cluster.result(self.leader.trigger("snapshot"))
+        self.cluster.result(self.leader.trigger("purge"))
         self.cluster.network.heal()
         self.assertEqual(self.wait(35), 2)
-        self.assertEqual((digest_of(self.lead).alarm, digest_of(self.lead).alarms), ("", 1))
-        self.assertEqual(digest_of(node).agreed, self.lead.metrics().last.index - 1)
+        self.assertEqual((digest_of(self.leader).alarm, digest_of(self.leader).alarms), ("", 1))
+        self.assertEqual(digest_of(node).agreed, self.leader.metrics().last.index - 1)
 
 
 class CostTests(DigestCase):
     def test_slow_digest_covers_exactly_the_state_at_its_entry(self) -> None:
         """One member hashes for longer than an election timeout, while later entries are committed."""
-        self.begin()
+        self.start_cluster()
         slow = self.cluster.followers()[0]
         slow.machine.seconds = 12.0
-        term = self.lead.metrics().term
+        term = self.leader.metrics().term
         self.write(1)
         run_by_turns(self.cluster.clock, lambda: slow.machine.busy)
         index = slow.metrics().last_applied
-        write = self.lead.propose(["set", "a", 2])
+        write = self.leader.propose(["set", "a", 2])
         run_by_turns(self.cluster.clock, lambda: write.called and slow.metrics().commit_index > index)
         self.assertEqual((slow.machine.busy, slow.machine.state), (1, {"a": 1}))
         run_by_turns(self.cluster.clock, lambda: not slow.machine.busy)
         slow.machine.seconds = 0.0
-        own, leaders = (parts(node).digests.report().digests[0] for node in (slow, self.lead))
-        self.assertEqual((own, own.index, self.lead.metrics().term), (leaders, index, term))
+        own, leaders = (parts(node).digests.report().digests[0] for node in (slow, self.leader))
+        self.assertEqual((own, own.index, self.leader.metrics().term), (leaders, index, term))
         self.wait(60)
         self.assert_all_agree()
 
     def test_no_new_digest_is_requested_while_a_member_is_still_hashing(self) -> None:
-        self.begin()
+        self.start_cluster()
         slow = self.cluster.followers()[0]
         slow.machine.seconds = 25.0
         self.write()
         run_by_turns(self.cluster.clock, lambda: slow.machine.digests and not slow.machine.busy)
-        self.assertEqual(len(self.lead.machine.digests), 1)
+        self.assertEqual(len(self.leader.machine.digests), 1)
 
     def test_expensive_digests_are_requested_less_often(self) -> None:
-        self.begin()
-        self.lead.machine.seconds = 0.3
+        self.start_cluster()
+        self.leader.machine.seconds = 0.3
         for value in range(16):
             self.write(value)
             self.wait(5)
-        self.assertGreater(min(second - first for first, second in pairwise(self.lead.machine.digests)), 30)
+        self.assertGreater(min(second - first for first, second in pairwise(self.leader.machine.digests)), 30)
 
     def test_member_that_catches_up_skips_old_digest_requests(self) -> None:
-        self.begin(digest_interval=1.0)
+        self.start_cluster(digest_interval=1.0)
         node = self.cluster.followers()[0]
         self.cluster.isolate(node)
         for value in range(10):
             self.write(value)
             self.wait(3)
-        self.assertGreaterEqual(len(self.lead.machine.digests), 8)
+        self.assertGreaterEqual(len(self.leader.machine.digests), 8)
         node.machine.seconds = 0.1
         self.cluster.network.heal()
         self.cluster.until(lambda: node.machine.state == {"a": 9})
@@ -174,7 +174,7 @@ class CostTests(DigestCase):
         self.assert_all_agree()
 
     def test_shutdown_cancels_digest_in_progress(self) -> None:
-        self.begin()
+        self.start_cluster()
         node = self.cluster.followers()[0]
         node.machine.seconds = 1000.0
         self.write()
@@ -190,61 +190,61 @@ class AlarmTests(DigestCase):
         for value in range(3):
             self.write(value)
             self.wait()
-        digest = digest_of(self.lead)
+        digest = digest_of(self.leader)
         self.assertIn("the members' states have different digests: node 1 ", digest.alarm)
         self.assertEqual(digest.alarms, 1)
-        [problem] = self.cluster.result(wrong.ask_status(self.lead.node_id))[0].problems
+        [problem] = self.cluster.result(wrong.ask_status(self.leader.node_id))[0].problems
         self.assertEqual((problem.kind, problem.text), ("states_differ", f"finds that {digest.alarm}"))
         [line] = (line for line in self.lines if line.startswith("critical"))
         self.assertIn("version does not rise", line)
         self.assertEqual({node.metrics().stopped for node in self.cluster.nodes.values()}, {False})
-        self.assertEqual((self.wait(25), digest_of(self.lead).alarm), (0, digest.alarm))
+        self.assertEqual((self.wait(25), digest_of(self.leader).alarm), (0, digest.alarm))
         del wrong.machine.state["count"]
         self.write()
         self.wait()
-        self.assertEqual(digest_of(self.lead).alarm, "")
+        self.assertEqual(digest_of(self.leader).alarm, "")
 
     def test_diverged_follower_raises_alarm(self) -> None:
-        self.begin()
+        self.start_cluster()
         self.check_alarm(self.cluster.followers()[0])
 
     def test_diverged_leader_raises_alarm(self) -> None:
-        self.begin()
-        self.check_alarm(self.lead)
+        self.start_cluster()
+        self.check_alarm(self.leader)
 
     def test_diverged_learner_raises_alarm(self) -> None:
-        self.begin(1, 2)
+        self.start_cluster(1, 2)
         learner = self.cluster.make(3)
-        self.cluster.result(self.lead.add_learner(3, learner.address))
+        self.cluster.result(self.leader.add_learner(3, learner.address))
         self.check_alarm(learner)
 
     def test_next_leader_raises_alarm_again(self) -> None:
-        self.begin()
-        self.lead.machine.state["count"] = 3
+        self.start_cluster()
+        self.leader.machine.state["count"] = 3
         self.write()
         self.wait()
-        old = self.lead
+        old = self.leader
         self.cluster.result(old.transfer_leadership())
-        self.lead = self.cluster.leader()
+        self.leader = self.cluster.leader()
         self.wait()
-        self.assertEqual((digest_of(old).alarm, bool(digest_of(self.lead).alarm)), ("", True))
+        self.assertEqual((digest_of(old).alarm, bool(digest_of(self.leader).alarm)), ("", True))
 
     def test_only_members_of_the_majority_count_as_agreeing(self) -> None:
-        self.begin()
+        self.start_cluster()
         wrong, right = self.cluster.followers()
         wrong.machine.state["count"] = 3
         self.write()
         self.wait(25)
-        self.assertEqual((digest_of(wrong).agreed, digest_of(right).agreed), (0, self.lead.metrics().last.index))
+        self.assertEqual((digest_of(wrong).agreed, digest_of(right).agreed), (0, self.leader.metrics().last.index))
 
     def test_unencodable_state_is_reported_as_failing_task(self) -> None:
         """It raises the alarm only while some members can still be hashed, and an unchanged state is not retried."""
-        self.begin()
+        self.start_cluster()
         for node, differs in zip(self.cluster.nodes.values(), (True, True, False), strict=True):
             node.machine.state["jobs"] = defaultdict(int)
             self.write()
             self.wait()
-            self.assertEqual(bool(digest_of(self.lead).alarm), differs)
+            self.assertEqual(bool(digest_of(self.leader).alarm), differs)
             self.assertIn("state['jobs']", failing_tasks(node)["hashing the state"])
         self.assertEqual(self.wait(25), 0)
         self.assertEqual(len([line for line in self.lines if "fails at hashing the state" in line]), 3)
@@ -252,7 +252,7 @@ class AlarmTests(DigestCase):
             del node.machine.state["jobs"]
         self.write()
         self.wait()
-        self.assertEqual(failing_tasks(self.lead), {})
+        self.assertEqual(failing_tasks(self.leader), {})
 
 
 @dataclass
@@ -285,10 +285,10 @@ UNGUARDED = Application(NewCount(), add_unguarded, version=2)
 
 
 class UpgradeTests(UpgradeTestCase):
-    def begin(self, *ids: int, **settings: Any) -> None:
+    def start_cluster(self, *ids: int, **settings: Any) -> None:
         self.cluster.settings |= settings
         self.install(FIRST)
-        self.cluster.begin(*ids or (1, 2, 3))
+        self.cluster.bootstrap(*ids or (1, 2, 3))
         self.add()
 
     def add(self) -> None:
@@ -301,7 +301,7 @@ class UpgradeTests(UpgradeTestCase):
 
     def diverge(self, **settings: Any) -> None:
         """Upgrade all members so that their counts end up as 2, 2 and 4."""
-        self.begin(**settings)
+        self.start_cluster(**settings)
         self.cluster.result(self.cluster.nodes[3].trigger("snapshot"))
         self.replace(3, UNGUARDED)
         self.add()
@@ -312,7 +312,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(sorted(state.value for state in self.cluster.states()), [2, 2, 4])
 
     def test_versions_with_different_fields_agree(self) -> None:
-        self.begin()
+        self.start_cluster()
         self.replace(1, GUARDED)
         self.add()
         self.assertEqual(self.alarm_after(35), "")
@@ -320,14 +320,14 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual({digest_of(node).agreed for node in self.cluster.nodes.values()}, {last})
 
     def test_comparison_before_upgrade_does_not_wait_for_digest_interval(self) -> None:
-        self.begin(digest_interval=3600)
+        self.start_cluster(digest_interval=3600)
         for node_id in (1, 2, 3):
             self.replace(node_id, GUARDED)
         self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
         self.assertTrue(all(digest_of(node).index for node in self.cluster.nodes.values()))
 
     def test_single_node_upgrades_without_waiting_for_a_digest(self) -> None:
-        self.begin(1)
+        self.start_cluster(1)
         self.replace(1, GUARDED)
         self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
 
@@ -350,7 +350,7 @@ class UpgradeTests(UpgradeTestCase):
         self.flushLoggedErrors(KeyError)
 
     def test_unguarded_change_raises_alarm_and_can_be_rolled_back(self) -> None:
-        self.begin(snapshot_policy="never")
+        self.start_cluster(snapshot_policy="never")
         self.replace(1, UNGUARDED)
         self.replace(2, UNGUARDED)
         self.assertTrue(self.alarm_after(25))
@@ -378,7 +378,7 @@ class UpgradeTests(UpgradeTestCase):
 
     def test_agreement_before_last_restart_does_not_allow_upgrade(self) -> None:
         """The last member comes back with a different state after the leader has found all states equal."""
-        self.begin(snapshot_policy="never")
+        self.start_cluster(snapshot_policy="never")
         self.replace(1, GUARDED)
         self.replace(2, GUARDED)
         self.cluster.result(self.cluster.leader().transfer_leadership(1))

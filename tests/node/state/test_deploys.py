@@ -26,10 +26,10 @@ class DeployCase(SynchronousTestCase):
         self.cluster = NodeCluster(self)
         self.stores: dict[int, Any] = {}
 
-    def begin(self, *ids: int) -> None:
+    def start_cluster(self, *ids: int) -> None:
         """Start the first release, where Ann gets a seat and Bob does not."""
         self.cluster.make_machine = lambda: MemStateMachine(seats.first.make_machine())
-        self.cluster.begin(*ids)
+        self.cluster.bootstrap(*ids)
         self.assertEqual([self.hold("A1", "Ann"), self.hold("A1", "Bob")], ["Ann", "Ann"])
 
     def hold(self, seat: str, person: str) -> Any:
@@ -74,13 +74,13 @@ class DeployCase(SynchronousTestCase):
 
 class ShutdownTests(DeployCase):
     def test_new_code_starts_from_snapshot_taken_at_shutdown(self) -> None:
-        self.begin(1, 2, 3)
+        self.start_cluster(1, 2, 3)
         self.stop(1, 2, 3)
         nodes = [self.start(node_id, seats.careless) for node_id in (1, 2, 3)]
         self.assertEqual([self.holder(node) for node in nodes], ["Ann"] * 3)
 
     def test_nothing_is_applied_after_shutdown_snapshot_has_started(self) -> None:
-        self.begin(1, 2, 3)
+        self.start_cluster(1, 2, 3)
         node, published = self.cluster.followers()[0], Deferred[None]()
         self.patch(parts(node).driver, "until_durable", lambda _index: published)
         stopped = node.shutdown()
@@ -91,7 +91,7 @@ class ShutdownTests(DeployCase):
         self.assertEqual((list(node.machine.state), bool(parts(node).store.newest())), (["A1"], True))
 
     def test_no_shutdown_snapshot_is_taken_while_states_are_known_to_differ(self) -> None:
-        self.begin(1, 2, 3)
+        self.start_cluster(1, 2, 3)
         leader, wrong = self.cluster.leader(), self.cluster.followers()[0]
         wrong.machine.state["B2"] = ["Eve", 0]
         self.compare()
@@ -103,7 +103,7 @@ class ShutdownTests(DeployCase):
 
     def test_slow_shutdown_snapshot_is_abandoned(self) -> None:
         self.cluster.make_machine = lambda: MemStateMachine(SlowMachine(self.cluster.clock))
-        node = self.cluster.begin(1)
+        node = self.cluster.bootstrap(1)
         self.cluster.result(node.propose(["set", "a", 1]))
         node.machine.seconds = 1000.0
         stopped = node.shutdown()
@@ -112,7 +112,7 @@ class ShutdownTests(DeployCase):
         self.assertIn("it would take more than 5 s", "".join(self.lines))
 
     def test_unserializable_state_does_not_fail_shutdown(self) -> None:
-        self.begin(1)
+        self.start_cluster(1)
         node = self.cluster.nodes[1]
         node.machine.state["jobs"] = defaultdict(int)
         self.stop(1)
@@ -120,7 +120,7 @@ class ShutdownTests(DeployCase):
         self.assertIn("stops without a new snapshot", "".join(self.lines))
 
     def test_blank_member_gets_snapshot_even_if_log_is_complete(self) -> None:
-        self.begin(1)
+        self.start_cluster(1)
         leader = self.cluster.leader()
         self.cluster.result(leader.trigger("snapshot"))
         new = self.cluster.make(2, None, MemStateMachine(seats.careless.make_machine()))
@@ -130,7 +130,7 @@ class ShutdownTests(DeployCase):
 
 class RecordTests(DeployCase):
     def test_digest_is_recorded_once_even_if_leader_changes(self) -> None:
-        self.begin(1, 2, 3)
+        self.start_cluster(1, 2, 3)
         self.compare()
         self.cluster.result(self.cluster.leader().transfer_leadership())
         self.cluster.run(25, step=0.05)
@@ -138,7 +138,7 @@ class RecordTests(DeployCase):
         self.assertEqual(self.records(self.cluster.leader()), [(own.index, "whole state 1", own.digest)])
 
     def test_new_member_counts_as_compared_only_after_next_comparison(self) -> None:
-        self.begin(1, 2)
+        self.start_cluster(1, 2)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(3)
         self.cluster.result(leader.add_learner(3, new.address))
@@ -156,7 +156,7 @@ class RecordTests(DeployCase):
         self.assertEqual(awaited(), [])
 
     def test_digest_is_not_recorded_if_only_a_majority_agrees(self) -> None:
-        self.begin(1, 2, 3)
+        self.start_cluster(1, 2, 3)
         wrong = self.cluster.followers()[0]
         wrong.machine.state["B2"] = ["Eve", 0]
         self.compare()
@@ -166,7 +166,7 @@ class RecordTests(DeployCase):
         self.assertEqual(self.records(self.cluster.leader()), [])
 
     def test_failed_digest_is_not_recorded(self) -> None:
-        self.begin(1)
+        self.start_cluster(1)
         self.cluster.nodes[1].machine.state["jobs"] = defaultdict(int)
         self.compare()
         self.assertEqual(self.records(self.cluster.leader()), [])
@@ -190,7 +190,7 @@ class RecordTests(DeployCase):
 
 class CheckTests(DeployCase):
     def test_members_stop_if_replay_diverges_and_old_code_still_starts(self) -> None:
-        self.begin(1, 2, 3)
+        self.start_cluster(1, 2, 3)
         self.compare()
         self.kill(1, 2, 3)
         for application in (seats.careless, seats.careless_2):
@@ -202,7 +202,7 @@ class CheckTests(DeployCase):
         self.assertIn("start the previous release again", "".join(self.lines))
 
     def test_single_node_stops_if_replay_diverges_unless_check_is_disabled(self) -> None:
-        self.begin(1)
+        self.start_cluster(1)
         self.compare()
         self.kill(1)
         self.assert_diverges(self.start(1, seats.careless))
@@ -212,12 +212,12 @@ class CheckTests(DeployCase):
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
 
     def test_commands_after_the_newest_record_are_not_checked(self) -> None:
-        self.begin(1)
+        self.start_cluster(1)
         self.kill(1)
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
 
     def test_member_that_just_caught_up_passes_check_without_a_leader(self) -> None:
-        self.begin(1)
+        self.start_cluster(1)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(2)
         self.cluster.result(leader.add_learner(2, new.address))
@@ -227,7 +227,7 @@ class CheckTests(DeployCase):
         self.assertEqual(self.cluster.result(node.read_state(list, linearizable=False)), ["A1"])
 
     def test_killed_member_can_be_rolled_back_to_old_code(self) -> None:
-        self.begin(1, 2, 3)
+        self.start_cluster(1, 2, 3)
         node_id = self.cluster.followers()[0].node_id
         self.stop(node_id)
         node = self.start(node_id, seats.careless)
@@ -243,7 +243,7 @@ class SlowCheckTests(DeployCase):
         super().setUp()
         cluster = self.cluster
         cluster.make_machine = lambda: MemStateMachine(SlowMachine(cluster.clock))
-        self.leader = cluster.begin(1, 2, 3)
+        self.leader = cluster.bootstrap(1, 2, 3)
         for value in (1, 2, 3):
             cluster.result(self.leader.propose(["set", "a", value]))
             if value < 3:

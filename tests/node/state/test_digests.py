@@ -129,7 +129,7 @@ class DigestCase(NodeTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self, **self.settings)
         self.cluster.make_machine = lambda: MemStateMachine(Sum())
-        self.lead = self.cluster.begin(*self.ids)
+        self.leader = self.cluster.bootstrap(*self.ids)
         self.asked: list[tuple[str, DigestRequest]] = []
         self.lines = log_lines(self)
         self.cluster.network.watch = self.record_request
@@ -144,12 +144,12 @@ class DigestCase(NodeTestCase):
         return [line for line in self.lines if line.startswith("critical ")]
 
     def work(self, count: int = 70, node: ConsensusNode | None = None) -> None:
-        self.cluster.result((node or self.lead).propose_many([1] * count))
+        self.cluster.result((node or self.leader).propose_many([1] * count))
         self.cluster.run(1.0)
 
     def compare(self) -> None:
         """Run for long enough that one comparison takes place."""
-        self.cluster.run(self.lead._node.config.digest_interval + 1.0)
+        self.cluster.run(self.leader._node.config.digest_interval + 1.0)
 
     def cause(self, node: ConsensusNode) -> Any:
         return self.cluster.result(node.when_stopped())
@@ -161,7 +161,7 @@ class ComparisonTests(DigestCase):
     def test_members_with_equal_states_report_the_agreed_index(self) -> None:
         self.work(200)
         self.compare()
-        applied = self.lead.metrics().last_applied - 1  # the record follows
+        applied = self.leader.metrics().last_applied - 1  # the record follows
         self.compare()
         for node in self.cluster.nodes.values():
             digest: Any = node.metrics().digest
@@ -179,7 +179,7 @@ class ComparisonTests(DigestCase):
         self.assertIsInstance(error, StateDiverged)
         self.assertNotEqual(error.own, error.agreed)
         self.assertIn(f"after entry {error.index} the state has the digest {error.own}", str(error))
-        self.assertEqual((self.lead.is_leader, self.lead.metrics().stopped), (True, False))
+        self.assertEqual((self.leader.is_leader, self.leader.metrics().stopped), (True, False))
         del self.cluster.nodes[wrong.node_id]
         self.work()
         self.assertEqual(len({node.machine.total for node in self.cluster.nodes.values()}), 1)
@@ -192,26 +192,26 @@ class ComparisonTests(DigestCase):
         self.work()
         self.compare()
         self.compare()
-        self.assertIn("different digests", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("different digests", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
 
     def test_idle_cluster_appends_nothing_and_only_leader_requests_digests(self) -> None:
         self.work()
         self.compare()
-        last = self.lead.metrics().last
+        last = self.leader.metrics().last
         self.asked.clear()
         self.compare()
-        self.assertEqual(self.lead.metrics().last, last)
+        self.assertEqual(self.leader.metrics().last, last)
         self.assertEqual({target for target, _ in self.asked}, {node.address for node in self.cluster.followers()})
 
     def test_diverged_leader_stops(self) -> None:
-        wrong = self.lead
+        wrong = self.leader
         wrong.machine.total += 1
         self.work()
         self.compare()
         self.assertIsInstance(self.cause(wrong), StateDiverged)
         del self.cluster.nodes[wrong.node_id]
-        self.lead = self.cluster.leader()
+        self.leader = self.cluster.leader()
         self.work()
         self.compare()
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False, False])
@@ -223,12 +223,12 @@ class ComparisonTests(DigestCase):
         self.work()
         self.compare()
         self.compare()
-        digest: Any = self.lead.metrics().digest
+        digest: Any = self.leader.metrics().digest
         self.assertIn("different digests: node 1", digest.alarm)
         self.assertEqual(len(self.critical_lines), 1, self.critical_lines)
         self.assertIn("version does not rise", self.critical_lines[0])
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
-        self.cluster.result(self.lead.propose(1))
+        self.cluster.result(self.leader.propose(1))
 
     def test_returning_third_member_decides_which_one_diverged(self) -> None:
         """While the third member is unreachable, there is only an alarm."""
@@ -237,18 +237,18 @@ class ComparisonTests(DigestCase):
         wrong.machine.total += 1
         self.work()
         self.compare()
-        self.assertIn("different digests", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("different digests", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
         self.cluster.network.heal()
         self.compare()
         self.compare()
         self.assertIsInstance(self.cause(wrong), StateDiverged)
-        self.assertEqual(self.lead.metrics().digest.alarm, "")  # type: ignore[union-attr]
+        self.assertEqual(self.leader.metrics().digest.alarm, "")  # type: ignore[union-attr]
         self.assertFalse(away.metrics().stopped)
 
     def test_diverged_learner_stops(self) -> None:
         learner = self.cluster.make(4)
-        self.cluster.result(self.lead.add_learner(4, learner.address))
+        self.cluster.result(self.leader.add_learner(4, learner.address))
         self.work()
         learner.machine.total += 1
         self.work()
@@ -263,7 +263,7 @@ class ComparisonTests(DigestCase):
         self.work()
         self.compare()
         self.compare()
-        self.assertIn("different digests", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("different digests", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
         self.cluster.network.reset_link(wrong.address, other.address)
         self.compare()
@@ -283,12 +283,12 @@ class ComparisonTests(DigestCase):
 
     def test_deposed_leader_raises_no_alarm_from_late_replies(self) -> None:
         judged: list[str] = []
-        self.patch(parts(self.lead).digests, "_set_alarm", judged.append)
+        self.patch(parts(self.leader).digests, "_set_alarm", judged.append)
         self.work()
         for peer in self.cluster.followers():
-            self.cluster.network.clog(peer.address, self.lead.address)
+            self.cluster.network.clog(peer.address, self.leader.address)
         self.cluster.until(lambda: bool(self.asked), seconds=11.0)
-        self.cluster.until(lambda: not self.lead.is_leader)
+        self.cluster.until(lambda: not self.leader.is_leader)
         self.cluster.network.restore()
         self.cluster.run(2.0)
         self.assertEqual(judged, [])
@@ -296,7 +296,7 @@ class ComparisonTests(DigestCase):
 
 class KeptDigestsTests(DigestCase):
     def kept(self, node: ConsensusNode) -> list[int]:
-        reply: Any = self.cluster.result(node.handle(envelope_from(self.lead, node), DigestRequest()))
+        reply: Any = self.cluster.result(node.handle(envelope_from(self.leader, node), DigestRequest()))
         return [each.index for each in reply.digests]
 
     def test_member_does_not_stop_for_state_that_a_snapshot_has_replaced(self) -> None:
@@ -308,7 +308,7 @@ class KeptDigestsTests(DigestCase):
         [wrong] = self.kept(node)
         self.cluster.isolate(node)
         self.work()
-        for each in (self.lead, other):
+        for each in (self.leader, other):
             self.cluster.result(each.trigger("snapshot"))
             self.cluster.result(each.trigger("purge"))
         self.cluster.network.heal()
@@ -325,7 +325,7 @@ class KeptDigestsTests(DigestCase):
             self.work(1)
             self.compare()
         kept = self.kept(self.follower)
-        self.assertEqual((len(kept), kept[-1]), (MAX_DIGESTS, self.lead.metrics().last.index - 1))
+        self.assertEqual((len(kept), kept[-1]), (MAX_DIGESTS, self.leader.metrics().last.index - 1))
 
 
 class TwoNodesTests(DigestCase):
@@ -337,7 +337,7 @@ class TwoNodesTests(DigestCase):
         self.follower.machine.total += 1
         self.work()
         self.compare()
-        digest: Any = self.lead.metrics().digest
+        digest: Any = self.leader.metrics().digest
         self.assertIn("node 1", digest.alarm)
         self.assertIn("node 2", digest.alarm)
         self.assertEqual(len(self.critical_lines), 1)
@@ -346,7 +346,7 @@ class TwoNodesTests(DigestCase):
         self.work()
         self.compare()
         self.compare()
-        self.assertEqual(self.lead.metrics().digest.alarm, "")  # type: ignore[union-attr]
+        self.assertEqual(self.leader.metrics().digest.alarm, "")  # type: ignore[union-attr]
 
     def test_version_does_not_rise_while_states_differ(self) -> None:
         self.cluster.version = 2
@@ -355,29 +355,29 @@ class TwoNodesTests(DigestCase):
         self.cluster.make(other)
         self.cluster.crash(3 - other)
         held = self.cluster.make(3 - other, hold_feature_levels=True)
-        self.lead = self.cluster.leader()
-        if self.lead is held:
+        self.leader = self.cluster.leader()
+        if self.leader is held:
             self.cluster.result(held.transfer_leadership(other))
-            self.lead = self.cluster.leader()
-        self.lead.machine.total += 1
+            self.leader = self.cluster.leader()
+        self.leader.machine.total += 1
         self.work()
         self.compare()
         self.cluster.crash(held.node_id)
         self.cluster.make(held.node_id)
         self.cluster.run(25.0)
-        self.assertEqual((self.lead.is_leader, self.lead.membership.levels.application), (True, 1))
+        self.assertEqual((self.leader.is_leader, self.leader.membership.levels.application), (True, 1))
         self.cluster.crash(other)
         self.cluster.make(other)
         self.cluster.until(lambda: self.cluster.leader().membership.levels.application == 2)
 
     def test_learner_does_not_break_a_tie(self) -> None:
         learner = self.cluster.make(3)
-        self.cluster.result(self.lead.add_learner(3, learner.address))
+        self.cluster.result(self.leader.add_learner(3, learner.address))
         self.work()
         self.follower.machine.total += 1
         self.work()
         self.compare()
-        self.assertIn("node 2", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("node 2", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
 
 
@@ -386,11 +386,11 @@ class OtherApplicationsTests(DigestCase):
         cluster = NodeCluster(self)
         cluster.network.watch = self.record_request
         cluster.make_machine = lambda: MemStateMachine(ChunkedMachine())
-        lead = cluster.begin(1, 2, 3)
-        cluster.result(lead.propose_many([["time"]] * 70))
+        leader = cluster.bootstrap(1, 2, 3)
+        cluster.result(leader.propose_many([["time"]] * 70))
         cluster.run(25.0)
         self.assertEqual(self.asked, [])
-        self.assertIsNone(lead.metrics().digest)
+        self.assertIsNone(leader.metrics().digest)
 
     def test_member_with_another_digest_kind_raises_no_alarm(self) -> None:
         """During an upgrade, members may compute their digests differently."""
@@ -421,7 +421,7 @@ class OtherApplicationsTests(DigestCase):
             self.compare()
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertIn("a bug", failing_tasks(node)["hashing the state"])
-        self.assertIn(f"node {node.node_id} none", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn(f"node {node.node_id} none", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
 
     def test_invalid_digest_is_reported_and_stops_no_node(self) -> None:
@@ -445,11 +445,11 @@ class OtherApplicationsTests(DigestCase):
         cluster = NodeCluster(self, digest_interval=0)
         cluster.make_machine = lambda: MemStateMachine(Sum())
         cluster.network.watch = self.record_request
-        lead = cluster.begin(1, 2, 3)
-        cluster.result(lead.propose_many([1] * 70))
+        leader = cluster.bootstrap(1, 2, 3)
+        cluster.result(leader.propose_many([1] * 70))
         cluster.run(25.0)
         self.assertEqual(self.asked, [])
-        self.assertEqual(lead.metrics().digest.index, 0)  # type: ignore[union-attr]
+        self.assertEqual(leader.metrics().digest.index, 0)  # type: ignore[union-attr]
 
     def test_key_value_store_provides_digests_and_stops_if_diverged(self) -> None:
         self.assertTrue(verifyObject(IStateDigest, KeyValueMachine()))

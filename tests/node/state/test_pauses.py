@@ -18,35 +18,35 @@ from ...kits.slow_states import SlowMachine, run_by_turns
 
 
 class PauseTests(SynchronousTestCase):
-    def begin(self, *ids: int, **settings: Any) -> ConsensusNode:
+    def start_cluster(self, *ids: int, **settings: Any) -> ConsensusNode:
         self.lines = log_lines(self)
         self.cluster = NodeCluster(self, digest_interval=0, **settings)
         self.cluster.make_machine = lambda: MemStateMachine(SlowMachine(self.cluster.clock))
-        self.lead = self.cluster.begin(*ids)
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.leader = self.cluster.bootstrap(*ids)
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
-        return self.lead
+        return self.leader
 
     def write(self, count: int, value: Any = 0) -> None:
-        self.cluster.result(self.lead.propose_many([["set", "b", value]] * count))
+        self.cluster.result(self.leader.propose_many([["set", "b", value]] * count))
 
     def test_heartbeats_and_replication_continue_during_slow_snapshot(self) -> None:
         """The snapshot takes longer than an election timeout, and has the state from when it started."""
-        lead = self.begin(1, 2, 3)
-        before = lead.metrics()
-        lead.machine.seconds = 4.0
-        snapshot = lead.trigger("snapshot")
-        write = lead.propose(["set", "a", 2])
+        leader = self.start_cluster(1, 2, 3)
+        before = leader.metrics()
+        leader.machine.seconds = 4.0
+        snapshot = leader.trigger("snapshot")
+        write = leader.propose(["set", "a", 2])
         run_by_turns(self.cluster.clock, lambda: all(each.machine.state["a"] == 2 for each in self.cluster.followers()))
-        self.assertEqual((lead.machine.busy, lead.machine.state["a"]), (1, 1))
+        self.assertEqual((leader.machine.busy, leader.machine.state["a"]), (1, 1))
         self.assertNoResult(write)
-        run_by_turns(self.cluster.clock, lambda: not lead.machine.busy)
+        run_by_turns(self.cluster.clock, lambda: not leader.machine.busy)
         self.cluster.result(snapshot)
         self.cluster.result(write)
-        self.assertEqual((lead.is_leader, lead.metrics().term), (True, before.term))
-        self.assertEqual(lead.metrics().snapshot, LogPosition(before.term, before.last_applied))
+        self.assertEqual((leader.is_leader, leader.metrics().term), (True, before.term))
+        self.assertEqual(leader.metrics().snapshot, LogPosition(before.term, before.last_applied))
         saved = MemStateMachine({}, apply).machine
-        reader = parts(lead).store.reader()
+        reader = parts(leader).store.reader()
         chunks = list(iter(lambda: self.successResultOf(reader.next_chunk()), None))
         reader.close()
         assert isinstance(saved, FunctionStateMachine)
@@ -54,19 +54,19 @@ class PauseTests(SynchronousTestCase):
         self.assertEqual(saved.state, {"a": 1})
 
     def test_snapshot_triggered_from_a_callback_pauses_later_entries(self) -> None:
-        lead = self.begin(1)
-        lead.machine.seconds = 0.1
-        snapshot = lead.propose(["set", "a", 2]).addCallback(lambda _: lead.trigger("snapshot"))
-        later = lead.propose(["set", "a", 3])
-        run_by_turns(self.cluster.clock, lambda: lead.machine.busy)
-        self.assertEqual(lead.machine.state["a"], 2)
+        leader = self.start_cluster(1)
+        leader.machine.seconds = 0.1
+        snapshot = leader.propose(["set", "a", 2]).addCallback(lambda _: leader.trigger("snapshot"))
+        later = leader.propose(["set", "a", 3])
+        run_by_turns(self.cluster.clock, lambda: leader.machine.busy)
+        self.assertEqual(leader.machine.state["a"], 2)
         self.cluster.result(later)
         self.cluster.result(snapshot)
 
     def test_applying_does_not_wait_for_the_disk(self) -> None:
-        lead = self.begin(1)
-        lead.machine.seconds = 0.1
-        store = parts(lead).store
+        leader = self.start_cluster(1)
+        leader.machine.seconds = 0.1
+        store = parts(leader).store
         make_writer = store.writer
 
         def writer(point: Any) -> Any:
@@ -75,70 +75,70 @@ class PauseTests(SynchronousTestCase):
             return made
 
         self.patch(store, "writer", writer)
-        snapshot = lead.trigger("snapshot")
-        self.cluster.result(lead.propose(["set", "a", 2]))
+        snapshot = leader.trigger("snapshot")
+        self.cluster.result(leader.propose(["set", "a", 2]))
         self.assertNoResult(snapshot)
         _ = snapshot.addErrback(lambda _: None)
 
     def test_applying_resumes_after_failed_snapshot(self) -> None:
-        lead = self.begin(1)
-        lead.machine.seconds = 0.1
-        lead.machine.cluster_shape = FunctionStateMachine({}, apply, state_type=dict[str, str]).state_shape
-        snapshot = lead.trigger("snapshot")
-        self.cluster.result(lead.propose(["set", "a", 2]))
+        leader = self.start_cluster(1)
+        leader.machine.seconds = 0.1
+        leader.machine.cluster_shape = FunctionStateMachine({}, apply, state_type=dict[str, str]).state_shape
+        snapshot = leader.trigger("snapshot")
+        self.cluster.result(leader.propose(["set", "a", 2]))
         error = self.cluster.error(snapshot, SnapshotFailed)
         self.assertIn("state['a'] (int) is too new for the cluster's version; apply has to guard it", str(error))
 
     def test_shutdown_cancels_slow_snapshot(self) -> None:
-        lead = self.begin(1)
-        lead.machine.seconds = 1000.0
-        _ = lead.trigger("snapshot").addErrback(lambda _: None)
-        began = self.cluster.clock.seconds()
-        stopped = lead.shutdown()
+        leader = self.start_cluster(1)
+        leader.machine.seconds = 1000.0
+        _ = leader.trigger("snapshot").addErrback(lambda _: None)
+        started = self.cluster.clock.seconds()
+        stopped = leader.shutdown()
         run_by_turns(self.cluster.clock, lambda: stopped.called)
-        self.assertLess(self.cluster.clock.seconds() - began, 10)
-        self.assertEqual(parts(lead).applied.holds, 0)
+        self.assertLess(self.cluster.clock.seconds() - started, 10)
+        self.assertEqual(parts(leader).applied.holds, 0)
 
     def test_snapshot_from_leader_cancels_slow_local_snapshot(self) -> None:
-        lead = self.begin(1, 2, 3, max_in_snapshot_log_to_keep=0)
+        leader = self.start_cluster(1, 2, 3, max_in_snapshot_log_to_keep=0)
         node = self.cluster.followers()[0]
         self.cluster.isolate(node)
         self.write(10, "new")
         self.cluster.run(5.0)
-        self.cluster.result(lead.trigger("snapshot"))
-        self.cluster.result(lead.trigger("purge"))
+        self.cluster.result(leader.trigger("snapshot"))
+        self.cluster.result(leader.trigger("purge"))
         node.machine.seconds = 1000.0
         snapshot = node.trigger("snapshot")
         self.cluster.network.heal()
         run_by_turns(self.cluster.clock, lambda: node.machine.state.get("b") == "new")
-        _ = lead.propose(["set", "b", "newer"])
+        _ = leader.propose(["set", "b", "newer"])
         run_by_turns(self.cluster.clock, lambda: node.machine.state["b"] == "newer")
         self.assertLess(self.cluster.clock.seconds(), 100)
         self.cluster.result(snapshot)
 
     def test_expensive_snapshots_are_taken_less_often(self) -> None:
         self.patch(_snapshots, "_DEFAULT_ENTRIES", 10)
-        lead = self.begin(1)
-        lead.machine.seconds = 0.5
+        leader = self.start_cluster(1)
+        leader.machine.seconds = 0.5
         end = self.cluster.clock.seconds() + 35
         while self.cluster.clock.seconds() < end:
             self.write(10)
             self.cluster.run(0.5, step=0.1)
-        self.assertEqual(len(lead.machine.snapshots), 4)
+        self.assertEqual(len(leader.machine.snapshots), 4)
 
     def test_expensive_snapshots_still_follow_the_byte_limit(self) -> None:
-        lead = self.begin(1, snapshot_bytes_since_last=1 << 20)
-        lead.machine.seconds = 0.5
+        leader = self.start_cluster(1, snapshot_bytes_since_last=1 << 20)
+        leader.machine.seconds = 0.5
         for _ in range(3):
             self.write(5, bytes(250_000))
             self.cluster.run(0.1)
-        self.assertEqual(len(lead.machine.snapshots), 3)
+        self.assertEqual(len(leader.machine.snapshots), 3)
 
     def test_long_pauses_are_logged_when_they_have_doubled(self) -> None:
-        lead = self.begin(1)
-        for lead.machine.seconds in (0.8, 1.2, 1.6, 2.6):
+        leader = self.start_cluster(1)
+        for leader.machine.seconds in (0.8, 1.2, 1.6, 2.6):
             self.write(1)
-            self.cluster.result(lead.trigger("snapshot"))
+            self.cluster.result(leader.trigger("snapshot"))
         first, second = (line for line in self.lines if "use zlayer_consensus.sqlite" in line)
         self.assertIn("node 1 applied no commands for 1.2 s, while it encoded the state for a snapshot", first)
         self.assertIn("2.6 s", second)

@@ -24,7 +24,7 @@ from zlayer_consensus.kv import (
 )
 
 from ...kits.node_cluster import parts
-from ._helpers import SmallDisks, SmallStoreDisks
+from ._helpers import SmallDiskCluster, SmallDiskStoreCluster
 
 KEYS = 200
 SETTINGS: dict[str, Any] = {
@@ -34,81 +34,83 @@ SETTINGS: dict[str, Any] = {
 }
 
 
-class NothingLeftTests(SynchronousTestCase):
+class NoFreeSpaceTests(SynchronousTestCase):
     """No disk has a free byte. Deletions still succeed, and the nodes turn them into free space (S-10)."""
 
-    def filled(self, kind: type[SmallDisks], size: int, *, snapshot: bool = True, **settings: Any) -> SmallDisks:
+    def filled(
+        self, kind: type[SmallDiskCluster], size: int, *, snapshot: bool = True, **settings: Any
+    ) -> SmallDiskCluster:
         """Return a cluster with some keys, on disks without any free space.
 
         :param snapshot: whether each node takes a snapshot first.
         """
-        c = kind(self, **SETTINGS | settings)
-        c.begin(1, 2, 3)
-        c.run(1.0)
-        values = kind is SmallStoreDisks
+        cluster = kind(self, **SETTINGS | settings)
+        cluster.bootstrap(1, 2, 3)
+        cluster.run(1.0)
+        values = kind is SmallDiskStoreCluster
         for number in range(KEYS):
             put = encode(Put(b"k%d" % number, b"v" * size)) if values else ["set", f"k{number}", "v" * size]
-            c.result(c.leader().propose(put))
-        c.settle()
-        for node in c.nodes.values() if snapshot else ():
-            c.result(node.trigger("snapshot"))
-        c.run(3.0)
-        c.limit(1, 2, 3, free=0)
-        return c
+            cluster.result(cluster.leader().propose(put))
+        cluster.settle()
+        for node in cluster.nodes.values() if snapshot else ():
+            cluster.result(node.trigger("snapshot"))
+        cluster.run(3.0)
+        cluster.limit(1, 2, 3, free=0)
+        return cluster
 
-    def delete_all(self, c: SmallDisks, then: Callable[[], object] = lambda: None) -> None:
+    def delete_all(self, cluster: SmallDiskCluster, then: Callable[[], object] = lambda: None) -> None:
         """Delete every key as fast as possible, and check that no deletion is refused for lack of space.
 
         :param then: called after each deletion.
         """
-        values = isinstance(c, SmallStoreDisks)
+        values = isinstance(cluster, SmallDiskStoreCluster)
         for number in range(KEYS):
             key = number * 7 % KEYS
             delete: Any = encode(Delete(b"k%d" % key)) if values else ["delete", f"k{key}"]
             while True:
-                found = c.outcome(c.leader().propose(delete, frees_space=True, timeout=60.0), 60.0)
+                found = cluster.outcome(cluster.leader().propose(delete, frees_space=True, timeout=60.0), 60.0)
                 error = getattr(found, "value", None)
                 if error is None:
                     break
                 assert isinstance(error, TransferInProgress), error
-                c.run(0.5)
+                cluster.run(0.5)
             then()
-        self.assertEqual([False] * 3, [node.metrics().stopped for node in c.nodes.values()])
+        self.assertEqual([False] * 3, [node.metrics().stopped for node in cluster.nodes.values()])
 
-    def take_free_space(self, c: SmallDisks) -> None:
+    def take_free_space(self, cluster: SmallDiskCluster) -> None:
         """Let another program use up all space that has become free."""
-        for disk in c.disks.values():
+        for disk in cluster.disks.values():
             disk.capacity = min(disk.capacity or 0, disk.used())
 
     def test_deleting_large_values_makes_cluster_writable_again(self) -> None:
-        c = self.filled(SmallDisks, 1000)
-        self.delete_all(c)
-        c.until(lambda: not any(node.metrics().full for node in c.nodes.values()), 300.0)
-        self.assertEqual(1, c.result(c.leader().propose(["set", "again", "v"])))
+        cluster = self.filled(SmallDiskCluster, 1000)
+        self.delete_all(cluster)
+        cluster.until(lambda: not any(node.metrics().full for node in cluster.nodes.values()), 300.0)
+        self.assertEqual(1, cluster.result(cluster.leader().propose(["set", "again", "v"])))
 
     @pytest.mark.slow
     def test_deletions_succeed_although_others_take_all_freed_space(self) -> None:
         """A node refills its own reserves first."""
         for kind, size, snapshot in (
-            (SmallDisks, 1000, True),
-            (SmallDisks, 1000, False),
-            (SmallDisks, 1, True),
-            (SmallStoreDisks, 1000, True),
-            (SmallStoreDisks, 1000, False),
+            (SmallDiskCluster, 1000, True),
+            (SmallDiskCluster, 1000, False),
+            (SmallDiskCluster, 1, True),
+            (SmallDiskStoreCluster, 1000, True),
+            (SmallDiskStoreCluster, 1000, False),
         ):
-            c = self.filled(kind, size, snapshot=snapshot)
+            cluster = self.filled(kind, size, snapshot=snapshot)
 
-            self.delete_all(c, lambda c=c: self.take_free_space(c))  # type: ignore[misc]
+            self.delete_all(cluster, lambda cluster=cluster: self.take_free_space(cluster))  # type: ignore[misc]
 
     def test_deletions_succeed_if_state_is_smaller_than_low_space_bytes(self) -> None:
-        c = self.filled(SmallDisks, 1000, snapshot=False, low_space_bytes=1_000_000)
-        self.delete_all(c, lambda: self.take_free_space(c))
+        cluster = self.filled(SmallDiskCluster, 1000, snapshot=False, low_space_bytes=1_000_000)
+        self.delete_all(cluster, lambda: self.take_free_space(cluster))
 
     def test_refused_writes_that_retry_at_once_do_not_fail_deletions(self) -> None:
-        c = self.filled(SmallDisks, 100)
-        c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
-        c.run(2.0)
-        leader, asked = c.leader(), 0
+        cluster = self.filled(SmallDiskCluster, 100)
+        cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
+        cluster.run(2.0)
+        leader, asked = cluster.leader(), 0
 
         def ask(_: object = None) -> None:
             nonlocal asked
@@ -120,54 +122,54 @@ class NothingLeftTests(SynchronousTestCase):
         for number in range(20):
             ask()
             _ = leader.propose(["delete", f"k{number}"], frees_space=True).addBoth(deleted.append)
-        c.run(5.0)
+        cluster.run(5.0)
         self.assertEqual((100, [True] * 20), (min(asked, 100), deleted))
 
     def test_burst_of_deletions_larger_than_reserve_succeeds(self) -> None:
-        c = self.filled(SmallDisks, 100)
-        c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
-        c.run(2.0)
-        leader = c.leader()
+        cluster = self.filled(SmallDiskCluster, 100)
+        cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
+        cluster.run(2.0)
+        leader = cluster.leader()
         burst = [leader.propose(["delete", "k" * 500], frees_space=True, timeout=60.0) for _ in range(400)]
-        self.assertEqual([False] * 400, c.outcome(gatherResults(burst, consumeErrors=True), 60.0))
-        self.assertEqual([False] * 3, [node.metrics().stopped for node in c.nodes.values()])
+        self.assertEqual([False] * 400, cluster.outcome(gatherResults(burst, consumeErrors=True), 60.0))
+        self.assertEqual([False] * 3, [node.metrics().stopped for node in cluster.nodes.values()])
 
     def test_deleting_transaction_larger_than_reserve_is_refused(self) -> None:
         """The largest single deletion is still accepted."""
-        c = self.filled(SmallStoreDisks, 100)
-        c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
-        c.run(2.0)
-        service = KeyValueService(c.leader())
+        cluster = self.filled(SmallDiskStoreCluster, 100)
+        cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
+        cluster.run(2.0)
+        service = KeyValueService(cluster.leader())
         large = Txn((Compare(b"k1", Target.VALUE, Comparison.LESS, bytes(1 << 20)),), (Delete(b"k1"),))
-        c.error(service.execute(ANYBODY, large), OutOfSpace)
-        c.result(service.execute(ANYBODY, Delete(b"a" * MAX_KEY_BYTES, b"b" * MAX_KEY_BYTES)))
+        cluster.error(service.execute(ANYBODY, large), OutOfSpace)
+        cluster.result(service.execute(ANYBODY, Delete(b"a" * MAX_KEY_BYTES, b"b" * MAX_KEY_BYTES)))
 
     def test_full_followers_accept_first_entry_of_new_leader(self) -> None:
         """Otherwise nothing could be committed or purged, and no space would be freed."""
-        c = self.filled(SmallDisks, 100)
-        leader, others = c.leader(), c.followers()
+        cluster = self.filled(SmallDiskCluster, 100)
+        leader, others = cluster.leader(), cluster.followers()
         wanted = leader.metrics().last.index + 50
         for number in range(50):
             _ = leader.propose(["set", f"new{number}", "v" * 900]).addErrback(lambda _: None)
         while any(node.metrics().last.index < wanted for node in others):
-            c.clock.advance(0.0002)
+            cluster.clock.advance(0.0002)
         self.assertTrue(any(node.metrics().commit_index < wanted for node in others))
-        c.crash(leader.node_id)
-        new_leader = c.leader({node.node_id for node in others})
-        self.assertIs(True, c.outcome(new_leader.propose(["delete", "k1"], frees_space=True, timeout=60.0), 60.0))
+        cluster.crash(leader.node_id)
+        new_leader = cluster.leader({node.node_id for node in others})
+        self.assertIs(True, cluster.outcome(new_leader.propose(["delete", "k1"], frees_space=True, timeout=60.0), 60.0))
 
     def test_deletion_waiting_for_space_fails_at_its_deadline(self) -> None:
         """A write that frees no space is refused immediately, even behind the waiting deletion."""
-        c = self.filled(SmallDisks, 100)
-        c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
-        c.run(2.0)
-        leader = c.leader()
+        cluster = self.filled(SmallDiskCluster, 100)
+        cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
+        cluster.run(2.0)
+        leader = cluster.leader()
         pressed = property(lambda space: True)
         self.patch(type(parts(leader).space), "writes_must_wait", pressed)
-        began = c.clock.seconds()
+        started = cluster.clock.seconds()
         waiting = leader.propose(["delete", "k1"], frees_space=True)
-        self.assertIsInstance(c.error(leader.propose(["set", "k1", "v"])), OutOfSpace)
-        self.assertLess(c.clock.seconds() - began, 1.0)
-        self.assertIsInstance(c.error(waiting, DeadlineExceeded, 60.0), DeadlineExceeded)
-        c.run(0.1)
+        self.assertIsInstance(cluster.error(leader.propose(["set", "k1", "v"])), OutOfSpace)
+        self.assertLess(cluster.clock.seconds() - started, 1.0)
+        self.assertIsInstance(cluster.error(waiting, DeadlineExceeded, 60.0), DeadlineExceeded)
+        cluster.run(0.1)
         self.assertEqual(0, leader.metrics().pending_proposals)

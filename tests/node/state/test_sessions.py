@@ -237,9 +237,9 @@ class SessionTests(NodeTestCase):
 
     def test_retry_at_next_leader_gets_stored_result(self) -> None:
         """The command is executed once, whichever node is the leader at the retry (H-82, J-43)."""
-        session = self.cluster.result(self.lead.register_session())
-        self.assertEqual(self.cluster.result(self.lead.propose(["add", "n", 1], session=session, sequence=1)), 1)
-        self.cluster.crash(self.lead.node_id)
+        session = self.cluster.result(self.leader.register_session())
+        self.assertEqual(self.cluster.result(self.leader.propose(["add", "n", 1], session=session, sequence=1)), 1)
+        self.cluster.crash(self.leader.node_id)
         new = self.cluster.leader()
         self.assertEqual(self.cluster.result(new.propose(["add", "n", 1], session=session, sequence=1)), 1)
         self.assertEqual(self.cluster.result(new.propose(["add", "n", 1], session=session, sequence=2)), 2)
@@ -250,43 +250,43 @@ class SessionTests(NodeTestCase):
         """A member that has not applied the registration yet waits for it."""
         cluster = self.cluster
         asking, late = cluster.followers()
-        cluster.network.clog(self.lead.address, late.address)
+        cluster.network.clog(self.leader.address, late.address)
         session = cluster.result(asking.register_session(owner="shop"))
         waiting = late.session_owner(session)
         self.assertNoResult(waiting)
-        cluster.network.unclog(self.lead.address, late.address)
+        cluster.network.unclog(self.leader.address, late.address)
         self.assertEqual(cluster.result(waiting), "shop")
         self.assertEqual(self.successResultOf(late.session_owner(session)), "shop")
         self.assertIsNone(cluster.result(late.session_owner(session + 1)))
 
     def test_owner_that_is_not_a_string_is_refused(self) -> None:
-        self.failureResultOf(self.lead.register_session(owner=7), ValueError)  # type: ignore[arg-type]
+        self.failureResultOf(self.leader.register_session(owner=7), ValueError)  # type: ignore[arg-type]
 
     def test_concurrent_duplicates_are_executed_once(self) -> None:
         """Both are in the log, and the second gets the reply of the first."""
-        session = self.cluster.result(self.lead.register_session())
-        waiting = [self.lead.propose(["add", "n", 1], session=session, sequence=1) for _ in range(2)]
+        session = self.cluster.result(self.leader.register_session())
+        waiting = [self.leader.propose(["add", "n", 1], session=session, sequence=1) for _ in range(2)]
         self.assertEqual([self.cluster.result(each) for each in waiting], [1, 1])
 
     def test_session_errors_keep_their_types_when_forwarded(self) -> None:
         """Their attributes also survive the trip from the leader (A-31)."""
-        session = self.cluster.result(self.lead.register_session())
-        for node in (self.lead, self.follower):
+        session = self.cluster.result(self.leader.register_session())
+        for node in (self.leader, self.follower):
             self.cluster.outcome(node.propose(["add", "n", 1], session=session, sequence=1))
             waiting = node.propose(["add", "n", 2], session=session, sequence=1)
             reused = self.cluster.error(waiting, SessionSequenceReused)
             self.assertEqual((reused.session, reused.sequence), (session, 1))
             waiting = node.propose(["add", "n", 2], session=999, sequence=1)
             self.assertEqual(self.cluster.error(waiting, SessionExpired).session, 999)
-        self.cluster.result(self.lead.propose(["add", "n", 1], session=session, sequence=20))
+        self.cluster.result(self.leader.propose(["add", "n", 1], session=session, sequence=20))
         stale = self.cluster.error(self.follower.propose(["time"], session=session, sequence=2), SessionSequenceStale)
         self.assertEqual(stale.oldest, 13)
 
     def test_undecodable_stored_reply_fails_only_the_retry(self) -> None:
         """The response type may have changed since the reply was stored."""
         follower = self.follower
-        session = self.cluster.result(self.lead.register_session())
-        self.cluster.result(self.lead.propose(["add", "a", 1], session=session, sequence=1))
+        session = self.cluster.result(self.leader.register_session())
+        self.cluster.result(self.leader.propose(["add", "a", 1], session=session, sequence=1))
         self.cluster.settle()
 
         def renamed(_reply: bytes) -> Any:
@@ -294,7 +294,7 @@ class SessionTests(NodeTestCase):
 
         for node in self.cluster.nodes.values():
             self.patch(node._types, "decode_response", renamed)
-        for node in (self.lead, follower):
+        for node in (self.leader, follower):
             waiting = node.propose(["add", "a", 1], session=session, sequence=1)
             self.assertIn("the class was renamed", str(self.cluster.error(waiting, ResultUnavailable)))
         self.cluster.settle()
@@ -307,13 +307,13 @@ class SessionTests(NodeTestCase):
         members = [cluster.member(node_id) for node_id in (1, 2, 3)]
         for each in [cluster.make(node_id).bootstrap(members) for node_id in (1, 2, 3)]:
             cluster.result(each)
-        lead = cluster.leader()
-        cluster.result(lead.propose(["set", "large", "x" * 50_000]))
-        session = cluster.result(lead.register_session())
+        leader = cluster.leader()
+        cluster.result(leader.propose(["set", "large", "x" * 50_000]))
+        session = cluster.result(leader.register_session())
         for sequence in range(1, 41):
-            large = cluster.result(lead.propose(["add", "large", ""], session=session, sequence=sequence))
+            large = cluster.result(leader.propose(["add", "large", ""], session=session, sequence=sequence))
             self.assertEqual(len(large), 50_000)
-        one = cluster.result(lead.propose(["add", "n", 1], session=session, sequence=41))
+        one = cluster.result(leader.propose(["add", "n", 1], session=session, sequence=41))
         cluster.settle()
         for node in cluster.nodes.values():
             self.assertLess(sum(map(len, parts(node).applied.sessions.snapshot())), 110_000)
@@ -324,41 +324,41 @@ class SessionTests(NodeTestCase):
     def test_wrong_wall_clock_does_not_affect_session_expiry(self) -> None:
         """One write is made with a clock that is wrong by hours or centuries."""
         for error in (2 * 3600.0, 300 * 365 * 86_400.0, -300 * 365 * 86_400.0):
-            lead = self.cluster.leader()
-            used = self.cluster.result(lead.register_session())
-            idle = self.cluster.result(lead.register_session())
+            leader = self.cluster.leader()
+            used = self.cluster.result(leader.register_session())
+            idle = self.cluster.result(leader.register_session())
             self.cluster.wall_error = error
-            self.cluster.result(lead.propose(["set", "a", 1]))
+            self.cluster.result(leader.propose(["set", "a", 1]))
             self.cluster.wall_error = 0.0
             self.cluster.run(35.0, step=0.05)
-            self.cluster.result(lead.propose(["set", "a", 2], session=used, sequence=1))
+            self.cluster.result(leader.propose(["set", "a", 2], session=used, sequence=1))
             self.cluster.run(35.0, step=0.05)
-            self.cluster.error(lead.propose(["set", "a", 3], session=idle, sequence=1), SessionExpired)
-            self.cluster.result(lead.propose(["set", "a", 3], session=used, sequence=2))
+            self.cluster.error(leader.propose(["set", "a", 3], session=idle, sequence=1), SessionExpired)
+            self.cluster.result(leader.propose(["set", "a", 3], session=used, sequence=2))
 
     def test_sessions_do_not_expire_during_an_outage(self) -> None:
         """No client could use its session while the cluster had no quorum."""
-        session = self.cluster.result(self.lead.register_session())
+        session = self.cluster.result(self.leader.register_session())
         self.cluster.network.partition(*([self.cluster.address(node_id)] for node_id in self.cluster.nodes))
         self.cluster.run(600.0, step=0.05)
         self.cluster.network.heal()
-        lead = self.cluster.leader()
-        self.assertEqual(1, self.cluster.result(lead.propose(["add", "n", 1], session=session, sequence=1)))
+        leader = self.cluster.leader()
+        self.assertEqual(1, self.cluster.result(leader.propose(["add", "n", 1], session=session, sequence=1)))
 
     def test_refused_retry_says_that_earlier_outcome_is_unknown(self) -> None:
         """The stored reply is gone, so the error must not claim that the command was never executed."""
-        session = self.cluster.result(self.lead.register_session())
-        self.cluster.result(self.lead.propose(["add", "n", 1], session=session, sequence=1))
-        self.cluster.result(self.lead.propose(["set", "m", 1], session=session, sequence=20))
+        session = self.cluster.result(self.leader.register_session())
+        self.cluster.result(self.leader.propose(["add", "n", 1], session=session, sequence=1))
+        self.cluster.result(self.leader.propose(["set", "m", 1], session=session, sequence=20))
         again = [
-            self.cluster.error(self.lead.propose(["add", "n", 1], session=session, sequence=1), SessionSequenceStale)
+            self.cluster.error(self.leader.propose(["add", "n", 1], session=session, sequence=1), SessionSequenceStale)
         ]
         self.cluster.run(61.0, step=0.05)
-        for node in (self.lead, self.follower):
+        for node in (self.leader, self.follower):
             again.append(self.cluster.error(node.propose(["add", "n", 1], session=session, sequence=1), SessionExpired))
         for error in again:
             self.assertIn("not executed now, and whether an earlier attempt executed it is no longer known", str(error))
-        self.assertEqual(self.lead.machine.state["n"], 1)
+        self.assertEqual(self.leader.machine.state["n"], 1)
 
     def test_session_limits_come_from_log_not_local_settings(self) -> None:
         """Replicas with different settings must expire the same sessions (H-83)."""
@@ -368,10 +368,10 @@ class SessionTests(NodeTestCase):
             cluster.make(node_id, max_sessions=node_id, _session_window=node_id)
         for each in [node.bootstrap(members) for node in cluster.nodes.values()]:
             cluster.result(each)
-        lead = cluster.leader()
+        leader = cluster.leader()
         for _ in range(5):
-            session = cluster.result(lead.register_session())
-            cluster.result(lead.propose(["add", "n", 1], session=session, sequence=1))
+            session = cluster.result(leader.register_session())
+            cluster.result(leader.propose(["add", "n", 1], session=session, sequence=1))
         cluster.settle()
         tables = {tuple(parts(node).applied.sessions.snapshot()) for node in cluster.nodes.values()}
         self.assertEqual(len(tables), 1)

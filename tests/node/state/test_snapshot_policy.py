@@ -47,7 +47,7 @@ class SnapshotPolicyTests(SynchronousTestCase):
         self.cluster = NodeCluster(self, digest_interval=0, **settings)
         self.machine = Costly(self.cluster.clock)
         self.cluster.make_machine = lambda: MemStateMachine(self.machine)
-        self.node = self.cluster.begin(1)
+        self.node = self.cluster.bootstrap(1)
         self.cluster.result(self.node.propose(["set", "a", bytes(size)]))
         self.cluster.result(self.node.trigger("snapshot"))
 

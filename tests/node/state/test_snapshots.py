@@ -38,10 +38,10 @@ class SnapshotTests(NodeTestCase):
     }
 
     def fill(self, count: int = 300, start: int = 0) -> None:
-        lead = self.cluster.leader()
+        leader = self.cluster.leader()
         for first in range(start, start + count, 50):
             requests = [["set", str(n), "x" * 50] for n in range(first, min(first + 50, start + count))]
-            self.cluster.result(lead.propose_many(requests))
+            self.cluster.result(leader.propose_many(requests))
 
     def test_snapshots_are_taken_by_policy_and_the_log_is_purged(self) -> None:
         self.fill()
@@ -54,23 +54,23 @@ class SnapshotTests(NodeTestCase):
 
     def test_snapshot_is_taken_when_log_reaches_byte_limit(self) -> None:
         cluster = NodeCluster(self, snapshot_bytes_since_last=5000)
-        lead = cluster.begin(1)
-        cluster.result(lead.propose_many([["set", str(n), "x" * 500] for n in range(11)]))
-        cluster.result(lead.wait.metrics(lambda m: m.snapshot is not None and m.snapshot.index >= 10, timeout=1.0))
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.propose_many([["set", str(n), "x" * 500] for n in range(11)]))
+        cluster.result(leader.wait.metrics(lambda m: m.snapshot is not None and m.snapshot.index >= 10, timeout=1.0))
 
     def test_policy_never_leaves_snapshots_and_purging_to_triggers(self) -> None:
         cluster = NodeCluster(self, snapshot_policy="never", snapshot_logs_since_last=1)
-        lead = cluster.begin(1)
-        cluster.result(lead.propose_many([["time"]] * 20))
-        self.assertIsNone(lead.metrics().snapshot)
-        cluster.result(lead.trigger("snapshot"))
-        self.assertEqual(lead.metrics().snapshot, LogPosition(1, lead.metrics().last_applied))
-        cluster.result(lead.trigger("snapshot"))
-        self.assertLess(lead.metrics().purged, 5)
-        cluster.result(lead.trigger("purge", upto=7))
-        self.assertEqual(lead.metrics().purged, 7)
-        cluster.result(lead.trigger("purge"))
-        self.assertEqual(lead.metrics().purged, lead.metrics().last_applied)
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.propose_many([["time"]] * 20))
+        self.assertIsNone(leader.metrics().snapshot)
+        cluster.result(leader.trigger("snapshot"))
+        self.assertEqual(leader.metrics().snapshot, LogPosition(1, leader.metrics().last_applied))
+        cluster.result(leader.trigger("snapshot"))
+        self.assertLess(leader.metrics().purged, 5)
+        cluster.result(leader.trigger("purge", upto=7))
+        self.assertEqual(leader.metrics().purged, 7)
+        cluster.result(leader.trigger("purge"))
+        self.assertEqual(leader.metrics().purged, leader.metrics().last_applied)
 
     def test_follower_that_missed_an_election_gets_entries_not_a_snapshot(self) -> None:
         """The new leader's first append to it is lost, which is no evidence that it needs a snapshot."""
@@ -100,15 +100,15 @@ class SnapshotTests(NodeTestCase):
         J-32).
         """
         node = self.follower
-        session = self.cluster.result(self.lead.register_session())
+        session = self.cluster.result(self.leader.register_session())
         self.cluster.isolate(node)
-        self.assertEqual(self.cluster.result(self.lead.propose(["add", "n", 1], session=session, sequence=1)), 1)
+        self.assertEqual(self.cluster.result(self.leader.propose(["add", "n", 1], session=session, sequence=1)), 1)
         self.fill()
-        self.assertGreater(self.lead.metrics().purged, node.metrics().last.index)
+        self.assertGreater(self.leader.metrics().purged, node.metrics().last.index)
         self.cluster.network.heal()
         self.fill(30, start=1000)
         self.cluster.settle()
-        self.assertEqual(node.machine.state, self.lead.machine.state)
+        self.assertEqual(node.machine.state, self.leader.machine.state)
         tables = {tuple(parts(each).applied.sessions.snapshot()) for each in self.cluster.nodes.values()}
         self.assertEqual(len(tables), 1)
         self.cluster.result(self.cluster.leader().transfer_leadership(node.node_id))
@@ -146,16 +146,16 @@ class SnapshotTests(NodeTestCase):
         """It must know the ids of the members that were removed earlier (H-67)."""
         self.fill()
         gone = self.follower
-        self.cluster.result(self.lead.remove_voter(gone.node_id))
+        self.cluster.result(self.leader.remove_voter(gone.node_id))
         self.cluster.run(1.0)
         del self.cluster.nodes[gone.node_id]
         self.fill(start=1000)
         node = self.cluster.make(4)
-        added = self.lead.add_voter(4, node.address)
+        added = self.leader.add_voter(4, node.address)
         self.cluster.until(lambda: "it has received 0 % of a snapshot" in node.metrics().not_ready)
         self.cluster.result(added)
         self.cluster.settle()
-        self.assertEqual(node.machine.state, self.lead.machine.state)
+        self.assertEqual(node.machine.state, self.leader.machine.state)
         self.assertEqual(node.membership.tombstones, {gone.node_id})
 
     def test_transfer_to_permanently_busy_receiver_times_out(self) -> None:
@@ -166,7 +166,7 @@ class SnapshotTests(NodeTestCase):
         self.patch(
             parts(node).snapshot_receiver, "chunk", lambda *_: succeed(parts(node).snapshot_receiver._reply("busy"))
         )
-        core = parts(self.lead).core
+        core = parts(self.leader).core
         snapshot_sent = core.snapshot_sent
 
         def sent(request: Any, last: Any, now: float) -> Any:
@@ -175,7 +175,7 @@ class SnapshotTests(NodeTestCase):
 
         self.patch(core, "snapshot_sent", sent)
         self.cluster.network.heal()
-        limit = self.lead._node.config.snapshot_timeout
+        limit = self.leader._node.config.snapshot_timeout
         self.cluster.run(limit - 10.0, step=0.1)
         self.assertEqual(ended, [])
         self.cluster.run(20.0, step=0.1)
@@ -183,7 +183,7 @@ class SnapshotTests(NodeTestCase):
 
     def test_proposal_superseded_by_snapshot_has_unknown_outcome(self) -> None:
         """The old leader gets a snapshot, which does not show whether its entry was committed (J-45)."""
-        old = self.lead
+        old = self.leader
         others = [i for i in self.ids if i != old.node_id]
         self.cluster.network.partition([old.address], [self.cluster.address(i) for i in others])
         waiting = old.propose(["set", "lost", 1], timeout=600.0)
@@ -213,23 +213,23 @@ class SnapshotTests(NodeTestCase):
 
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(Machine())
-        lead = cluster.begin(1)
-        cluster.result(lead.propose_many([["set", "a", 1], ["set", "b", 1]]))
-        taken = lead.trigger("snapshot")
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.propose_many([["set", "a", 1], ["set", "b", 1]]))
+        taken = leader.trigger("snapshot")
         for number in (1, 2):
             cluster.until(lambda number=number: len(waits) == number)  # type: ignore[misc]
-            cluster.result(lead.propose(["set", "b", 2]))
+            cluster.result(leader.propose(["set", "b", 2]))
             self.assertNoResult(taken)
             waits[-1].callback(None)
         cluster.result(taken)
 
-        failing = lead.trigger("snapshot")
+        failing = leader.trigger("snapshot")
         cluster.until(lambda: len(waits) == 3)
         waits[-1].errback(OSError("the thread has failed"))
         self.assertIn("the thread has failed", str(cluster.error(failing, SnapshotFailed)))
         self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-        given_up = lead.trigger("snapshot")
+        given_up = leader.trigger("snapshot")
         cluster.until(lambda: len(waits) == 4)
         cluster.stop(1)
         cluster.error(given_up, NodeStopped)
@@ -255,25 +255,25 @@ class SnapshotTests(NodeTestCase):
 
         cluster = NodeCluster(self, snapshot_policy="never")
         cluster.make_machine = lambda: MemStateMachine(Machine())
-        lead = cluster.begin(1)
-        cluster.result(lead.propose(["time"]))
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.propose(["time"]))
 
         def full(point: SnapshotPoint) -> Any:
             raise StorageFull("create", "/snap", "No space left on device")
 
-        self.patch(lead._store, "writer", full)
-        cluster.error(lead.trigger("snapshot"), StorageFull)
+        self.patch(leader._store, "writer", full)
+        cluster.error(leader.trigger("snapshot"), StorageFull)
         self.assertEqual(len(closed), 1)
-        self.assertFalse(lead.metrics().stopped)
+        self.assertFalse(leader.metrics().stopped)
 
     def test_snapshot_waits_for_removal_of_failed_one_even_if_abandoned(self) -> None:
         """Abandoning the waiting snapshot does not cancel the removal, so the next attempt waits for it too."""
         cluster = NodeCluster(self)
-        lead = cluster.begin(1)
-        cluster.result(lead.propose(["time"]))
-        store = lead._store
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.propose(["time"]))
+        store = leader._store
         make, removed = store.writer, Deferred[None]()
-        begun: list[SnapshotPoint] = []
+        started: list[SnapshotPoint] = []
 
         class Full:
             def write(self, chunk: bytes) -> Deferred[None]:
@@ -283,27 +283,27 @@ class SnapshotTests(NodeTestCase):
                 return removed
 
         def writer(point: SnapshotPoint) -> Any:
-            begun.append(point)
-            return Full() if len(begun) == 1 else make(point)
+            started.append(point)
+            return Full() if len(started) == 1 else make(point)
 
         self.patch(store, "writer", writer)
-        cluster.error(lead.trigger("snapshot"), StorageFull)
-        waiting = lead.trigger("snapshot")
+        cluster.error(leader.trigger("snapshot"), StorageFull)
+        waiting = leader.trigger("snapshot")
         for _ in range(2):
             cluster.settle()
-            parts(lead).snapshots.abandon()
+            parts(leader).snapshots.abandon()
             cluster.settle()
-            self.assertEqual(len(begun), 1)
+            self.assertEqual(len(started), 1)
         removed.callback(None)
         cluster.result(waiting)
-        self.assertEqual((len(begun), lead.metrics().snapshot), (2, lead.metrics().last))
+        self.assertEqual((len(started), leader.metrics().snapshot), (2, leader.metrics().last))
 
     def test_snapshot_being_published_is_not_cancelled(self) -> None:
         """The store finishes it in any case, so the node must learn of it, and purge its log."""
         cluster = NodeCluster(self, max_in_snapshot_log_to_keep=0)
-        lead = cluster.begin(1)
-        cluster.result(lead.propose(["time"]))
-        make, disk = lead._store.writer, HeldExecutor()
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.propose(["time"]))
+        make, disk = leader._store.writer, HeldExecutor()
 
         def slow(point: SnapshotPoint) -> Any:
             writer = make(point)
@@ -316,16 +316,16 @@ class SnapshotTests(NodeTestCase):
             self.patch(writer, "publish", held)
             return writer
 
-        slow_disk = self.patch(lead._store, "writer", slow)
-        waiting = lead.trigger("snapshot")
+        slow_disk = self.patch(leader._store, "writer", slow)
+        waiting = leader.trigger("snapshot")
         cluster.until(lambda: bool(disk.jobs))
         slow_disk.restore()
 
-        parts(lead).snapshots.abandon()  # as when a leader's snapshot has arrived
+        parts(leader).snapshots.abandon()  # as when a leader's snapshot has arrived
         disk.release_all()
         cluster.result(waiting)
         cluster.settle()
-        metrics = lead.metrics()
+        metrics = leader.metrics()
         self.assertEqual((metrics.snapshot, metrics.purged), (metrics.last, metrics.last.index))
 
 
@@ -338,22 +338,22 @@ class ReceiverTests(NodeTestCase):
         super().setUp()
         self.node = self.follower
         for _ in range(3):
-            self.cluster.result(self.lead.propose(["set", "a", 1]))
+            self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
         self.state = dict(self.node.machine.state)
-        membership = self.lead.membership
+        membership = self.leader.membership
         self.data = b"part"
-        self.point = SnapshotPoint(LogId(self.lead.metrics().term, 1000), membership)
+        self.point = SnapshotPoint(LogId(self.leader.metrics().term, 1000), membership)
         self.announce(self.data * 4)
         self.addCleanup(self.assert_node_unaffected)
-        self.envelope = envelope_from(self.lead, self.node)
+        self.envelope = envelope_from(self.leader, self.node)
 
     def announce(self, part: bytes) -> None:
         """Set the manifest to one that describes this part."""
         self.manifest = encode_manifest(Manifest(self.point, ((len(part), sha256(part).digest()),)))
 
     def chunk(self, **changes: Any) -> SnapshotChunk:
-        term = self.lead.metrics().term
+        term = self.leader.metrics().term
         fields: dict[str, Any] = {
             "term": term,
             "last": LogId(term, 1000),
@@ -442,11 +442,11 @@ class ReceiverTests(NodeTestCase):
                 self.cluster.error(self.node.handle(self.envelope, chunk), InvalidMessage)
         chunk = self.chunk(manifest=self.manifest, digest=bytes(32))
         self.cluster.error(self.node.handle(self.envelope, chunk), InvalidMessage)
-        chunk = self.chunk(manifest=self.manifest, last=LogId(self.lead.metrics().term, 999))
+        chunk = self.chunk(manifest=self.manifest, last=LogId(self.leader.metrics().term, 999))
         self.cluster.error(self.node.handle(self.envelope, chunk), InvalidMessage)
 
     def test_chunk_with_old_term_or_known_position_is_ignored(self) -> None:
         """A replayed chunk gets a reply but changes nothing (A-25, H-61)."""
         self.assertEqual(self.deliver(term=0, manifest=self.manifest)[0], "stale")
-        known = LogId(self.lead.metrics().term, self.node.metrics().last_applied)
+        known = LogId(self.leader.metrics().term, self.node.metrics().last_applied)
         self.assertEqual(self.deliver(last=known, manifest=self.manifest)[0], "installed")

@@ -28,7 +28,7 @@ from zlayer_consensus.storage import DiskSpace, FileStateMachine, InlineExecutor
 from zlayer_consensus.storage.interfaces import ISnapshotWriter
 from zlayer_consensus.testing import SimulatedFileSystem
 
-from ._helpers import SmallDisks, SmallStoreDisks, apply
+from ._helpers import SmallDiskCluster, SmallDiskStoreCluster, apply
 
 
 class FullDiskTests(SynchronousTestCase):
@@ -39,175 +39,175 @@ class FullDiskTests(SynchronousTestCase):
     }
 
     def setUp(self) -> None:
-        self.cluster = c = SmallDisks(self, **self.settings)
-        c.begin(1, 2, 3)
-        c.run(1.0)
+        self.cluster = cluster = SmallDiskCluster(self, **self.settings)
+        cluster.bootstrap(1, 2, 3)
+        cluster.run(1.0)
 
     def test_full_leader_transfers_leadership_and_recovers_when_space_returns(self) -> None:
         """The other nodes continue. The full node reports its state and serves only stale reads (S-10)."""
-        c = self.cluster
-        full = c.leader()
-        c.limit(full.node_id, free=1000)
-        c.until(lambda: full.metrics().full)
-        leader = c.leader({1, 2, 3} - {full.node_id})
+        cluster = self.cluster
+        full = cluster.leader()
+        cluster.limit(full.node_id, free=1000)
+        cluster.until(lambda: full.metrics().full)
+        leader = cluster.leader({1, 2, 3} - {full.node_id})
         for number in range(100):
-            c.result(leader.propose(["set", f"k{number}", "v" * 1000]))
+            cluster.result(leader.propose(["set", f"k{number}", "v" * 1000]))
         m = full.metrics()
         self.assertEqual((False, True), (m.stopped, leader.metrics().replication[full.node_id].full))
         self.assertLess(m.last_applied, leader.metrics().last_applied)
         self.assertLess(m.free_bytes or 0, 100_000)
-        asked = c.clock.seconds()
-        self.assertEqual(leader.node_id, c.error(full.read_state(len), NotLeader).leader_id)
-        self.assertLess(c.clock.seconds() - asked, 1.0)
+        asked = cluster.clock.seconds()
+        self.assertEqual(leader.node_id, cluster.error(full.read_state(len), NotLeader).leader_id)
+        self.assertLess(cluster.clock.seconds() - asked, 1.0)
         # It accepts no entries, but may have had space for a snapshot.
-        self.assertLess(c.result(full.read_state(lambda state: len(state), linearizable=False)), 90)
-        c.disks[full.node_id].capacity = None
-        c.settle()
-        c.until(lambda: not full.metrics().full)
-        self.assertEqual(100, c.result(full.read_state(lambda state: len(state))))
+        self.assertLess(cluster.result(full.read_state(lambda state: len(state), linearizable=False)), 90)
+        cluster.disks[full.node_id].capacity = None
+        cluster.settle()
+        cluster.until(lambda: not full.metrics().full)
+        self.assertEqual(100, cluster.result(full.read_state(lambda state: len(state))))
 
     @pytest.mark.slow
     def test_full_node_recovers_through_snapshot_after_deletions(self) -> None:
         """It accepts no entries, so the leader sends a smaller snapshot even if none is due (S-10)."""
         for logs in (50, 10_000):
-            c = SmallDisks(self, reserve=False, **self.settings | {"snapshot_logs_since_last": logs})
-            c.begin(1, 2, 3)
-            c.run(1.0)
-            c.put_all(c.leader(), 200)
-            c.settle()
-            for node in c.nodes.values():
-                c.result(node.trigger("snapshot"))
-            full = c.followers()[0]
-            c.limit(full.node_id, free=1000)  # it frees some space immediately
-            c.run(5.0)
-            c.limit(full.node_id, free=250_000)  # less than its own snapshot needs
-            c.run(5.0)
+            cluster = SmallDiskCluster(self, reserve=False, **self.settings | {"snapshot_logs_since_last": logs})
+            cluster.bootstrap(1, 2, 3)
+            cluster.run(1.0)
+            cluster.put_all(cluster.leader(), 200)
+            cluster.settle()
+            for node in cluster.nodes.values():
+                cluster.result(node.trigger("snapshot"))
+            full = cluster.followers()[0]
+            cluster.limit(full.node_id, free=1000)  # it frees some space immediately
+            cluster.run(5.0)
+            cluster.limit(full.node_id, free=250_000)  # less than its own snapshot needs
+            cluster.run(5.0)
             self.assertTrue(full.metrics().full)
-            c.result(c.leader().propose(c.put(200)))
+            cluster.result(cluster.leader().propose(cluster.put(200)))
             for number in range(190):
-                c.result(c.leader().propose(["delete", f"k{number}"]))
-            c.run(120.0, 0.05)
-            c.settle()
+                cluster.result(cluster.leader().propose(["delete", f"k{number}"]))
+            cluster.run(120.0, 0.05)
+            cluster.settle()
             self.assertFalse(full.metrics().full)
-            self.assertEqual(11, c.result(full.read_state(lambda state: len(state))))
+            self.assertEqual(11, cluster.result(full.read_state(lambda state: len(state))))
 
     def test_full_node_gets_new_snapshot_if_existing_one_is_too_large(self) -> None:
         """The existing snapshot predates the deletions, so the leader takes another although none is due (S-10)."""
         settings = self.settings | {"snapshot_logs_since_last": 10_000, "snapshot_timeout": 1000.0}
-        c = SmallDisks(self, reserve=False, **settings)
-        leader = c.begin(1, 2, 3)
-        c.put_all(leader, 200)
-        c.settle()
-        full = c.followers()[0]
-        c.limit(full.node_id, free=1000)
-        c.until(lambda: full.metrics().full)
-        c.put_all(leader, 200, 210)
-        c.result(leader.trigger("snapshot"))
-        c.limit(full.node_id, free=100_000)
-        c.run(10.0)
+        cluster = SmallDiskCluster(self, reserve=False, **settings)
+        leader = cluster.bootstrap(1, 2, 3)
+        cluster.put_all(leader, 200)
+        cluster.settle()
+        full = cluster.followers()[0]
+        cluster.limit(full.node_id, free=1000)
+        cluster.until(lambda: full.metrics().full)
+        cluster.put_all(leader, 200, 210)
+        cluster.result(leader.trigger("snapshot"))
+        cluster.limit(full.node_id, free=100_000)
+        cluster.run(10.0)
         self.assertLess(full.metrics().last_applied, leader.metrics().last_applied)
         for number in range(200):
-            c.result(leader.propose(["delete", f"k{number}"]))
-        c.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 60.0)
+            cluster.result(leader.propose(["delete", f"k{number}"]))
+        cluster.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 60.0)
 
     def test_cluster_with_all_disks_full_recovers_by_deleting(self) -> None:
         """Snapshots and purging free the space, without a restart or any other action (S-10, S-11)."""
-        c = self.cluster
-        c.limit(1, 2, 3)
-        count = c.fill()
+        cluster = self.cluster
+        cluster.limit(1, 2, 3)
+        count = cluster.fill()
         self.assertGreater(count, 100)
-        c.run(30.0, 0.05)
-        leader = c.leader()
-        self.assertIsInstance(c.error(leader.propose(["set", "x", ""])), OutOfSpace)
-        self.assertIsInstance(c.error(leader.propose(["delete", "k" * (16 << 10)], frees_space=True)), OutOfSpace)
-        self.assertIsInstance(c.error(leader.register_session()), OutOfSpace)
-        self.assertGreater(sum(node.metrics().full for node in c.nodes.values()), 1)
-        for node in c.nodes.values():
+        cluster.run(30.0, 0.05)
+        leader = cluster.leader()
+        self.assertIsInstance(cluster.error(leader.propose(["set", "x", ""])), OutOfSpace)
+        self.assertIsInstance(cluster.error(leader.propose(["delete", "k" * (16 << 10)], frees_space=True)), OutOfSpace)
+        self.assertIsInstance(cluster.error(leader.register_session()), OutOfSpace)
+        self.assertGreater(sum(node.metrics().full for node in cluster.nodes.values()), 1)
+        for node in cluster.nodes.values():
             self.assertFalse(node.metrics().stopped)
-            self.assertEqual(count, c.result(node.read_state(lambda state: len(state))))
-        follower = c.followers()[0]
+            self.assertEqual(count, cluster.result(node.read_state(lambda state: len(state))))
+        follower = cluster.followers()[0]
         for number in range(count - 20):
             node = follower if number % 2 else leader
-            found = c.outcome(node.propose(["delete", f"k{number}"], frees_space=True))
+            found = cluster.outcome(node.propose(["delete", f"k{number}"], frees_space=True))
             while found is not True:  # a node has space again and is taking over
                 assert isinstance(found.value, TransferInProgress | NotLeader), found
-                c.run(1.0)
-                found = c.outcome(node.propose(["delete", f"k{number}"], frees_space=True))
-        c.until(lambda: not any(node.metrics().full for node in c.nodes.values()), 300.0)
-        self.assertEqual(21, c.result(c.leader().propose(["set", "again", "v"])))
-        c.settle()
-        self.assertEqual(1, len({repr(sorted(state)) for state in c.states()}))
+                cluster.run(1.0)
+                found = cluster.outcome(node.propose(["delete", f"k{number}"], frees_space=True))
+        cluster.until(lambda: not any(node.metrics().full for node in cluster.nodes.values()), 300.0)
+        self.assertEqual(21, cluster.result(cluster.leader().propose(["set", "again", "v"])))
+        cluster.settle()
+        self.assertEqual(1, len({repr(sorted(state)) for state in cluster.states()}))
 
     def test_node_that_was_full_first_catches_up_from_entries(self) -> None:
         """The other nodes keep part of their logs, because it has no space for a snapshot (S-10)."""
         settings = self.settings | {"snapshot_logs_since_last": 1000, "max_in_snapshot_log_to_keep": 50}
-        c = SmallDisks(self, reserve=False, **settings)
-        c.put_all(c.begin(1, 2, 3), 200)
-        for node in c.nodes.values():
-            c.result(node.trigger("snapshot"))
-        first, *others = sorted(c.nodes)
-        c.limit(first, free=50_000)
-        c.until(lambda: c.nodes[first].metrics().full)
-        c.put_all(c.leader(set(others)), 200, 230)
-        self.assertLess(c.nodes[first].metrics().last_applied, 210)
+        cluster = SmallDiskCluster(self, reserve=False, **settings)
+        cluster.put_all(cluster.bootstrap(1, 2, 3), 200)
+        for node in cluster.nodes.values():
+            cluster.result(node.trigger("snapshot"))
+        first, *others = sorted(cluster.nodes)
+        cluster.limit(first, free=50_000)
+        cluster.until(lambda: cluster.nodes[first].metrics().full)
+        cluster.put_all(cluster.leader(set(others)), 200, 230)
+        self.assertLess(cluster.nodes[first].metrics().last_applied, 210)
         for node_id in others:
-            c.result(c.nodes[node_id].trigger("snapshot"))
-        c.limit(*others, free=-200_000)  # that much is freed with the older snapshot
-        c.until(lambda: all(c.nodes[i].metrics().full for i in others))
-        c.until(lambda: c.nodes[first].metrics().last_applied >= 230, 30.0)
-        c.run(5.0)  # a new leader's first entry comes last
-        self.assertTrue(c.nodes[first].metrics().full)
-        self.assertEqual(230, c.result(c.nodes[first].read_state(lambda state: len(state))))
+            cluster.result(cluster.nodes[node_id].trigger("snapshot"))
+        cluster.limit(*others, free=-200_000)  # that much is freed with the older snapshot
+        cluster.until(lambda: all(cluster.nodes[i].metrics().full for i in others))
+        cluster.until(lambda: cluster.nodes[first].metrics().last_applied >= 230, 30.0)
+        cluster.run(5.0)  # a new leader's first entry comes last
+        self.assertTrue(cluster.nodes[first].metrics().full)
+        self.assertEqual(230, cluster.result(cluster.nodes[first].read_state(lambda state: len(state))))
 
     def test_node_without_space_for_needed_snapshot_counts_as_full(self) -> None:
         """Entries would fit, but it needs the snapshot first. With a second full node, writes are refused (S-10)."""
-        c = SmallDisks(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
-        leader = c.begin(1, 2, 3)
-        c.run(1.0)
-        late, other = c.followers()
-        c.crash(late.node_id)
-        c.put_all(leader, 300)
+        cluster = SmallDiskCluster(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
+        leader = cluster.bootstrap(1, 2, 3)
+        cluster.run(1.0)
+        late, other = cluster.followers()
+        cluster.crash(late.node_id)
+        cluster.put_all(leader, 300)
         for node in (leader, other):
-            c.result(node.trigger("snapshot"))
-            c.result(node.trigger("purge"))
-        c.limit(late.node_id, free=290_000)
-        c.dead.pop().shutdown()  # type: ignore[unused-awaitable]
-        c.run(1.0)
-        late = c.make(late.node_id)
-        c.until(lambda: late.metrics().full)
-        self.assertEqual(300, c.result(leader.propose(c.put(0))))  # one full member does not block writes
-        c.limit(other.node_id, free=390_000)
-        c.until(lambda: other.metrics().full)
-        c.run(1.0)
-        self.assertEqual((late.node_id, other.node_id), c.error(leader.propose(c.put(1)), OutOfSpace).nodes)
+            cluster.result(node.trigger("snapshot"))
+            cluster.result(node.trigger("purge"))
+        cluster.limit(late.node_id, free=290_000)
+        cluster.dead.pop().shutdown()  # type: ignore[unused-awaitable]
+        cluster.run(1.0)
+        late = cluster.make(late.node_id)
+        cluster.until(lambda: late.metrics().full)
+        self.assertEqual(300, cluster.result(leader.propose(cluster.put(0))))  # one full member does not block writes
+        cluster.limit(other.node_id, free=390_000)
+        cluster.until(lambda: other.metrics().full)
+        cluster.run(1.0)
+        self.assertEqual((late.node_id, other.node_id), cluster.error(leader.propose(cluster.put(1)), OutOfSpace).nodes)
         for number in range(200):
-            c.result(leader.propose(["delete", f"k{number}"], frees_space=True))
-        c.limit(late.node_id, other.node_id)
-        c.until(lambda: not any(node.metrics().full for node in c.nodes.values()), 60.0)
-        c.settle()
-        self.assertEqual([100] * 3, [len(node.machine.state) for node in c.nodes.values()])
+            cluster.result(leader.propose(["delete", f"k{number}"], frees_space=True))
+        cluster.limit(late.node_id, other.node_id)
+        cluster.until(lambda: not any(node.metrics().full for node in cluster.nodes.values()), 60.0)
+        cluster.settle()
+        self.assertEqual([100] * 3, [len(node.machine.state) for node in cluster.nodes.values()])
 
     def test_writes_are_refused_if_a_majority_is_full(self) -> None:
-        c = self.cluster
-        leader = c.leader()
+        cluster = self.cluster
+        leader = cluster.leader()
         others = {1, 2, 3} - {leader.node_id}
-        c.limit(*others, free=1000)
-        c.until(lambda: all(c.nodes[i].metrics().full for i in others))
-        c.run(1.0)
-        error = c.error(c.leader().propose(["set", "x", "y"]), OutOfSpace)
+        cluster.limit(*others, free=1000)
+        cluster.until(lambda: all(cluster.nodes[i].metrics().full for i in others))
+        cluster.run(1.0)
+        error = cluster.error(cluster.leader().propose(["set", "x", "y"]), OutOfSpace)
         self.assertEqual(tuple(sorted(others)), error.nodes)
 
     def test_snapshot_leaves_free_space_for_the_log(self) -> None:
         """Entries in flight must still be written when the disk fills up, or the node would stop (S-10)."""
-        c = SmallDisks(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
-        node = c.begin(1)
-        c.put_all(node, 300)
-        disk = c.disks[1]
+        cluster = SmallDiskCluster(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
+        node = cluster.bootstrap(1)
+        cluster.put_all(node, 300)
+        disk = cluster.disks[1]
         for free, taken in ((330_000, False), (400_000, True)):  # the state is some 300 000 bytes
-            c.limit(1, free=free)
+            cluster.limit(1, free=free)
             lowest = free
             for _ in range(1000):
-                c.clock.advance(0.01)
+                cluster.clock.advance(0.01)
                 lowest = min(lowest, (disk.capacity or 0) - disk.used())
             self.assertGreater(lowest, 49_000)
             self.assertEqual(taken, node.metrics().snapshot is not None)
@@ -215,39 +215,39 @@ class FullDiskTests(SynchronousTestCase):
 
     def test_node_stays_full_after_a_snapshot_is_abandoned_for_lack_of_space(self) -> None:
         """The next snapshot needs as much space as the one that did not fit (S-10)."""
-        c = SmallDisks(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
-        node = c.begin(1)
-        c.put_all(node, 300)
-        c.limit(1, free=250_000)  # more than low_space_bytes, and less than the state
-        c.until(lambda: node.metrics().full)
-        c.error(node.trigger("snapshot"), StorageFull)
+        cluster = SmallDiskCluster(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
+        node = cluster.bootstrap(1)
+        cluster.put_all(node, 300)
+        cluster.limit(1, free=250_000)  # more than low_space_bytes, and less than the state
+        cluster.until(lambda: node.metrics().full)
+        cluster.error(node.trigger("snapshot"), StorageFull)
         for _ in range(30):
-            c.run(1.0, 0.1)
+            cluster.run(1.0, 0.1)
             self.assertTrue(node.metrics().full)
 
     def test_incoming_snapshot_waits_until_there_is_space(self) -> None:
         """The leader keeps offering it, and the receiver logs that once (S-11, A-26)."""
-        c = self.cluster
-        leader = c.leader()
-        late = c.followers()[0].node_id
-        c.crash(late)
+        cluster = self.cluster
+        leader = cluster.leader()
+        late = cluster.followers()[0].node_id
+        cluster.crash(late)
         for number in range(200):
-            c.result(leader.propose(["set", f"k{number}", "v" * 1000]))
+            cluster.result(leader.propose(["set", f"k{number}", "v" * 1000]))
         self.assertGreater(leader.metrics().purged, 100)
-        c.limit(late, free=100_000)
-        c.dead.pop().shutdown()  # type: ignore[unused-awaitable]
-        c.run(15.0, 0.05)  # past the entry for a digest, which would lead to another snapshot of the same size
+        cluster.limit(late, free=100_000)
+        cluster.dead.pop().shutdown()  # type: ignore[unused-awaitable]
+        cluster.run(15.0, 0.05)  # past the entry for a digest, which would lead to another snapshot of the same size
         events = EventLoggingObserver.createWithCleanup(self, globalLogPublisher)  # type: ignore[arg-type]
-        node = c.make(late, low_space_bytes=1)
-        c.run(20.0, 0.05)
+        node = cluster.make(late, low_space_bytes=1)
+        cluster.run(20.0, 0.05)
         self.assertEqual((False, 0), (node.metrics().stopped, len(node.machine.state)))
         messages = [each for each in events if "waits for disk space" in (each.get("log_format") or "")]
         self.assertTrue(messages and node.metrics().full)
         self.assertTrue(all(each["needed"] > each["free"] for each in messages))
         self.assertEqual(len(messages), len({each["needed"] for each in messages}))  # each snapshot is logged once
-        self.assertEqual(c.leader().node_id, c.error(node.read_state(len), NotLeader, 1.0).leader_id)
-        c.disks[late].capacity = None
-        c.until(lambda: len(node.machine.state) == 200, 120.0)
+        self.assertEqual(cluster.leader().node_id, cluster.error(node.read_state(len), NotLeader, 1.0).leader_id)
+        cluster.disks[late].capacity = None
+        cluster.until(lambda: len(node.machine.state) == 200, 120.0)
 
     def test_out_of_space_error_says_how_much_is_missing_and_what_to_do(self) -> None:
         error = OutOfSpace((1, 3), 12_345_678)
@@ -259,58 +259,58 @@ class FullDiskTests(SynchronousTestCase):
 class ThresholdTests(SynchronousTestCase):
     """The amount of free space that a node needs is reported, and does not depend on its history (S-10)."""
 
-    def restart(self, c: SmallDisks) -> ConsensusNode:
-        c.result(c.nodes.pop(1).shutdown())
-        c.make(1)
-        return c.leader()
+    def restart(self, cluster: SmallDiskCluster) -> ConsensusNode:
+        cluster.result(cluster.nodes.pop(1).shutdown())
+        cluster.make(1)
+        return cluster.leader()
 
     def test_restart_does_not_change_whether_node_is_full(self) -> None:
-        c = SmallDisks(self, **FullDiskTests.settings | {"snapshot_logs_since_last": 10_000})
-        node = c.begin(1)
-        c.put_all(node, 50)
-        c.result(node.trigger("snapshot"))
-        c.run(5.0)
+        cluster = SmallDiskCluster(self, **FullDiskTests.settings | {"snapshot_logs_since_last": 10_000})
+        node = cluster.bootstrap(1)
+        cluster.put_all(node, 50)
+        cluster.result(node.trigger("snapshot"))
+        cluster.run(5.0)
         found = []
         for free in range(60_000, 260_000, 10_000):
-            c.limit(1, free=30_000)
-            c.until(lambda: c.nodes[1].metrics().full)
-            c.limit(1, free=free)
-            c.run(10.0)
+            cluster.limit(1, free=30_000)
+            cluster.until(lambda: cluster.nodes[1].metrics().full)
+            cluster.limit(1, free=free)
+            cluster.run(10.0)
             found.append(node.metrics().full)
-            node = self.restart(c)
-            c.run(10.0)
+            node = self.restart(cluster)
+            cluster.run(10.0)
             self.assertEqual(found[-1], node.metrics().full, free)
         self.assertEqual({True, False}, set(found))
 
     def test_default_settings_work_on_small_file_system(self) -> None:
         """The disk is filled, all keys are deleted, and writes then succeed again."""
-        c = SmallDisks(self)
-        c.disks[1] = SimulatedFileSystem(2_000_000)
-        c.disks[1].volume = 2_000_000
-        node = c.begin(1)
-        count = c.fill()
+        cluster = SmallDiskCluster(self)
+        cluster.disks[1] = SimulatedFileSystem(2_000_000)
+        cluster.disks[1].volume = 2_000_000
+        node = cluster.bootstrap(1)
+        count = cluster.fill()
         self.assertGreater(count, 500)
         for number in range(count):
-            c.result(node.propose(["delete", f"k{number}"], frees_space=True))
-        c.until(lambda: not node.metrics().full)
-        self.assertEqual(1, c.result(node.propose(c.put(0))))
+            cluster.result(node.propose(["delete", f"k{number}"], frees_space=True))
+        cluster.until(lambda: not node.metrics().full)
+        self.assertEqual(1, cluster.result(node.propose(cluster.put(0))))
 
     def test_freeing_the_reported_number_of_bytes_is_enough(self) -> None:
         events = EventLoggingObserver.createWithCleanup(self, globalLogPublisher)  # type: ignore[arg-type]
-        c = SmallDisks(self, **FullDiskTests.settings)
-        node = c.begin(1)
-        c.limit(1, free=30_000)
-        c.until(lambda: node.metrics().full)
-        c.run(5.0)
+        cluster = SmallDiskCluster(self, **FullDiskTests.settings)
+        node = cluster.bootstrap(1)
+        cluster.limit(1, free=30_000)
+        cluster.until(lambda: node.metrics().full)
+        cluster.run(5.0)
         [text] = [each["text"] for each in events if each.get("problem") == "disk_full"]
         free, needed, logged = (int(each.replace(",", "")) for each in re.findall(r"\d[\d,]*", text))
         self.assertEqual(needed - free, logged)
-        missing = c.error(node.propose(c.put(0)), OutOfSpace).missing
+        missing = cluster.error(node.propose(cluster.put(0)), OutOfSpace).missing
         seen = node.metrics()
         self.assertEqual(missing, seen.needed_bytes - (seen.free_bytes or 0))
         for more, full in ((missing - 5000, True), (5000, False)):
-            c.disks[1].capacity = (c.disks[1].capacity or 0) + more
-            c.run(10.0)
+            cluster.disks[1].capacity = (cluster.disks[1].capacity or 0) + more
+            cluster.run(10.0)
             self.assertEqual(full, node.metrics().full)
 
 
@@ -321,23 +321,23 @@ class QuotaTests(SynchronousTestCase):
     def test_snapshot_that_exceeds_quota_is_resent_at_limited_rate(self) -> None:
         quota = SimulatedFileSystem()
 
-        class QuotaCluster(SmallDisks):
+        class QuotaCluster(SmallDiskCluster):
             def state_machine(self, node_id: int) -> FileStateMachine:
                 disk = quota if node_id == 3 else self.disks[node_id]
                 return FileStateMachine("/data", {}, apply, executor=InlineExecutor(), file_system=disk)
 
-        c = QuotaCluster(self, **FullDiskTests.settings | {"_snapshot_chunk_bytes": 10_000})
-        leader = c.begin(1, 2, 3)
-        c.run(1.0)
+        cluster = QuotaCluster(self, **FullDiskTests.settings | {"_snapshot_chunk_bytes": 10_000})
+        leader = cluster.bootstrap(1, 2, 3)
+        cluster.run(1.0)
         if leader.node_id == 3:
-            c.result(leader.transfer_leadership(1))
-            leader = c.leader()
-        c.crash(3)
-        c.put_all(leader, 200)
-        c.result(leader.trigger("snapshot"))
-        c.result(leader.trigger("purge"))
-        c.dead.pop().shutdown()  # type: ignore[unused-awaitable]
-        c.run(1.0)
+            cluster.result(leader.transfer_leadership(1))
+            leader = cluster.leader()
+        cluster.crash(3)
+        cluster.put_all(leader, 200)
+        cluster.result(leader.trigger("snapshot"))
+        cluster.result(leader.trigger("purge"))
+        cluster.dead.pop().shutdown()  # type: ignore[unused-awaitable]
+        cluster.run(1.0)
         quota.capacity = quota.used() + 150_000
         sent: list[int] = []
 
@@ -345,12 +345,12 @@ class QuotaTests(SynchronousTestCase):
             if kind == "request" and isinstance(message, SnapshotChunk):
                 sent.append(len(message.data))
 
-        c.network.watch = record_chunk
-        late = c.make(3)
-        c.run(200.0, 0.02)
+        cluster.network.watch = record_chunk
+        late = cluster.make(3)
+        cluster.run(200.0, 0.02)
         self.assertTrue(0 < sum(sent) < 20_000_000, sum(sent))
         quota.capacity = None
-        c.until(lambda: late.metrics().last_applied == leader.metrics().last_applied, 120.0)
+        cluster.until(lambda: late.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
 
 @pytest.mark.slow
@@ -360,98 +360,99 @@ class FullDiskWithStoreTests(SynchronousTestCase):
     settings: ClassVar[dict[str, Any]] = FullDiskTests.settings
 
     def setUp(self) -> None:
-        self.cluster = c = SmallStoreDisks(self, **self.settings)
-        c.begin(1, 2, 3)
-        c.run(1.0)
+        self.cluster = cluster = SmallDiskStoreCluster(self, **self.settings)
+        cluster.bootstrap(1, 2, 3)
+        cluster.run(1.0)
 
     def test_deleting_keys_makes_full_cluster_writable_again(self) -> None:
-        c = self.cluster
-        c.limit(1, 2, 3)
-        count = c.fill()
+        cluster = self.cluster
+        cluster.limit(1, 2, 3)
+        count = cluster.fill()
         self.assertGreater(count, 300)
         left = count
         for number in [each for each in range(count) if each % 5]:
             self.assertEqual(1, self.delete(b"k%d" % number))
             left -= 1
-        c.until(lambda: not any(node.metrics().full for node in c.nodes.values()), 600.0)
-        c.run(1.0)  # until the leader has heard from its followers
-        self.assertEqual(PUT, c.result(c.leader().propose(c.put(count)))[0])
-        c.settle()
+        cluster.until(lambda: not any(node.metrics().full for node in cluster.nodes.values()), 600.0)
+        cluster.run(1.0)  # until the leader has heard from its followers
+        self.assertEqual(PUT, cluster.result(cluster.leader().propose(cluster.put(count)))[0])
+        cluster.settle()
         self.assertEqual(
-            {(left + 1, count + count - left + 2)}, {(len(n.machine), n.machine.revision) for n in c.nodes.values()}
+            {(left + 1, count + count - left + 2)},
+            {(len(n.machine), n.machine.revision) for n in cluster.nodes.values()},
         )
-        self.assertEqual(1, len({node.machine.digest() for node in c.nodes.values()}))
+        self.assertEqual(1, len({node.machine.digest() for node in cluster.nodes.values()}))
 
     def delete(self, key: bytes) -> int:
-        c = self.cluster
+        cluster = self.cluster
         while True:
-            found: Any = c.outcome(c.leader().propose(encode(Delete(key)), frees_space=True))
+            found: Any = cluster.outcome(cluster.leader().propose(encode(Delete(key)), frees_space=True))
             error = getattr(found, "value", None)
             if error is None:
                 return int(found[2])
             assert isinstance(error, TransferInProgress), error
-            c.run(1.0)
+            cluster.run(1.0)
 
-    def full_and_behind(self, c: SmallStoreDisks) -> tuple[ConsensusNode, ConsensusNode, ConsensusNode]:
+    def full_and_behind(self, cluster: SmallDiskStoreCluster) -> tuple[ConsensusNode, ConsensusNode, ConsensusNode]:
         """Start a cluster, and return the leader, a follower that is full and lacks entries, and the other one."""
-        leader = c.begin(1, 2, 3)
-        c.put_all(leader, 300)
-        c.settle()
-        full, other = c.followers()
-        c.limit(full.node_id, free=1000)
-        c.run(5.0)  # it purges its own log first
-        c.limit(full.node_id, free=1000)
-        c.until(lambda: full.metrics().full)
-        c.put_all(leader, 300, 310)
+        leader = cluster.bootstrap(1, 2, 3)
+        cluster.put_all(leader, 300)
+        cluster.settle()
+        full, other = cluster.followers()
+        cluster.limit(full.node_id, free=1000)
+        cluster.run(5.0)  # it purges its own log first
+        cluster.limit(full.node_id, free=1000)
+        cluster.until(lambda: full.metrics().full)
+        cluster.put_all(leader, 300, 310)
         return leader, full, other
 
     def test_full_node_catches_up_from_entries_if_snapshot_would_not_fit(self) -> None:
         """The leader offers a snapshot only because the node is full. That offer must not keep the node full."""
-        c = SmallStoreDisks(self, **self.settings | {"max_in_snapshot_log_to_keep": 10_000})
-        leader, full, _ = self.full_and_behind(c)
-        c.result(leader.trigger("snapshot"))
-        c.run(10.0)
+        cluster = SmallDiskStoreCluster(self, **self.settings | {"max_in_snapshot_log_to_keep": 10_000})
+        leader, full, _ = self.full_and_behind(cluster)
+        cluster.result(leader.trigger("snapshot"))
+        cluster.run(10.0)
         self.assertEqual(0, leader.metrics().purged)
-        c.limit(full.node_id, free=250_000)
-        c.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 120.0)
+        cluster.limit(full.node_id, free=250_000)
+        cluster.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
     def test_full_node_catches_up_from_entries_of_new_leader(self) -> None:
         """The new leader does not know the node's position, but has the entries and must not require a snapshot."""
-        c = SmallStoreDisks(self, **self.settings | {"max_in_snapshot_log_to_keep": 200})
-        old, full, other = self.full_and_behind(c)
-        c.run(1.0)
+        cluster = SmallDiskStoreCluster(self, **self.settings | {"max_in_snapshot_log_to_keep": 200})
+        old, full, other = self.full_and_behind(cluster)
+        cluster.run(1.0)
         for node in (old, other):
-            c.result(node.trigger("snapshot"))
-        c.result(old.transfer_leadership(other.node_id))
-        c.run(5.0)
+            cluster.result(node.trigger("snapshot"))
+        cluster.result(old.transfer_leadership(other.node_id))
+        cluster.run(5.0)
         self.assertTrue(0 < other.metrics().purged < full.metrics().last.index)
-        c.limit(full.node_id, free=250_000)
-        c.until(lambda: full.metrics().last_applied == other.metrics().last_applied, 120.0)
+        cluster.limit(full.node_id, free=250_000)
+        cluster.until(lambda: full.metrics().last_applied == other.metrics().last_applied, 120.0)
 
     def test_blank_node_on_small_disk_reports_full_and_keeps_running(self) -> None:
         """It has no state of which it could take a snapshot."""
-        c = self.cluster
-        c.disks[4] = SimulatedFileSystem()
-        c.disks[4].capacity = 150_000
-        node = c.make(4)
-        c.run(5.0)
+        cluster = self.cluster
+        cluster.disks[4] = SimulatedFileSystem()
+        cluster.disks[4].capacity = 150_000
+        node = cluster.make(4)
+        cluster.run(5.0)
         self.assertEqual((True, False), (node.metrics().full, node.metrics().stopped))
 
     def test_new_learner_waits_for_space_for_its_first_snapshot(self) -> None:
-        c = self.cluster
-        leader = c.leader()
-        c.put_all(leader, 300)
-        c.result(leader.trigger("snapshot"))
-        c.result(leader.trigger("purge"))
-        c.disks[4] = SimulatedFileSystem()
-        c.disks[4].capacity = 300_000
-        node = c.make(4)
-        _ = leader.add_learner(4, c.address(4), "").addErrback(lambda _: None)
-        c.until(lambda: node.metrics().full)
-        c.run(20.0)
+        cluster = self.cluster
+        leader = cluster.leader()
+        cluster.put_all(leader, 300)
+        cluster.result(leader.trigger("snapshot"))
+        cluster.result(leader.trigger("purge"))
+        cluster.disks[4] = SimulatedFileSystem()
+        cluster.disks[4].capacity = 300_000
+        node = cluster.make(4)
+        _ = leader.add_learner(4, cluster.address(4), "").addErrback(lambda _: None)
+        cluster.until(lambda: node.metrics().full)
+        cluster.run(20.0)
         self.assertFalse(node.metrics().stopped)
-        c.disks[4].capacity = None
-        c.until(lambda: node.metrics().last_applied == leader.metrics().last_applied, 120.0)
+        cluster.disks[4].capacity = None
+        cluster.until(lambda: node.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
 
 class GrowingLogTests(SynchronousTestCase):

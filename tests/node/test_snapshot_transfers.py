@@ -26,7 +26,7 @@ class Sent(NamedTuple):
     """A chunk that was sent, with its byte range in the whole snapshot."""
 
     sender: int
-    begin: int
+    start: int
     end: int
 
 
@@ -42,7 +42,7 @@ class TransferCase(SynchronousTestCase):
             max_in_snapshot_log_to_keep=5,
             _snapshot_chunk_bytes=CHUNK,
         )
-        self.lead = self.cluster.begin(*IDS)
+        self.leader = self.cluster.bootstrap(*IDS)
         self.sent: list[Sent] = []
         self.confirmed = 0
         """How many bytes the receiver has confirmed to the first leader."""
@@ -51,17 +51,17 @@ class TransferCase(SynchronousTestCase):
         self.behind = behind.node_id
         self.isolate()
         self.fill()
-        for node in (self.lead, self.other):
+        for node in (self.leader, self.other):
             self.snapshot_and_purge(node)
-        self.lead_id = self.lead.node_id
+        self.lead_id = self.leader.node_id
 
     def record_message(self, kind: str, source: str, target: str, message: Any) -> None:
         if kind == "request" and isinstance(message, SnapshotChunk) and message.data:
             sender = int(source[4:].partition(":")[0])
             sizes = [size for size, _ in self.manifest(sender).parts]
-            begin = sum(sizes[: message.part]) + message.offset
-            self.sent.append(Sent(sender, begin, begin + len(message.data)))
-        elif isinstance(message, SnapshotChunkReply) and source == self.lead.address and message.status == "continue":
+            start = sum(sizes[: message.part]) + message.offset
+            self.sent.append(Sent(sender, start, start + len(message.data)))
+        elif isinstance(message, SnapshotChunkReply) and source == self.leader.address and message.status == "continue":
             self.confirmed = sum(size for size, _ in self.manifest(self.lead_id).parts[: message.part]) + message.offset
 
     def manifest(self, node_id: int) -> Any:
@@ -77,7 +77,7 @@ class TransferCase(SynchronousTestCase):
 
     def snapshot_and_purge(self, node: ConsensusNode) -> None:
         """Take a snapshot, and purge the log before it."""
-        applied = self.lead.metrics().last_applied
+        applied = self.leader.metrics().last_applied
         self.cluster.until(lambda: node.metrics().last_applied >= applied)
         self.cluster.result(node.trigger("snapshot"))
         self.cluster.result(node.trigger("purge"))
@@ -123,7 +123,7 @@ class InterruptionTests(TransferCase):
         self.sent.clear()
         self.cluster.network.heal()
         self.until_installed()
-        self.assertGreaterEqual(min(sent.begin for sent in self.sent), arrived)
+        self.assertGreaterEqual(min(sent.start for sent in self.sent), arrived)
         self.assertEqual(self.sent[-1].end, self.manifest(self.lead_id).size)
 
     def lose_connection(self, seconds: float) -> None:
@@ -134,7 +134,7 @@ class InterruptionTests(TransferCase):
         self.assert_resumes_after(lambda: self.lose_connection(20.0))
 
     def test_transfer_resumes_after_leader_has_timed_it_out(self) -> None:
-        self.assert_resumes_after(lambda: self.lose_connection(self.lead._node.config.snapshot_timeout + 30.0))
+        self.assert_resumes_after(lambda: self.lose_connection(self.leader._node.config.snapshot_timeout + 30.0))
 
     def starts_over_after_restart(self, *, orderly: bool) -> None:
         self.cluster.network.heal()
@@ -143,7 +143,7 @@ class InterruptionTests(TransferCase):
         self.assertEqual(self.unfinished(), [])
         self.sent.clear()
         self.until_installed()
-        self.assertEqual(min(sent.begin for sent in self.sent), 0)
+        self.assertEqual(min(sent.start for sent in self.sent), 0)
         self.assertEqual(self.sent[-1].end, self.manifest(self.lead_id).size)
 
     def test_transfer_starts_over_after_the_receiver_has_restarted(self) -> None:
@@ -163,20 +163,20 @@ class InterruptionTests(TransferCase):
         disk.corrupt(f"/data/snap/{name}/{part}", 100, b"\xff\xff")
         self.sent.clear()
         self.until_installed(2.0)
-        self.assertEqual(min(sent.begin for sent in self.sent), sum(sizes[:part]))
+        self.assertEqual(min(sent.start for sent in self.sent), sum(sizes[:part]))
 
     def test_newer_snapshot_replaces_partial_transfer(self) -> None:
         """The parts of the older snapshot are useless, so the receiver deletes them."""
         self.cluster.network.heal()
         self.until_sent(0.6)
         self.isolate()
-        self.cluster.run(self.lead._node.config.snapshot_timeout + 30.0, step=0.1)
+        self.cluster.run(self.leader._node.config.snapshot_timeout + 30.0, step=0.1)
         self.fill()
-        self.snapshot_and_purge(self.lead)
+        self.snapshot_and_purge(self.leader)
         self.sent.clear()
         self.cluster.network.heal()
         self.until_installed()
-        self.assertEqual(min(sent.begin for sent in self.sent), 0)
+        self.assertEqual(min(sent.start for sent in self.sent), 0)
 
 
 class PipelineTests(TransferCase):
@@ -185,7 +185,7 @@ class PipelineTests(TransferCase):
     def transfer(self, delay: tuple[float, float]) -> float:
         """Return the seconds from the first chunk to the last."""
         self.size: int = self.manifest(self.lead_id).size
-        self.cluster.network.link(self.lead.address, self.cluster.address(self.behind)).delay = delay
+        self.cluster.network.link(self.leader.address, self.cluster.address(self.behind)).delay = delay
         self.cluster.network.heal()
         self.cluster.until(lambda: bool(self.sent))
         start, self.most = self.cluster.clock.seconds(), 0
@@ -237,7 +237,7 @@ class PipelineTests(TransferCase):
         for _ in range(20):
             _ = receiver.chunk(self.lead_id, chunk).addCallback(replies.append)
         self.assertEqual(len(replies), 4)
-        self.cluster.until(lambda: len(replies) == 20, self.lead._node.config.bulk_timeout * 0.6)
+        self.cluster.until(lambda: len(replies) == 20, self.leader._node.config.bulk_timeout * 0.6)
         self.assertEqual({each.status for each in replies}, {"continue"})
         waiting = receiver.chunk(self.lead_id, chunk)
         self.cluster.stop(self.behind)
@@ -260,17 +260,17 @@ class LeaderChangeTests(TransferCase):
         new = self.other.node_id
         self.until_installed()
         self.assertTrue(self.other.is_leader)
-        begun = next(number for number, sent in enumerate(self.sent) if sent.sender == new)
-        self.assertEqual(self.sent[begun].begin, 0)
-        self.assertEqual({sent.sender for sent in self.sent[begun:]}, {new}, "the old leader goes on sending")
+        first_new = next(number for number, sent in enumerate(self.sent) if sent.sender == new)
+        self.assertEqual(self.sent[first_new].start, 0)
+        self.assertEqual({sent.sender for sent in self.sent[first_new:]}, {new}, "the old leader kept sending")
         installed = self.cluster.nodes[self.behind].metrics().snapshot
         self.assertEqual(installed, LogPosition(*self.manifest(new).point.last))
         self.assertEqual(parts(self.cluster.nodes[self.behind]).snapshot_senders._tasks, {})
 
     def test_transfer_starts_over_after_leadership_transfer(self) -> None:
-        self.cluster.result(self.lead.transfer_leadership(self.other.node_id))
+        self.cluster.result(self.leader.transfer_leadership(self.other.node_id))
         self.assert_new_leader_sent_snapshot()
-        self.assertEqual(parts(self.lead).snapshot_senders._tasks, {})
+        self.assertEqual(parts(self.leader).snapshot_senders._tasks, {})
 
     def test_transfer_starts_over_after_leader_crash(self) -> None:
         self.cluster.crash(self.lead_id)
@@ -285,8 +285,8 @@ class LeaderChangeTests(TransferCase):
         self.cluster.until(lambda: self.other.is_leader)
         self.assert_new_leader_sent_snapshot()
 
-    def test_first_transfer_is_removed_as_soon_as_the_second_begins(self) -> None:
-        self.cluster.result(self.lead.transfer_leadership(self.other.node_id))
+    def test_first_transfer_is_removed_when_second_starts(self) -> None:
+        self.cluster.result(self.leader.transfer_leadership(self.other.node_id))
         self.sent.clear()
         self.cluster.until(lambda: len(self.sent) > 2)
         [second] = self.unfinished()

@@ -35,26 +35,26 @@ class QuorumTests(LogTestCase):
         return gone[0], gone[1]
 
     def test_leader_logs_loss_of_quorum_promptly(self) -> None:
-        lead = self.lead
-        a, b = self.lose_majority(lead)
+        leader = self.leader
+        a, b = self.lose_majority(leader)
         self.cluster.run(4.0)
         (why,) = self.logged("no longer leads")
-        self.assertEqual(why, f"warn node {lead.node_id} no longer leads: a majority of the voters does not respond")
-        (message,) = self.logged(f"node {lead.node_id} has had no quorum")
+        self.assertEqual(why, f"warn node {leader.node_id} no longer leads: a majority of the voters does not respond")
+        (message,) = self.logged(f"node {leader.node_id} has had no quorum")
         self.assertRegex(
             message,
-            rf"error node {lead.node_id} has had no quorum since 2023-11-14 22:13:\d\d UTC \([34] s\), and refuses "
+            rf"error node {leader.node_id} has had no quorum since 2023-11-14 22:13:\d\d UTC \([34] s\), and refuses "
             rf"writes\. Missing: node {a} at node{a}:7000, node {b} at node{b}:7000\. 2 of 3 voters are needed",
         )
 
     def test_quorum_message_names_both_majorities_of_joint_configuration(self) -> None:
-        lead = self.lead
-        stays, goes = sorted({1, 2, 3} - {lead.node_id})
-        _ = lead.remove_voter(goes).addErrback(lambda failure: failure.trap(OutcomeUnknown))
-        self.lose_majority(lead)
+        leader = self.leader
+        stays, goes = sorted({1, 2, 3} - {leader.node_id})
+        _ = leader.remove_voter(goes).addErrback(lambda failure: failure.trap(OutcomeUnknown))
+        self.lose_majority(leader)
         self.cluster.run(4.0)
-        (message,) = self.logged(f"node {lead.node_id} has had no quorum")
-        new = ", ".join(map(str, sorted({lead.node_id, stays})))
+        (message,) = self.logged(f"node {leader.node_id} has had no quorum")
+        new = ", ".join(map(str, sorted({leader.node_id, stays})))
         self.assertIn(f"The voters are being changed, which needs 2 of nodes 1, 2, 3 and 2 of nodes {new}", message)
 
     def test_follower_logs_loss_of_quorum_when_elections_fail(self) -> None:
@@ -67,13 +67,13 @@ class QuorumTests(LogTestCase):
     def test_learner_logs_loss_of_quorum_when_its_leader_is_gone(self) -> None:
         """A learner takes no part in elections, so it can only name its last leader as missing."""
         learner = self.cluster.make(4)
-        self.cluster.result(self.lead.add_learner(4, learner.address))
+        self.cluster.result(self.leader.add_learner(4, learner.address))
         self.cluster.until(lambda: learner.metrics().ready)
-        self.cluster.crash(self.lead.node_id)
+        self.cluster.crash(self.leader.node_id)
         self.cluster.crash(self.follower.node_id)
         self.cluster.run(10.0)
         (message,) = self.logged("node 4 has had no quorum")
-        self.assertIn(f"Missing: node {self.lead.node_id} at {self.lead.address}, which led last", message)
+        self.assertIn(f"Missing: node {self.leader.node_id} at {self.leader.address}, which led last", message)
 
     def test_ten_minutes_without_quorum_produce_only_a_few_log_lines(self) -> None:
         survivor = self.follower
@@ -96,25 +96,25 @@ class QuorumTests(LogTestCase):
 
     def test_return_of_one_voter_ends_quorum_errors(self) -> None:
         """One of the two missing voters is enough for a quorum."""
-        lead = self.lead
-        a, _ = self.lose_majority(lead)
+        leader = self.leader
+        a, _ = self.lose_majority(leader)
         self.cluster.run(30.0)
         self.cluster.make(a)
-        self.cluster.until(lambda: bool(self.logged(f"node {lead.node_id} has a quorum again")))
-        self.assertEqual(len(self.logged(f"node {lead.node_id} has had no quorum")), 1)
+        self.cluster.until(lambda: bool(self.logged(f"node {leader.node_id} has a quorum again")))
+        self.assertEqual(len(self.logged(f"node {leader.node_id} has had no quorum")), 1)
 
     def test_quorum_message_says_if_voters_respond_but_elect_no_leader(self) -> None:
         """No disk stores the vote, so the message must not claim that voters are missing."""
         for node in self.cluster.followers():
             self.patch(self.cluster.logs[node.node_id], "write", lambda _: Deferred())
         survivor = self.follower
-        self.cluster.crash(self.lead.node_id)
+        self.cluster.crash(self.leader.node_id)
         self.cluster.run(10.0)
         (line,) = self.logged(f"node {survivor.node_id} has had no quorum")
         self.assertIn("and refuses writes. Enough voters respond, but no leader is confirmed", line)
 
     def test_successful_election_logs_no_loss_of_quorum(self) -> None:
-        old = self.lead.node_id
+        old = self.leader.node_id
         self.cluster.crash(old)
         self.cluster.leader()
         self.cluster.run(30.0)
@@ -138,9 +138,9 @@ class StartAndStopTests(LogTestCase):
     def test_new_node_does_not_log_its_leader_as_unresponsive(self) -> None:
         node = self.cluster.make(4)
         with mock.patch.object(node, "handle", self.without_entries(node.handle)):
-            self.cluster.result(self.lead.add_learner(4, node.address, blocking=False))
+            self.cluster.result(self.leader.add_learner(4, node.address, blocking=False))
             self.cluster.run(15.0)
-            self.assertEqual(node.leader_id, self.lead.node_id)
+            self.assertEqual(node.leader_id, self.leader.node_id)
         self.assertEqual(self.logged("has not responded"), [])
 
     def without_entries(self, handle: Callable[..., Deferred[Any]]) -> Callable[..., Deferred[Any]]:
@@ -165,42 +165,43 @@ class SteppingDownTests(LogTestCase):
 
     def test_step_down_message_names_transfer_target(self) -> None:
         target = self.follower
-        self.cluster.result(self.lead.transfer_leadership(target.node_id))
+        self.cluster.result(self.leader.transfer_leadership(target.node_id))
         self.cluster.run(1.0)
         self.assertEqual(
             self.logged("no longer leads"),
             [
-                f"info node {self.lead.node_id} no longer leads: it is handing over to "
+                f"info node {self.leader.node_id} no longer leads: it is handing over to "
                 f"node {target.node_id} at {target.address}"
             ],
         )
 
     def test_step_down_message_names_node_with_newer_term(self) -> None:
         """The leader learns of the newer term before it notices the loss of its quorum, as after a short pause."""
-        lead = self.lead
-        self.cluster.isolate(lead)
+        leader = self.leader
+        self.cluster.isolate(leader)
         target = self.follower
         target.trigger("elect")  # type: ignore[unused-awaitable]
-        self.cluster.until(lambda: any(node.is_leader for node in self.cluster.nodes.values() if node is not lead))
+        self.cluster.until(lambda: any(node.is_leader for node in self.cluster.nodes.values() if node is not leader))
         self.cluster.network.heal()
         self.cluster.run(2.0)
         (line,) = self.logged("no longer leads")
         self.assertRegex(
             line,
-            rf"warn node {lead.node_id} no longer leads: node \d at node\d:7000 is in a newer term, "
-            rf"{lead.metrics().term}",
+            rf"warn node {leader.node_id} no longer leads: node \d at node\d:7000 is in a newer term, "
+            rf"{leader.metrics().term}",
         )
 
     def test_step_down_message_says_that_leader_was_removed(self) -> None:
-        self.cluster.result(self.lead.remove_voter(self.lead.node_id))
+        self.cluster.result(self.leader.remove_voter(self.leader.node_id))
         self.cluster.run(2.0)
         self.assertEqual(
-            self.logged("no longer leads"), [f"info node {self.lead.node_id} no longer leads: it no longer has a vote"]
+            self.logged("no longer leads"),
+            [f"info node {self.leader.node_id} no longer leads: it no longer has a vote"],
         )
 
     def test_step_down_message_says_that_disk_has_stalled(self) -> None:
-        self.patch(self.cluster.logs[self.lead.node_id], "write", lambda _: Deferred())
-        _ = self.lead.propose(["set", "a", 1]).addErrback(lambda _: None)
+        self.patch(self.cluster.logs[self.leader.node_id], "write", lambda _: Deferred())
+        _ = self.leader.propose(["set", "a", 1]).addErrback(lambda _: None)
         self.cluster.run(5.0)
         (line,) = self.logged("no longer leads")
         self.assertIn("its disk has not completed a write for 3 s, and the others are ahead", line)
@@ -217,23 +218,23 @@ class MembershipTests(LogTestCase):
     def test_adding_promoting_and_removing_are_logged_by_every_member(self) -> None:
         self.cluster.names[4] = "delta"
         node = self.cluster.make(4)
-        self.cluster.result(self.lead.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.address))
         self.assert_logged("node 4 (delta) at node4:7000 was added to the cluster as a learner. Voters: 1, 2, 3", 4)
         self.assert_logged("the members are node 1 at node1:7000, node 2 at node2:7000, node 3 at node3:7000", 1)
-        self.cluster.result(self.lead.add_voter(4))
+        self.cluster.result(self.leader.add_voter(4))
         self.assert_logged("node 4 (delta) at node4:7000 is a voter now. Voters: 1, 2, 3, 4", 4)
         gone = self.follower.node_id
         left = ", ".join(str(node_id) for node_id in (1, 2, 3, 4) if node_id != gone)
-        self.cluster.result(self.lead.remove_voter(gone))
+        self.cluster.result(self.leader.remove_voter(gone))
         self.assert_logged(f"node {gone} at node{gone}:7000 was removed from the cluster. Voters: {left}", 4)
 
     def test_address_change_is_logged_with_previous_address(self) -> None:
         """An address that was only planned is never reported as the previous one."""
         node = self.follower
-        self.cluster.result(self.lead.change_address(node.node_id, "planned:7000", force=True))
+        self.cluster.result(self.leader.change_address(node.node_id, "planned:7000", force=True))
         self.assert_logged(f"node {node.node_id} at {node.address} is to move to planned:7000", 3)
         self.cluster.network.attach("elsewhere:7000", node)
-        self.cluster.result(self.lead.change_address(node.node_id, "elsewhere:7000"))
+        self.cluster.result(self.leader.change_address(node.node_id, "elsewhere:7000"))
         self.assert_logged(f"node {node.node_id} at elsewhere:7000 was at {node.address} before", 3)
 
     def test_restarted_node_logs_the_members(self) -> None:
@@ -265,7 +266,7 @@ class PeerTests(LogTestCase):
         self.assertEqual(self.logged("respond"), [])
 
     def test_follower_logs_new_leader_and_term(self) -> None:
-        old = self.lead.node_id
+        old = self.leader.node_id
         self.cluster.crash(old)
         new = self.cluster.leader()
         self.cluster.run(1.0)
@@ -305,7 +306,7 @@ class WaitingTests(SynchronousTestCase):
     def test_joining_node_logs_what_it_waits_for(self) -> None:
         """It names an address that does not respond, or else the command that adds it to the cluster."""
         cluster = NodeCluster(self)
-        cluster.begin(1)
+        cluster.bootstrap(1)
         node = cluster.make(4)
         _ = node.join(["nowhere:1"]).addErrback(lambda _: None)
         cluster.run(30.0)

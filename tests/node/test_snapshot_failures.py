@@ -36,8 +36,8 @@ class UnsavedTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self, snapshot_logs_since_last=EVERY, max_in_snapshot_log_to_keep=0)
         self.cluster.make_machine = lambda: MemStateMachine({}, keep)
-        self.lead = self.cluster.begin(1, 2, 3)
-        self.cluster.result(self.lead.propose(["spoil"]))
+        self.leader = self.cluster.bootstrap(1, 2, 3)
+        self.cluster.result(self.leader.propose(["spoil"]))
         self.cluster.settle()
 
     def write(self, count: int) -> None:
@@ -55,11 +55,11 @@ class UnsavedTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_failed_snapshot_is_retried_after_twice_as_many_entries(self) -> None:
         tried: list[int] = []
-        machine: Any = self.lead.machine
+        machine: Any = self.leader.machine
         encode = machine.snapshot_steps
 
         def snapshot() -> Iterator[bytes]:
-            tried.append(self.lead.metrics().last_applied)
+            tried.append(self.leader.metrics().last_applied)
             chunks: Iterator[bytes] = encode()
             return chunks
 
@@ -73,25 +73,25 @@ class UnsavedTests(SynchronousTestCase):
         for node in self.cluster.nodes.values():
             for waiting in (node.trigger("snapshot"), node.backup()):
                 self.assertIn(self.PATH, str(self.cluster.error(waiting, SnapshotFailed)))
-        self.assertFalse(self.lead.metrics().stopped)
+        self.assertFalse(self.leader.metrics().stopped)
 
     def test_failed_manual_snapshot_does_not_postpone_automatic_one(self) -> None:
         for _ in range(3):
-            self.cluster.error(self.lead.trigger("snapshot"), SnapshotFailed)
-        self.cluster.result(self.lead.propose(["fix"]))
+            self.cluster.error(self.leader.trigger("snapshot"), SnapshotFailed)
+        self.cluster.result(self.leader.propose(["fix"]))
         self.write(EVERY)
-        self.assertIsNotNone(self.lead.metrics().snapshot)
+        self.assertIsNotNone(self.leader.metrics().snapshot)
 
     def test_snapshots_resume_once_bad_value_is_removed(self) -> None:
         self.write(EVERY)
-        self.cluster.result(self.lead.propose(["fix"]))
+        self.cluster.result(self.leader.propose(["fix"]))
         self.write(2 * EVERY)
         for node in self.cluster.nodes.values():
             self.assertEqual(problems_of(node, "snapshot_failed"), {})
             self.assertGreater(node.metrics().purged, EVERY)
-        before = self.lead.metrics().snapshot
+        before = self.leader.metrics().snapshot
         self.write(EVERY)
-        self.assertNotEqual(self.lead.metrics().snapshot, before, "the configured interval applies again")
+        self.assertNotEqual(self.leader.metrics().snapshot, before, "the configured interval applies again")
 
     def test_restarted_nodes_keep_running_and_report_problem_again(self) -> None:
         self.write(2 * EVERY)
@@ -120,7 +120,7 @@ class FailingTests(SynchronousTestCase):
 
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(Broken({}, apply))
-        node = cluster.begin(1)
+        node = cluster.bootstrap(1)
         cluster.result(node.propose(["set", "a", 1]))
         error = cluster.error(node.trigger("snapshot"))
         cluster.settle()

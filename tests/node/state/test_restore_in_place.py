@@ -19,7 +19,7 @@ from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, enve
 class Replaceable(ChunkedMachine):
     """Discards its old state as soon as a restore starts."""
 
-    digest_kind = "pieces"
+    digest_kind = "key count"
     stops_if_diverged = True
     restores_in_place = True
 
@@ -37,12 +37,12 @@ class ReplacingTests(NodeTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self, **self.settings)
         self.cluster.make_machine = lambda: MemStateMachine(Replaceable())
-        self.lead = self.cluster.begin(*self.ids)
+        self.leader = self.cluster.bootstrap(*self.ids)
         self.node = self.follower
-        self.cluster.result(self.lead.propose(["set", "old", 1]))
+        self.cluster.result(self.leader.propose(["set", "old", 1]))
         self.cluster.settle()
         self.cluster.isolate(self.node)
-        self.cluster.result(self.lead.propose_many([["set", str(number), "x" * 50] for number in range(300)]))
+        self.cluster.result(self.leader.propose_many([["set", str(number), "x" * 50] for number in range(300)]))
         self.held: list[tuple[Any, Deferred[bytes | None]]] = []
         store = self.node._store
         self.plain = store.reader
@@ -95,7 +95,7 @@ class ReplacingTests(NodeTestCase):
         self.assertGreaterEqual(len(self.successResultOf(linearizable)), 300)
         self.assertEqual(self.successResultOf(index), known)
         self.cluster.settle()
-        self.assertEqual(self.node.machine.state, self.lead.machine.state)
+        self.assertEqual(self.node.machine.state, self.leader.machine.state)
 
     def test_stale_read_times_out_during_restore(self) -> None:
         self.start_restore()
@@ -137,7 +137,7 @@ class ReplacingTests(NodeTestCase):
         """An incomplete state would be mistaken for a diverged one (J-92)."""
         self.start_restore()
         self.let_through(5)
-        envelope = envelope_from(self.lead, self.node)
+        envelope = envelope_from(self.leader, self.node)
         reply: Any = self.cluster.result(self.node.handle(envelope, DigestRequest()))
         self.assertEqual(reply.digests, ())
         self.cluster.run(25.0)
