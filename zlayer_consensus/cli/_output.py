@@ -10,7 +10,7 @@ import math
 import os
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -141,6 +141,18 @@ class Output:
         """Print a line that only the text output has."""
         if not self.as_json:
             self._write(line)
+
+    def table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+        """Print aligned columns under a header, only in the text output. Cells may have styles."""
+        widths = [max(len(click.unstyle(cell)) for cell in column) for column in zip(head, *rows, strict=True)]
+
+        def line(cells: Sequence[str]) -> str:
+            padding = (" " * (width - len(click.unstyle(cell))) for cell, width in zip(cells, widths, strict=True))
+            return "  ".join(map("".join, zip(cells, padding, strict=True))).rstrip()
+
+        self.text(self.heading(line(head)))
+        for row in rows:
+            self.text(line(row))
 
     def flush(self) -> None:
         """Pass what was printed on to the reader, before the command waits."""

@@ -7,7 +7,6 @@ from typing import Any, Final
 
 import click
 
-from ..errors import ExitCode
 from ._exit import exit_codes
 
 _COMMANDS: Final = {
@@ -63,12 +62,10 @@ class _Program(click.Group):
             return super().invoke(ctx)
 
 
-# Click wraps paragraphs, except after \b.
-_EXIT_CODES = "\b\nExit codes:\n" + "\n".join(f"  {code:<3}  {code.meaning}" for code in ExitCode)
-
-
 @click.group(
-    cls=_Program, epilog=_EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
+    cls=_Program,
+    epilog="zconsensus COMMAND --help explains a command. The troubleshooting guide lists all exit codes.",
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(package_name="zlayer-consensus", prog_name="zconsensus")
 def program() -> None:

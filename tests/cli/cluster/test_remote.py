@@ -344,10 +344,21 @@ class ClusterCommandTests(RemoteTestCase):
         self.cluster.down = {"127.0.0.1:8001"}
         self.assertIn("are the nodes running", self.run_program("status", exit_code=14).stderr)
 
+    def test_member_list_has_a_header_above_aligned_columns(self) -> None:
+        head, *rows = self.run_program("member", "list").stdout.splitlines()
+        self.assertRegex(head, "^ID +NAME +ROLE +PEER ADDRESS +CLIENT ADDRESS$")
+        self.assertEqual([row[head.index("ROLE") :].split()[0] for row in rows], ["voter"] * 3)
+        addresses = [each["client_address"] for each in self.run_json("member", "list")]
+        self.assertEqual([row[head.index("CLIENT") :] for row in rows], addresses)
+
+    def test_help_ends_with_the_commands_and_one_hint(self) -> None:
+        *_, commands, hint = self.run_program("--help").stdout.split("\n\n")
+        self.assertIn("\n  status ", commands)
+        self.assertIn("COMMAND --help", hint)
+
     def test_members(self) -> None:
-        self.assertIn("  3 ", self.run_program("member", "list").stdout)
         added = self.run_program("member", "add", 4, "10.0.0.4:7000", "10.0.0.4:8000").stdout
-        self.assertRegex(added, "(?m)^  4 .* voter ")
+        self.assertRegex(added, "(?m)^4 .* voter ")
         self.run_program("member", "move", 4, "10.0.0.5:7000", "--force")
         self.assertIn(("change_address", 4, True), self.node.calls)
         self.assertRegex(self.run_program("member", "replace", 3).stdout, "(?m)^1003 .* voter ")
@@ -360,7 +371,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.run_program("member", "add", 5, "10.0.0.5", exit_code=2)
 
     def test_member_add_takes_a_name(self) -> None:
-        self.assertRegex(self.run_program("member", "add", "node-4", "10.0.0.4:7000").stdout, "(?m)^  4  node-4  voter")
+        self.assertRegex(self.run_program("member", "add", "node-4", "10.0.0.4:7000").stdout, "(?m)^4   node-4  voter")
         self.assertIn("letters, digits", self.run_program("member", "add", "a/b", "10.0.0.5:7000", exit_code=2).stderr)
 
     def test_changes_without_a_majority(self) -> None:

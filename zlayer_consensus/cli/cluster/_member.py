@@ -101,15 +101,17 @@ def _change(remote: Remote, action: Callable[[ConsensusClient], Awaitable[_T]]) 
 
 
 def _show(membership: Membership, out: Output) -> None:
+    rows = []
     for each in membership.members:
-        role = out.good("voter  ") if each.role == "voter" else "learner"
+        out.put("member", msgspec.to_builtins(each))
+        role = out.good("voter") if each.role == "voter" else "learner"
         notes = [
             *(["gets a vote when it has caught up"] if each.auto_promote else []),
             *([f"is to move from {each.former_address}"] if each.planned else []),
         ]
-        addresses = f"members {each.peer_address}  clients {each.client_address or '?'}"
-        text = f"{each.id:>3}  {printable(each.name)}  {role}  {addresses}  {out.faint('; '.join(notes))}"
-        out.put("member", msgspec.to_builtins(each), text.rstrip())
+        addresses = each.peer_address, each.client_address or "?"
+        rows.append([str(each.id), printable(each.name), role, *addresses, out.faint("; ".join(notes))])
+    out.table(("ID", "NAME", "ROLE", "PEER ADDRESS", "CLIENT ADDRESS", ""), rows)
 
 
 async def _with_progress(

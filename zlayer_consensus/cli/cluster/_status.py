@@ -164,17 +164,9 @@ def _show(responses: Sequence[Response], best: Status, out: Output) -> None:
         out.put("member", {"id": member.id, "name": member.name, **msgspec.to_builtins(status or {})})
         cells = _cells(status, best.commit_index, links.get(member.id, "?"), out)
         rows.append([str(member.id), printable(member.name), *cells])
-    widths = [max(len(click.unstyle(row[at])) for row in [_HEAD, *rows]) for at in range(len(_HEAD))]
-
-    def line(cells: Sequence[str]) -> str:
-        padding = (" " * (width - len(click.unstyle(cell))) for cell, width in zip(cells, widths, strict=True))
-        return "  ".join(map("".join, zip(cells, padding, strict=True))).rstrip()
-
     application = f"{printable(best.application)}, application version {best.cluster_version}"
     out.text(f"{out.heading('cluster')}  {best.cluster_id}, {application}")
-    out.text(out.heading(line(_HEAD)))
-    for row in rows:
-        out.text(line(row))
+    out.table(_HEAD, rows)
 
 
 def _cells(status: Status | None, commit: int, link: str, out: Output) -> list[str]:
