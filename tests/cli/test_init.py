@@ -52,6 +52,15 @@ class InitTests(CliTestCase):
         self.init("db3=10.0.0.3", "--join", "10.0.0.1:7001")
         self.assertEqual({self.config(name).application for name in ("db1", "db2", "db3")}, {"shop.seats:app"})
 
+    def test_cluster_is_named_after_the_directory(self) -> None:
+        self.run_program("init", f"{self.root}/orders/", "a")
+        self.assertEqual(load_config(str(self.root / "orders/a/node.toml"), {}).consensus.cluster_name, "orders")
+
+    def test_cluster_name_is_set_for_all_nodes_and_for_those_that_join(self) -> None:
+        self.init("a", "b", "--cluster-name", 'Zürich "1"')
+        self.init("c", "--join", "127.0.0.1:7001")
+        self.assertEqual({self.config(name).consensus.cluster_name for name in "abc"}, {'Zürich "1"'})
+
     def test_local_application_that_is_not_found_gets_a_hint(self) -> None:
         said = self.init("db1", "--application", "no_such_package.seats:app")
         self.assertIn("The nodes import no_such_package.seats: install it, or add its directory to PYTHONPATH.", said)

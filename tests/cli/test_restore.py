@@ -151,7 +151,7 @@ class RestoreSurvivorsTests(CliTestCase):
         self.assertEqual([line["kind"] for line in lines], ["backup", "backup", "restore_plan", "restored"])
         self.assertEqual(lines[2]["chosen"], str(self.files[0]))
         self.assertEqual(lines[2]["dropped"], [{"file": str(self.files[1]), "first": 31, "last": 35}])
-        self.assertEqual((lines[3]["directory"], lines[3]["cluster_name"]), (str(self.out / "a" / "data"), "zlayer"))
+        self.assertEqual((lines[3]["directory"], lines[3]["cluster_name"]), (str(self.out / "a" / "data"), "new"))
 
     def test_nothing_is_written_without_confirmation(self) -> None:
         self.assertIn("--yes", self.restore("--node", "a", exit_code=2).output)
@@ -178,6 +178,7 @@ class RestoreSurvivorsTests(CliTestCase):
         found = [effective_config(load_config(str(self.out / name / "node.toml"))) for name in ("alpha", "beta")]
         self.assertEqual([(each.config.node_id, each.config.name) for each in found], [(1, "alpha"), (2, "beta")])
         self.assertEqual([(len(each.cluster_id), each.ignored) for each in found], [(16, ())] * 2)
+        self.assertEqual({each.config.consensus.cluster_name for each in found}, {"shop"})
         config = self.of_kind("entry", "dump", self.out / "beta" / "data", "--type", "config")[-1]["config"]
         self.assertEqual([each["peer"] for each in config["members"]], ["127.0.0.1:7101", "127.0.0.1:7102"])
 

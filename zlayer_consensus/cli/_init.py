@@ -27,6 +27,7 @@ from ..tls._files import read_secret
 from ._certs import check_name, checked_host
 from ._files import write_new_file
 from ._options import DIRECTORY
+from ._output import printable
 
 _HERE = "127.0.0.1"
 _PROGRAMS = "/srv/zconsensus/bin"
@@ -228,7 +229,19 @@ def _application(_ctx: click.Context, _param: click.Parameter, given: str | None
     return given or ""
 
 
+def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+    if value is not None and not (value and value.isprintable()):
+        raise click.BadParameter(f"{value!r} must be printable text, and not empty")
+    return value
+
+
 _SETUP_OPTIONS = (
+    click.option(
+        "--cluster-name",
+        callback=_name,
+        metavar="NAME",
+        help="By default, a new cluster is named after DIRECTORY, and a restored one keeps its name.",
+    ),
     click.option(
         "--application",
         callback=_application,
@@ -259,7 +272,7 @@ _SETUP_OPTIONS = (
 
 
 def setup_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of a :class:`Setup`: ``application``, ``clients``, ``peer_port`` and ``client_port``."""
+    """Add the options ``cluster_name``, ``application``, ``clients``, ``peer_port`` and ``client_port``."""
     for option in reversed(_SETUP_OPTIONS):
         command = option(command)
     return command
@@ -277,6 +290,7 @@ def setup_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def init_command(
     directory: str,
     nodes: tuple[str, ...],
+    cluster_name: str | None,
     application: str,
     clients: list[Client],
     peer_port: int | None,
@@ -304,8 +318,8 @@ def init_command(
       --token shop:read=shop/,read=prices/,write=shop/ --token backups:read --token prometheus:
 
     The certificate authority (CA) is kept in DIRECTORY/authority: anyone who has its key can join the cluster. With
-    --join, use the same DIRECTORY again; by default, the nodes then get the next ids, and the ports and the
-    application of the nodes in it. The files of existing nodes are not changed.
+    --join, use the same DIRECTORY again; by default, the nodes then get the next ids, and the ports, the
+    application and the cluster name of the nodes in it. The files of existing nodes are not changed.
     """
     if first_id and not join:
         raise click.UsageError("--first-id needs --join")
@@ -315,7 +329,7 @@ def init_command(
     if compose:
         nodes = tuple(node if "=" in node else f"{node}={node}" for node in nodes)
     setup = Setup(directory, nodes, application, clients, peer_port, client_port, join, first_id, compose)
-    setup.write()
+    setup.write(cluster_name)
     click.echo(setup.instructions())
 
 
@@ -354,6 +368,9 @@ class Setup:
         ports = _ports(settings)
         self.application: str = application or settings.get("node", {}).get("application", "")
         """The value of ``node.application``; empty for the default."""
+        own_name = printable(os.path.basename(os.path.abspath(directory)))
+        self.cluster_name: str = settings.get("node", {}).get("cluster_name", "") if join else own_name
+        """The name that the cluster has unless :meth:`write` is given one; empty for the default."""
         self.nodes = _nodes(
             nodes, first_id, peer_port or ports.get("peer", 7001), client_port or ports.get("client", 8001)
         )
@@ -380,7 +397,7 @@ class Setup:
         """Return the folder with a node's files."""
         return os.path.join(self._directory, node.name)
 
-    def write(self) -> None:
+    def write(self, cluster_name: str | None) -> None:
         """Write the files. The CA and the tokens that the directory has already are used again."""
         # A joining node needs the existing directory: members trust only its CA, and only it has the clients' tokens.
         authority = CertificateAuthority(self._directory, create=not self._join)
@@ -394,12 +411,11 @@ class Setup:
         tables = self._known + "".join(client.table for client in self._clients)
         if tables != self._known:
             replace_file(os.path.join(self._directory, _CLIENTS), tables.encode(), 0o644)
+        settings = {"cluster_name": cluster_name or self.cluster_name, "application": self.application}
         for node in self.nodes:
             if tables:
                 shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
-            files = {
-                "node.toml": _configuration(node, self.nodes, self.application, tables, self._join, self._restored)
-            }
+            files = {"node.toml": _configuration(node, self.nodes, settings, tables, self._join, self._restored)}
             if not is_loopback(node.peer) and not self._compose:
                 files |= SYSTEMD_UNITS
             for name, text in files.items():
@@ -558,9 +574,12 @@ def _make_token(folder: str, name: str) -> None:
 
 
 def _configuration(
-    node: _Node, nodes: Sequence[_Node], application: str, tables: str, join: Sequence[str], existing: bool
+    node: _Node, nodes: Sequence[_Node], settings: dict[str, str], tables: str, join: Sequence[str], existing: bool
 ) -> str:
-    """Return a node's configuration file."""
+    """Return a node's configuration file.
+
+    :param settings: further keys of ``[node]``; empty ones are left out.
+    """
     local = is_loopback(node.peer)
     interface = ":interface=" + node.host.replace(":", "\\:") if local else ""
 
@@ -577,7 +596,7 @@ def _configuration(
         f"id = {node.node_id}",
         f"name = {json.dumps(node.name)}",
         f"data_dir = {json.dumps('data' if local else _DATA)}",
-        *([f"application = {json.dumps(application, ensure_ascii=False)}"] if application else []),
+        *(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items() if value),
         "",
         "[listen]",
         f"peer = {endpoint(node.peer)}",

@@ -115,8 +115,8 @@ def _restore(
     plan: RestorePlan, members: Sequence[NewMember], setup: Setup | None, cluster_name: str | None, out: Output
 ) -> None:
     """Create the data directories, and with a ``setup`` the other files of the nodes, and say how to continue."""
-    names = [cluster_name, *(each.header.cluster_name for each in plan.backups), ConsensusConfig().cluster_name]
-    name = next(filter(None, names))
+    names = [cluster_name, *(each.header.cluster_name for each in plan.backups), setup.cluster_name if setup else ""]
+    name = next(filter(None, names), ConsensusConfig().cluster_name)
     with ExitStack() as cleanup:
         for folder in map(setup.folder, setup.nodes) if setup else ():
             os.makedirs(folder)
@@ -124,7 +124,7 @@ def _restore(
         # The data comes first, so that a folder with a configuration is complete, even after a power failure.
         cluster_id = _write_data(plan, members, name, out)
         if setup is not None:
-            setup.write()
+            setup.write(name)
         cleanup.pop_all()
     for each in members:
         fields = {"directory": each.directory, "node_id": each.node_id, "name": each.name}
@@ -169,12 +169,6 @@ def _members(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ..
     return members
 
 
-def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
-    if value is not None and not (value and value.isprintable()):
-        raise click.BadParameter(f"{value!r} must be printable text, and not empty")
-    return value
-
-
 @click.command("restore")
 @click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
 @click.option("--out", "directory", required=True, type=DIRECTORY, metavar="DIRECTORY", help="Where to write.")
@@ -193,9 +187,6 @@ def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> st
     callback=_members,
     metavar="ID=PEER,CLIENT[,NAME]",
     help="Instead of --node: a member's id, its two addresses as host:port, and its name. It gets only its data.",
-)
-@click.option(
-    "--cluster-name", callback=_name, metavar="NAME", help="The new cluster's name; by default the old one's."
 )
 @YES
 @common_options
