@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 BOUNDS: Final = tuple(0.00025 * 2**n for n in range(16))
-"""The upper bound of each bucket but the last, in seconds: 0.25 ms to 8 s."""
+"""The upper bound of each bucket but the last, in seconds: 0.25 ms to 8 s. The web page's cluster.js repeats them."""
 
 
 @dataclass(slots=True)
@@ -24,3 +24,7 @@ class Histogram:
         """Count a duration."""
         self.counts[bisect_left(BOUNDS, seconds)] += 1
         self.total += seconds
+
+    def copy(self) -> Histogram:
+        """Return a copy, which later durations do not change."""
+        return Histogram(list(self.counts), self.total)

@@ -275,8 +275,8 @@ class Status(Struct, frozen=True, kw_only=True):
     :param pending_reads: linearizable reads that wait for their result.
     :param failed_proposals: proposals that were made at this node, and failed or timed out. Commands that the
         application refuses are not counted.
-    :param writes: how many commands it has executed as the leader, for its own clients and forwarded ones.
-    :param write_seconds: how long these took in total, from their arrival at the leader until they were applied there.
+    :param writes: the commands that it has executed as the leader, for its own clients and forwarded ones: the time
+        from their arrival at the leader until they were applied there.
     :param sessions: the number of client sessions in the state.
     :param leader_changes: how often this node has learned of a new leader.
     :param elections: the number of terms in which this node was a candidate.
@@ -342,8 +342,7 @@ class Status(Struct, frozen=True, kw_only=True):
     pending_proposals: int = 0
     pending_reads: int = 0
     failed_proposals: int = 0
-    writes: int = 0
-    write_seconds: float = 0.0
+    writes: Histogram = field(default_factory=Histogram)
     sessions: int = 0
     leader_changes: int = 0
     elections: int = 0

@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import tempfile
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +16,8 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
 
 from tests.kits.processes import PATIENCE, ProcessesTestCase
+from zlayer_consensus import blocking
+from zlayer_consensus._histogram import BOUNDS, Histogram
 
 TOKEN = "a-token-for-the-page"
 PROGRAMS = [shutil.which(name) for name in ("chromium", "chromedriver")]
@@ -115,7 +118,7 @@ class PageTests(ProcessesTestCase):
             ([member(1), two, three], "warn", "Electing a leader", []),
             ([member(1, votes=False, **problem("no_data", "has no data"))], "warn", "Not in a cluster", []),
             ([lead, two, {**silent(3), "data_lost": True}], "warn", "Degraded",
-             ["n3 runs without its data: see its log"]),
+             ["n3 runs without its data. What to do: see its log, or zconsensus status"]),
             ([lead, two, member(3, **full)], "warn", "Degraded", ["n3 has a full disk. What to do: act"]),
             ([lead, member(2, **full), silent(3)], "bad", "Disks full",
              ["n2 has a full disk. What to do: act", "n3 does not respond"]),
@@ -125,6 +128,14 @@ class PageTests(ProcessesTestCase):
         ):  # fmt: skip
             voters = [each["id"] for each in members if each["votes"]]
             self.assertEqual(self.judge(members, *filter(None, [voters])), [health, verdict, remarks])
+        for members, remedy in (
+            ([lead, two, silent(3)], "zconsensus doctor"),
+            ([lead, silent(2), silent(3)], "start the others"),
+            ([member(1), two, three], "wait a few seconds"),
+        ):
+            self.assertIn(
+                remedy, self.call("cluster.judge(given[0]).remedy", {"members": members, "quorums": [[1, 2, 3]]})
+            )
         replacement = [1, 2, 3], [1, 2, 4]
         self.assertEqual(self.judge([lead, two, silent(3), silent(4)], *replacement)[1], "Degraded")
         self.assertEqual(self.judge([lead, silent(2), three, silent(4)], *replacement)[1], "No quorum")
@@ -149,6 +160,31 @@ class PageTests(ProcessesTestCase):
             {"id": 5, "status": {"last": {"index": 650}}, "silence": "another incarnation", "data_lost": True},
         ]
         self.assertEqual(self.call("[...cluster.lags(given[0])]", members), [[2, 50], [3, 690], [4, None], [5, 700]])
+
+    def estimates_quantiles(self) -> None:
+        """The page has its own copy of the bounds of the buckets."""
+        estimate = "[0.5, 0.99].map((each) => cluster.quantile(given[0], each))"
+        histogram = Histogram()
+        self.assertEqual(self.call(estimate, histogram.counts), [None, None])
+        for seconds in [0.003] * 80 + [0.1] * 20:
+            histogram.add(seconds)
+        self.assertEqual(self.call(estimate, histogram.counts), [2 + 2 * 50 / 80, 64 + 64 * 19 / 20])
+        for _ in range(2):
+            histogram.add(100.0)
+        self.assertEqual(self.call(estimate, histogram.counts)[1], 1000 * BOUNDS[-1])
+
+    def write(self, node_id: int) -> None:
+        with blocking.Client([self.cluster.nodes[node_id].client_address], token=TOKEN, timeout=PATIENCE) as client:
+            client.put("key", "value")
+
+    def latency_at(self, fraction: float) -> str:
+        """Points at the plot of latencies, and returns its readout."""
+        script = """
+            const area = document.querySelector('#latency .u-over'), box = area.getBoundingClientRect();
+            const place = {clientX: box.left + arguments[0] * box.width, clientY: box.top + 5, movementX: 1};
+            area.dispatchEvent(new MouseEvent('mousemove', {...place, bubbles: true}));
+            return document.querySelector('#latency .value').textContent"""
+        return str(self.browser.execute_script(script, fraction))
 
     def names_members(self) -> None:
         for line, shown in (
@@ -180,6 +216,7 @@ class PageTests(ProcessesTestCase):
         self.open(1)
         leader = self.leader()
         self.assertEqual(self.text("members").count("follower"), 2)
+        self.assertEqual([each.text for each in self.browser.find_elements("css selector", "td.version")], ["1"] * 3)
         self.assertEqual(" ".join(self.text("store").split()), "Store Keys 0 Revision 1 Leases 0 Watches at node-1 0")
         # A slow start has more events than the page shows at first.
         self.browser.execute_script("document.getElementById('more-events').click()")
@@ -189,8 +226,13 @@ class PageTests(ProcessesTestCase):
 
         self.judges()
         self.counts_lag()
+        self.estimates_quantiles()
         self.names_members()
         self.fits_labels()
+        # For long enough that a sample of each member's history lies between two writes.
+        for _ in range(5):
+            self.write(leader)
+            time.sleep(1)
         self.open(leader)
         self.cluster.kill(leader)
         self.until(lambda: self.text("verdict") == "Degraded" and "leads" in self.text("summary"))
@@ -199,10 +241,15 @@ class PageTests(ProcessesTestCase):
         sent = [json.loads(line["message"])["message"]["params"] for line in self.browser.get_log("performance")]
         self.assertTrue(any("X-ZLayer-Cluster" in each.get("request", {}).get("headers", ()) for each in sent))
         self.assertIn(f"node-{leader} does not respond", self.text("remarks"))
+        self.assertRegex(self.text("remedy"), "^What to do: .*zconsensus doctor")
         # The dead member lacks the new leader's first entry. The node may have forgotten its last status by now.
         self.open(self.leader(), "Degraded")
         self.until(lambda: self.text("lag").split()[-1] not in ("0", "–", "leader"))
+        # The writes were made before this page was opened, and before their leader died.
+        self.assertRegex(" ".join(self.latency_at(at / 100) for at in range(1, 100)), r"[\d.]+ · [\d.]+ m?s")
 
         screen = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": True}
         self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
         self.assertEqual(self.browser.execute_script("return document.documentElement.scrollWidth"), 360)
+        members, plots = (self.browser.find_element("id", each).location["y"] for each in ("members", "plots"))
+        self.assertLess(members, plots)

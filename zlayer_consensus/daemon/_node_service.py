@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple
 
+import attrs
 from twisted.application.service import Service
 from twisted.internet.defer import CancelledError, Deferred, maybeDeferred, succeed
 from twisted.internet.interfaces import IAddress
@@ -39,6 +40,7 @@ from ._threads import in_thread
 from ._transport import make_transport
 from .api._components import Components
 from .api._errors import ErrorResponses
+from .api._history import record_history
 from .api._mount import MountedResource
 from .api._status import find_problems
 from .config._advertised import loopback_warning
@@ -276,8 +278,9 @@ class NodeService(Service, Generic[Request, Response, State]):
         for name, tls in config.certificates.items():
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
+        components = attrs.evolve(self._components, history=record_history(node, self._reactor))
         # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
-        root = client_root(node, self._application, config, clients, self._reactor, self._components, self._turns)
+        root = client_root(node, self._application, config, clients, self._reactor, components, self._turns)
         await node.start()
         if clients:
             clients.refresh()

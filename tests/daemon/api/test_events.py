@@ -15,6 +15,7 @@ from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api import _history
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.storage import MemLogStore
@@ -73,7 +74,10 @@ class WatchTests(SynchronousTestCase):
         self.cluster.network.watch = self._watch
         clock = self.cluster.clock
         self.site = client_site(parse(BOOTSTRAP), clock, 100, Turns(clock))
-        client_resource(self.node, self.node.machine, clock, components=Components(site=self.site)).serve_at(self.site)
+        self.serve(Components(site=self.site))
+
+    def serve(self, components: Components) -> None:
+        client_resource(self.node, self.node.machine, self.cluster.clock, components).serve_at(self.site)
 
     def watch(self, headers: str = "", method: str = "GET") -> Watcher:
         watcher = Watcher(self.site, headers, method)
@@ -137,6 +141,29 @@ class WatchTests(SynchronousTestCase):
             each.leave()
         self.cluster.run(5.0)
         self.assertEqual(self.asked, 2 * 3)
+
+    def test_new_watcher_gets_the_latest_samples_of_the_leader(self) -> None:
+        """A follower has them, also for the time before the leader was lost."""
+        self.patch(_history, "_SAMPLES", 7)
+        self.node, other = self.cluster.followers()
+        self.serve(Components(site=self.site, history=_history.record_history(self.node, self.cluster.clock)))
+        self.cluster.run(8.5)
+        before = self.leader.metrics()
+        self.cluster.crash(other.node_id)
+        for number in range(3):
+            self.cluster.result(self.leader.propose(["set", "key", number]))
+        self.cluster.run(4.0)
+        after = self.leader.metrics()
+        self.cluster.crash(self.leader.node_id)
+        self.cluster.run(6.0)
+        [history] = self.watch().take("history")
+        self.assertEqual(len(history), 7)
+        self.assertEqual(list(history[-1]), ["seconds"])
+        first, *_, last = (each for each in history if "term" in each)
+        self.assertEqual((first["commit_index"], last["commit_index"]), (before.commit_index, after.commit_index))
+        self.assertEqual((sum(first["writes"]), sum(last["writes"])), (0, 3))
+        lags = {self.node.node_id: 0, other.node_id: after.last.index - before.last.index}
+        self.assertEqual(dict(last["lags"]), lags)
 
     def test_a_silent_member(self) -> None:
         """The others are shown all the same, and it with its last status."""

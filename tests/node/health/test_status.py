@@ -24,8 +24,8 @@ class StatusTests(NodeTestCase):
             (status, _), own = cluster.result(asking.ask_status(node_id)), node.metrics()
             self.assertEqual((status.role, status.last), (own.role, own.last), node_id)
             self.assertEqual(sorted(status.replication), sorted(own.replication))
-            self.assertEqual(status.writes, 3 if node is leader else 0)
-            self.assertEqual(status.write_seconds > 0, node is leader)
+            self.assertEqual(sum(status.writes.counts), 3 if node is leader else 0)
+            self.assertEqual(status.writes.total > 0, node is leader)
 
     def test_status_with_a_problem_fits_into_one_packet(self) -> None:
         """It has to arrive over a link that drops large packets."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -33,6 +33,7 @@ class Components:
     :param backups: takes backups on a schedule.
     :param store: the service of the key-value store, if the node runs that.
     :param quota_bytes: the quota of the key-value store.
+    :param history: the samples for the plots of the web page, oldest first.
     """
 
     collector_stats: CollectorStats | None = None
@@ -44,3 +45,4 @@ class Components:
     backups: ScheduledBackups | None = None
     store: KeyValueService | None = None
     quota_bytes: int = StorageConfig().quota_bytes
+    history: Sequence[Mapping[str, Any]] = ()

@@ -23,6 +23,7 @@ from ...network import Event
 from ...node import ConsensusNode
 from ...status import ClusterStatus, MemberReport, Status
 from ._components import Components
+from ._history import NO_EVENTS
 from ._http import Options, reply_json, to_json
 from ._routes import HEALTH, STATUS, route
 from ._status import store_status
@@ -35,8 +36,6 @@ _MAX_EVENTS: Final = 200
 """Maximum number of past events that a new watcher gets."""
 _MAX_SKIPPED: Final = 30
 """A watcher that has not read anything for this many states is disconnected."""
-_NO_EVENTS: Final = 1 << 62
-"""A time that no event reaches, in milliseconds."""
 _Reply = tuple[Status, tuple[Event, ...]]
 
 
@@ -45,7 +44,7 @@ class EventsApi:
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param clock: an ``IReactorTime``.
-    :param components: has this node's store. Members do not report theirs.
+    :param components: has this node's history and store. Members do not report theirs.
     :param slots: maximum number of concurrent watchers.
     """
 
@@ -102,7 +101,7 @@ class EventsApi:
         watcher = _Watcher(request, self._clock)
         self._watchers.append(watcher)
         try:
-            watcher.send(b": the state of the cluster, once a second\n\n")
+            watcher.send(_message("history", list(self._components.history)))
             if self._timer is None:
                 self._poll()
             await watcher.gone
@@ -119,7 +118,7 @@ class EventsApi:
     async def cluster_state(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/cluster``: one state, without events."""
         Options(request.uri, ())
-        members = {each: _MemberState(since_ms=_NO_EVENTS) for each in self._member_ids()}
+        members = {each: _MemberState(since_ms=NO_EVENTS) for each in self._member_ids()}
         asked = [
             self._node.ask_status(node_id, known.since_ms).addBoth(known.note, self._clock)
             for node_id, known in members.items()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from ..._histogram import Histogram
 from ...errors import ConsensusError, OutcomeUnknown
 from .._context import NodeContext, Part
 from .._replies import Replies
@@ -24,10 +25,8 @@ class AppendedProposals(Part):
         self._book = book
         self._replies = replies
         self._by_index: dict[int, list[Proposal]] = {}
-        self.applied = 0
-        """How many proposals were appended here, and applied."""
-        self.seconds = 0.0
-        """How long these took in total."""
+        self.durations = Histogram()
+        """For each proposal that was appended here and applied: the time from its arrival until then."""
 
     def add(self, batch: Iterable[Proposal], first_index: int, term: int) -> None:
         """Let proposals wait for their entries, which follow each other from ``first_index`` on."""
@@ -44,8 +43,7 @@ class AppendedProposals(Part):
             if proposal.term != term:
                 proposal.fail(self._book.not_leader())  # another entry is at its index, so it will never be applied
                 continue
-            self.applied += 1
-            self.seconds += self._clock.seconds() - proposal.submitted_at
+            self.durations.add(self._clock.seconds() - proposal.submitted_at)
             try:
                 result = self._replies.for_caller(index, value, as_is, proposal.encoded)
             except ConsensusError as error:

@@ -24,6 +24,27 @@ export function lags(members) {
   return new Map(members.filter((each) => each !== leader).map((each) => [each.id, lag(each)]));
 }
 
+/** What the plots need of a state, in the form of a sample of the stream's history. */
+export function sampleOf({ members, seconds }) {
+  const commit_index = Math.max(0, ...members.map((each) => each.status?.commit_index ?? 0));
+  const leader = leaderOf(members)?.status;
+  return { seconds, commit_index, term: leader?.term, writes: leader?.writes.counts, lags: [...lags(members)] };
+}
+
+/**
+ * Estimate a quantile in milliseconds from the counts of a histogram, as Prometheus does; null if it is empty.
+ * The first bucket ends at 0.25 ms, each further one at twice the bound before, and the last one has no end.
+ */
+export function quantile(counts, fraction) {
+  let rank = fraction * counts.reduce((sum, each) => sum + each, 0);
+  if (!rank) return null;
+  let at = 0;
+  for (; at < counts.length - 1 && rank > counts[at]; at++) rank -= counts[at];
+  const high = 0.25 * 2 ** at;
+  const low = at ? high / 2 : 0;
+  return at === counts.length - 1 ? low : low + ((high - low) * rank) / counts[at];
+}
+
 /** Replace the ids in a line of a node's log with the members' names. names: a Map by id. */
 export function withNames(text, names) {
   const name = (id) => names.get(Number(id));
@@ -35,12 +56,19 @@ export function withNames(text, names) {
 
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 
+// The next steps that `zconsensus status` gives for what no member can report itself.
+const REMEDIES = {
+  silent: "on the machine of a member that does not respond, see its log, and run zconsensus doctor --config FILE",
+  majority: "start the others; only if their data is lost permanently: zconsensus restore",
+  leader: "wait a few seconds for an election; if there is none, the members do not reach each other: see their logs",
+};
+
 const explain = (name, { text, remedy }) => `${name} ${text}. What to do: ${remedy}`;
 
 /** The remarks about a member, each with its text, and whether it needs attention. */
 function remarksOn(member, leader) {
   const { name, silence, status, votes } = member;
-  if (member.data_lost) return [{ text: `${name} runs without its data: see its log`, matters: true }];
+  if (member.data_lost) return [{ text: `${name} runs without its data. What to do: see its log, or zconsensus status`, matters: true }];
   if (!responds(member)) return silence ? [{ text: `${name} does not respond`, matters: true }] : [];
   // Without a leader no member is ready, which the verdict explains. Nor is a learner while it catches up.
   return status.problems
@@ -58,7 +86,7 @@ function weakest({ members, quorums }, test) {
   return counts.sort((a, b) => a.spare - b.spare)[0];
 }
 
-/** Judge the cluster: returns health (good, warn, bad), a verdict, a summary, and remarks on members. */
+/** Judge the cluster: returns health (good, warn, bad), a verdict, a summary, remarks on members, and maybe a remedy. */
 export function judge(state) {
   const { members, quorums } = state;
   const leader = leaderOf(members);
@@ -73,14 +101,16 @@ export function judge(state) {
   if (spare < 0) {
     const summary = `${majority} of ${counted(voters, "voter")} are needed, and ${passed || "none"} ` +
       `respond${passed === 1 ? "s" : ""}. Writes are refused until more are back.`;
-    return { health: "bad", verdict: "No quorum", summary, remarks };
+    return { health: "bad", verdict: "No quorum", summary, remarks, remedy: REMEDIES.majority };
   }
   if (!leader) {
-    return { health: "warn", verdict: "Electing a leader", summary: "Writes wait for the next leader.", remarks };
+    const summary = "Writes wait for the next leader.";
+    return { health: "warn", verdict: "Electing a leader", summary, remarks, remedy: REMEDIES.leader };
   }
+  const remedy = members.some((each) => each.silence && !each.data_lost) ? REMEDIES.silent : "";
   if (weakest(state, (each) => responds(each) && !each.status.full).spare < 0) {
     const summary = "Too few members have space left. Only reads and deletions work until there is room.";
-    return { health: "bad", verdict: "Disks full", summary, remarks };
+    return { health: "bad", verdict: "Disks full", summary, remarks, remedy };
   }
   const more = passed < voters ? "more " : "";
   const next = spare
@@ -89,6 +119,6 @@ export function judge(state) {
   const change = quorums.length > 1 ? " The voters are changing." : "";
   const summary = `${leader.name} leads in term ${leader.status.term}.${change} ${next}`;
   return found.some((each) => each.matters)
-    ? { health: "warn", verdict: "Degraded", summary, remarks }
+    ? { health: "warn", verdict: "Degraded", summary, remarks, remedy }
     : { health: "good", verdict: "Healthy", summary, remarks };
 }

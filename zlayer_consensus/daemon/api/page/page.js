@@ -1,6 +1,6 @@
 // Renders the event stream on the page.
 
-import { judge, lags, leaderOf, responds, withNames } from "./cluster.js";
+import { judge, lags, quantile, responds, sampleOf, withNames } from "./cluster.js";
 import { Plot, colourOf } from "./plots.js";
 import { follow } from "./stream.js";
 
@@ -34,17 +34,21 @@ function bytes(count) {
   return `${value < 10 && power ? value.toFixed(1) : Math.round(value)} ${units[power]}`;
 }
 
-function duration(ms) {
-  if (ms == null) return "–";
-  return ms < 1000 ? `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms` : `${(ms / 1000).toFixed(1)} s`;
+/** Durations in milliseconds, in ascending order, with one unit for all. */
+function durations(values) {
+  if (values.includes(null)) return "–";
+  const [divisor, unit] = values.at(-1) < 1000 ? [1, "ms"] : [1000, "s"];
+  const scaled = values.map((each) => each / divisor);
+  return `${scaled.map((each) => (each < 10 ? each.toFixed(1) : Math.round(each))).join(" · ")} ${unit}`;
 }
 
 // The state of the whole cluster.
 
-function showHealth({ health, verdict, summary, remarks }, cluster) {
+function showHealth({ health, verdict, summary, remarks, remedy }, cluster) {
   find("health").dataset.health = health;
   write(find("verdict"), verdict);
   write(find("summary"), summary);
+  write(find("remedy"), remedy ? `What to do: ${remedy}` : "");
   const list = find("remarks");
   remarks = remarks.map((each) => withNames(each, names));
   if ([...list.children].map((each) => each.textContent).join("\n") !== remarks.join("\n")) {
@@ -55,13 +59,12 @@ function showHealth({ health, verdict, summary, remarks }, cluster) {
 
 // The plots.
 
-const first = (values) => [...values.values()][0];
 const plots = {
-  commits: new Plot(find("commits"), { least: 10, fill: true, show: (values) => number.format(Math.round(first(values) ?? 0)) }),
+  commits: new Plot(find("commits"), { least: 10, fill: true, show: ([[, rate]]) => (rate == null ? "–" : number.format(Math.round(rate))) }),
   latency: new Plot(find("latency"), {
     least: 10,
     fill: true,
-    show: (values) => duration(first(values)),
+    show: (values) => durations([...values.values()]),
     scale: (ms) => (!ms ? "0" : ms < 1000 ? `${ms} ms` : `${ms / 1000} s`),
   }),
   lag: new Plot(find("lag"), {
@@ -72,26 +75,33 @@ const plots = {
     },
   }),
 };
-let before;
+let history; // with which a stream starts, until it is plotted
+let before; // the last sample of this stream
 let offset = 0; // from the clock of the node that serves the stream to ours
 
-function plot(state) {
-  const { members, seconds, node } = state;
-  const commit = Math.max(0, ...members.filter((each) => each.status).map((each) => each.status.commit_index));
-  const leader = leaderOf(members);
-  const now = { seconds, node, commit, leader: leader?.id, writes: leader?.status.writes, busy: leader?.status.write_seconds };
-  if (before?.node !== node) offset = Date.now() / 1000 - seconds;
-  else if (seconds - before.seconds < MIN_RATE_SECONDS) return;
-  const time = seconds + offset;
-  if (before?.node === node) {
-    const rate = Math.max(0, commit - before.commit) / (seconds - before.seconds);
-    plots.commits.add(time, new Map([["accent", rate]]));
-    const writes = leader && before.leader === leader.id ? now.writes - before.writes : 0;
-    plots.latency.add(time, new Map([["accent", writes > 0 ? (1000 * (now.busy - before.busy)) / writes : null]]));
+function showPlots(state) {
+  if (history) {
+    before = undefined;
+    offset = Date.now() / 1000 - state.seconds;
+    history.forEach(plot);
+    history = undefined;
   }
-  const lag = lags(members);
-  plots.lag.add(time, new Map([...lag].map(([id, entries]) => [colourOf(id), entries])), [...lag.values()].includes(null));
-  before = now;
+  plot(sampleOf(state));
+}
+
+/** Plot what has happened since the last sample. A sample from a time without a leader may have only its time. */
+function plot(sample) {
+  const { seconds, commit_index: commit, term, writes, lags = [] } = sample;
+  if (before && seconds - before.seconds < MIN_RATE_SECONDS) return;
+  const time = seconds + offset;
+  if (before) {
+    const rate = Math.max(0, commit - before.commit_index) / (seconds - before.seconds);
+    plots.commits.add(time, new Map([["accent", Number.isNaN(rate) ? null : rate]]));
+    const counts = writes && term === before.term ? writes.map((count, at) => count - before.writes[at]) : [];
+    plots.latency.add(time, new Map([["accent", quantile(counts, 0.5)], ["tail", quantile(counts, 0.99)]]));
+  }
+  plots.lag.add(time, new Map(lags.map(([id, entries]) => [colourOf(id), entries])), lags.some(([, entries]) => entries === null));
+  before = sample;
 }
 
 // The members.
@@ -128,6 +138,7 @@ function makeRow(id) {
     positions: make("span", "positions"),
     lag: part("number lag", "Lag"),
     disk: part("number disk", "Disk free"),
+    version: part("number version", "App version"),
   };
   row.element.setAttribute("role", "row");
   const [who, role, log] = [part("who"), part("role"), part("log")];
@@ -135,7 +146,7 @@ function makeRow(id) {
   who.append(swatch, make("span", "names", row.name, row.address));
   role.append(row.role, row.note);
   log.append(make("span", "track", row.kept, row.snapshot), row.positions);
-  row.element.append(who, role, row.term, log, row.lag, row.disk);
+  row.element.append(who, role, row.term, log, row.lag, row.disk, row.version);
   return row;
 }
 
@@ -172,6 +183,7 @@ function showMembers(state) {
     write(row.lag, lacks === undefined ? "–" : lacks === null ? "?" : number.format(lacks));
     write(row.disk, status?.needed_bytes ? bytes(status.free_bytes ?? 0) : "–");
     row.disk.classList.toggle("full", Boolean(status?.full));
+    write(row.version, status ? String(status.application_version) : "–");
     row.kept.hidden = !logs.includes(status);
     row.snapshot.hidden = !status?.snapshot;
     if (status) {
@@ -254,6 +266,10 @@ find("more-events").addEventListener("click", () => {
 
 const login = follow({
   message(event, data) {
+    if (event === "history") {
+      history = data; // the members and the node's clock come with the first state
+      return;
+    }
     if (event === "events") {
       addEvents(data);
       showEvents();
@@ -270,7 +286,7 @@ const login = follow({
     if (own) write(find("application"), `${own.application}, version ${own.cluster_version}`);
     showHealth(judge(data), data.cluster);
     find("plots").hidden = !data.members.some((each) => each.votes); // a node alone has nothing to plot
-    plot(data);
+    showPlots(data);
     showMembers(data);
     showStore(data);
   },

@@ -20,7 +20,7 @@ export function colourOf(id) {
  *
  * figure: the element that contains the plot and the readout (the latest value, or the one under the pointer).
  * show(values, incomplete): formats the readout. scale(number): formats an axis label. least: the axis maximum
- * for small values, so that noise looks like noise. fill: whether the area below the line is tinted.
+ * for small values, so that noise looks like noise. fill: whether the area below the first line is tinted.
  */
 export class Plot {
   #times = [];
@@ -47,9 +47,10 @@ export class Plot {
 
   /**
    * Add a value for each series. time: in seconds since 1970; values: a Map from the name of a colour to a number;
-   * incomplete: whether a value that matters is missing.
+   * incomplete: whether a value that matters is missing. Values that are not newer than the last ones are ignored.
    */
   add(time, values, incomplete = false) {
+    if (time <= this.#times.at(-1)) return;
     const changed = [...values.keys()].some((name) => !this.#values.has(name));
     this.#times.push(time);
     this.#incomplete.push(incomplete);
@@ -104,10 +105,10 @@ export class Plot {
       ],
       series: [
         {},
-        ...[...this.#values.keys()].map((name) => ({
+        ...[...this.#values.keys()].map((name, at) => ({
           stroke: colour(name),
           width: 1.75,
-          fill: this.#fill ? colour(`${name}-tint`) : undefined,
+          fill: this.#fill && !at ? colour(`${name}-tint`) : undefined,
           points: { show: false },
         })),
       ],
