@@ -13,18 +13,12 @@ from typing import Any, Literal
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.test_types import KINDS_AND_VALUES, Delete, Put
+from tests.kits.declared_types import KINDS_AND_VALUES, Delete, Put, record
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus._encoding._shapes import Change, changes
 from zlayer_consensus._encoding.typed import Codec, codec_for
 from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.storage import FunctionStateMachine
-
-
-def record(name: str = "Hit", /, **fields: Any) -> Any:
-    """Return a dataclass; a field is a type, or a type and a default."""
-    declared = [(key, *each) if type(each) is tuple else (key, each) for key, each in fields.items()]
-    return dataclasses.make_dataclass(name, declared, kw_only=True, frozen=True)
 
 
 def factory(make: Any) -> Any:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
-import enum
 import functools
 import math
 import uuid
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from pathlib import PurePosixPath
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar, cast
+from typing import Any, Literal, TypedDict, cast
 from unittest import mock
 
 import attrs
@@ -22,52 +20,27 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.declared_types import (
+    KINDS_AND_VALUES,
+    Color,
+    Delete,
+    Done,
+    Level,
+    Point,
+    Private,
+    Put,
+    Right,
+    holder,
+)
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus._encoding._plain import MAX_DEPTH
 from zlayer_consensus.storage import FunctionStateMachine
 from zlayer_consensus.types import ConversionError, RaftTypes, declare_raft_types
 
 
-class Color(enum.Enum):
-    RED = "r"
-    BLUE = "b"
-
-
-class Level(enum.IntEnum):
-    LOW = 1
-
-
-@attrs.frozen
-class Put:
-    key: bytes
-    value: bytes
-    tags: tuple[str, ...] = ()
-    by_id: dict[int, str] = attrs.Factory(dict)
-
-
-@dataclasses.dataclass
-class Delete:
-    key: bytes
-    count: int | None = None
-    color: Color = Color.RED
-    level: Level = Level.LOW
-    nested: Put | int | None = None
-    names: set[str] = dataclasses.field(default_factory=set)
-    pair: tuple[int, str] = (1, "x")
-    share: float = 1.0
-    extra: Any = None
-    more: list[Put | Delete] = dataclasses.field(default_factory=list)
-
-
 @attrs.frozen
 class Stamped:
     when: datetime.datetime
-
-
-@attrs.frozen
-class Done:
-    revision: int
-    key: str | None = None
 
 
 class Ours:
@@ -440,84 +413,9 @@ class ClassTests(SynchronousTestCase):
         self.assertRaises(ConversionError, types.encode_request, Stamped(datetime.datetime(2024, 1, 1, tzinfo=zone)))
 
 
-T = TypeVar("T")
-UserId = NewType("UserId", int)
-
-
-class Right(enum.IntFlag):
-    READ = 1
-    WRITE = 2
-
-
-class Mode(enum.StrEnum):
-    FAST = "fast"
-
-
-class Point(NamedTuple):
-    x: int
-    y: int = 0
-
-
-@dataclasses.dataclass
-class Box(Generic[T]):
-    items: list[T]
-
-
-@dataclasses.dataclass
-class DoneBox(Box[Done]):
-    pass
-
-
-@attrs.define
-class Private:
-    _secret: int
-    flag: bool = attrs.field(default=False, kw_only=True)
-
-
-def holder(kind: Any, **field: Any) -> Any:
-    """Return a dataclass with the one field ``x``."""
-    return dataclasses.make_dataclass("Holder", [("x", kind, dataclasses.field(**field))])
-
-
 def come_back(kind: Any, value: Any) -> Any:
     types = declare_raft_types(response=kind)
     return types.decode_response(types.encode_response(value))
-
-
-KINDS_AND_VALUES: list[tuple[Any, Any]] = [
-    (int, 1 << 70),
-    (bool, True),
-    (float, -0.0),
-    (float, math.nan),
-    (str | None, None),
-    (Decimal | str, Decimal("1.0")),
-    (Literal[1, "one"], "one"),
-    (Literal[Color.BLUE], Color.BLUE),
-    (Level, Level.LOW),
-    (Mode, Mode.FAST),
-    (Right, Right.READ | Right.WRITE),
-    (UserId | None, 5),
-    (Annotated[str, "a note"], "text"),
-    (Point, Point(1)),
-    (tuple[int, int], (1, 0)),
-    (tuple[()], ()),
-    (Sequence[int], (1, 2, 3)),
-    (Mapping[Mode, list[int]], {Mode.FAST: [1]}),
-    (dict[Literal["a b"], int], {"a b".upper().lower(): 1}),
-    (dict[bytes, int], {b"t": 1}),
-    (dict[str | None, int], {"z": 1, None: 2}),
-    (frozenset[Done], frozenset({Done(1)})),
-    (set[int], {1}),
-    (list, [(1,), "plain"]),
-    (deque[int], deque([1], 5)),
-    (Counter[str], Counter("aab")),
-    (Box[Done], Box([Done(1)])),
-    (DoneBox, DoneBox([Done(1)])),
-    (Private, Private(5, flag=True)),
-    (Put | Done | int, Done(1)),
-    (datetime.date, datetime.date(2024, 1, 1)),
-    (datetime.datetime, datetime.datetime(2024, 1, 1)),
-]
 
 
 class ExactTypeTests(SynchronousTestCase):

@@ -19,7 +19,7 @@ from twisted.web.client import ResponseFailed
 from twisted.web.server import Site
 from zope.interface.verify import verifyObject
 
-from tests.daemon.api.test_api import ApiTestCase
+from tests.kits.api import ApiTestCase
 from tests.kits.backups import POINT, Parts, real_snapshot
 from tests.kits.crashes import power_failures
 from tests.kits.log_store import result

@@ -15,10 +15,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.declared_types import KINDS_AND_VALUES, holder, record
 from tests.kits.snapshots import ignore
 from tests.storage._helpers import describe, restored, states
-from tests.test_shapes import record
-from tests.test_types import KINDS_AND_VALUES, holder
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus._encoding.typed import _slices, codec_for
 from zlayer_consensus.errors import ConversionError

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tests.daemon.api.test_api import ApiTestCase
+from tests.kits.api import ApiTestCase
 
 
 class PageTests(ApiTestCase):
