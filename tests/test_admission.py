@@ -9,14 +9,14 @@ from twisted.internet.task import Clock
 from twisted.logger import Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.turns import turn
-from zlayer_consensus.admission import Admission, Kind, RefusalLog, Turns
+from tests.kits.budget import turn
+from zlayer_consensus.admission import Admission, Kind, RefusalLog, TimeBudget
 
 
 class TurnsTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
-        self.turns = Turns(self.clock, 0.01)
+        self.budget = TimeBudget(self.clock, 0.01)
         self.done: list[str] = []
 
     def piece(self, name: str, seconds: float = 0.003) -> Callable[[], None]:
@@ -29,10 +29,10 @@ class TurnsTests(SynchronousTestCase):
     def ask(self, name: str, seconds: float = 0.003, urgent: bool = False) -> None:
         """Do a piece of work as a listener does: at once if there is time."""
         work = self.piece(name, seconds)
-        if self.turns.may_start(urgent):
+        if self.budget.may_start(urgent):
             work()
         else:
-            self.turns.later(work, urgent)
+            self.budget.later(work, urgent)
 
     def test_a_turn_is_over_after_its_budget(self) -> None:
         for number in range(100):
@@ -76,7 +76,7 @@ class TurnsTests(SynchronousTestCase):
         """One request of a caller does not wait for all requests of another."""
         for caller, count in (("a", 100), ("b", 2), ("c", 1)):
             for number in range(count):
-                self.turns.later(self.piece(f"{caller}{number}", 0.01), caller=caller)
+                self.budget.later(self.piece(f"{caller}{number}", 0.01), caller=caller)
         for _ in range(7):
             turn(self.clock)
         self.assertEqual(self.done, ["a0", "b0", "c0", "a1", "b1", "a2", "a3"])
@@ -89,18 +89,18 @@ class TurnsTests(SynchronousTestCase):
         self.assertIn("more", self.done)
 
     def test_nobody_overtakes_his_equals(self) -> None:
-        self.turns.later(self.piece("first"))
-        self.assertFalse(self.turns.may_start())
-        self.assertTrue(self.turns.may_start(urgent=True))
+        self.budget.later(self.piece("first"))
+        self.assertFalse(self.budget.may_start())
+        self.assertTrue(self.budget.may_start(urgent=True))
 
     def test_work_that_begets_work_lets_the_loop_turn(self) -> None:
         """Also when the clock stands still, as in simulations."""
 
         def again() -> None:
             self.done.append("x")
-            self.turns.later(again)
+            self.budget.later(again)
 
-        self.turns.later(again)
+        self.budget.later(again)
         for number in range(1, 4):
             turn(self.clock)
             self.assertEqual(len(self.done), number)
@@ -123,7 +123,7 @@ class Caller:
 class AdmissionTests(SynchronousTestCase):
     def setUp(self) -> None:
         places = {Kind.DATA: 3, Kind.ADMINISTRATION: 1}
-        self.admission = Admission(Turns(Clock()), places, memory=100)
+        self.admission = Admission(TimeBudget(Clock()), places, memory=100)
 
     def test_each_kind_has_its_places(self) -> None:
         self.assertEqual([self.admission.enter(Kind.DATA) for _ in range(5)], [True] * 3 + [False] * 2)
@@ -171,7 +171,7 @@ class RefusalLogTests(SynchronousTestCase):
 
 class SmallHolderTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.admission = Admission(Turns(Clock()), {}, 1 << 20)
+        self.admission = Admission(TimeBudget(Clock()), {}, 1 << 20)
         self.lost: list[int] = []
 
     def hold(self, *sizes: int) -> None:

@@ -25,7 +25,7 @@ __all__ = [
     "Holder",
     "Kind",
     "RefusalLog",
-    "Turns",
+    "TimeBudget",
     "abort_all",
 ]
 
@@ -85,7 +85,7 @@ class _Queue:
         return work
 
 
-class Turns:
+class TimeBudget:
     """Spreads work for clients and peers over the turns of the event loop.
 
     All such work shares one budget of time in each turn. What does not fit waits for a later turn, so timers,
@@ -173,14 +173,14 @@ class Holder(Protocol):
 class Admission:
     """Admits the requests of one listener.
 
-    :param turns: divides the time of the event loop. Share it with everything else that does work for clients.
+    :param budget: divides the time of the event loop. Share it with everything else that does work for clients.
     :param slots: how many requests of each kind may wait or be executed at a time. Other kinds have no limit.
     :param memory: how many bytes may be buffered for all connections together: incomplete or queued requests, and
         responses that the client has not read.
     """
 
-    def __init__(self, turns: Turns, slots: dict[Kind, int], memory: int) -> None:
-        self.turns = turns
+    def __init__(self, budget: TimeBudget, slots: dict[Kind, int], memory: int) -> None:
+        self.budget = budget
         self.memory = memory
         self.kept = 0
         """The number of bytes currently buffered."""

@@ -19,7 +19,7 @@ from tests.kits.grpc import framed, request_headers
 from zlayer_consensus.admission import Kind
 from zlayer_consensus.etcd import EtcdError
 from zlayer_consensus.etcd.grpc import Call, GrpcServer, Method
-from zlayer_consensus.web import HTTP2_PREFACE, Head, RequestRefused, Route, SiteLimits, limited_site
+from zlayer_consensus.web import HTTP2_PREFACE, Head, HttpRefusal, Route, SiteLimits, limited_site
 
 _SLOTS = 4
 
@@ -37,7 +37,7 @@ class _Host:
         return lambda: None
 
     def explain(self, error: BaseException | None, head: Head) -> EtcdError:
-        assert isinstance(error, RequestRefused), error
+        assert isinstance(error, HttpRefusal), error
         return EtcdError(503, 14, str(error))
 
 

@@ -44,7 +44,7 @@ from tests.kits.snapshots import point as snapshot_point
 from zlayer_consensus import errors, kv
 from zlayer_consensus._encoding._calls import Call, CallKind, decode_calls, encode_calls, take_frames
 from zlayer_consensus._encoding.typed import _slices
-from zlayer_consensus.admission import Turns
+from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.config._model import ConfigFileError
@@ -179,7 +179,7 @@ def _stream(data: bytes) -> None:
     call = client.call(ENVELOPE, REQUESTS["vote"], 1.0, id)
     _ = call.addErrback(lambda failure: failure.trap(ConsensusError))
     limits, clock = stream.request_frame_limits(request_limits()), Clock()
-    server = ServerStream(_Peer(), ENVELOPE, 1, limits, lambda failure, *_: _encoded(failure), clock, Turns(clock))
+    server = ServerStream(_Peer(), ENVELOPE, 1, limits, lambda failure, *_: _encoded(failure), clock, TimeBudget(clock))
     server.makeConnection(StringTransport())
     for end in (client, server):
         end.dataReceived(data)
@@ -248,7 +248,7 @@ def _http(listener: str, serve: Callable[[LimitedSite, Clock], None]) -> Callabl
     config, clock = parse(BOOTSTRAP), Clock()
 
     def check(data: bytes) -> None:
-        site = client_site(config, clock, 10, Turns(clock))
+        site = client_site(config, clock, 10, TimeBudget(clock))
         if listener == "peer":  # as raft_site, which would take longer to make its resource than a request takes
             site = limited_site(Resource(), limits=SiteLimits(body_rate=0), reactor=clock)
         serve(site, clock)

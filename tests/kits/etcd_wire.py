@@ -16,7 +16,7 @@ from twisted.web.server import Site
 
 from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
-from zlayer_consensus.admission import Turns
+from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._errors import ErrorResponses
@@ -127,11 +127,11 @@ class EtcdCase(SynchronousTestCase):
 
     def serve(self, node: ConsensusNode) -> None:
         clock, errors = self.cluster.clock, ErrorResponses(node)
-        turns = Turns(clock)
-        store = self.stores[node.node_id] = KeyValueService(node, turns)
-        site = None if self.mounted else client_site(parse(BOOTSTRAP), clock, self.connections, turns, errors)
+        budget = TimeBudget(clock)
+        store = self.stores[node.node_id] = KeyValueService(node, budget)
+        site = None if self.mounted else client_site(parse(BOOTSTRAP), clock, self.connections, budget, errors)
         components = Components(errors=errors, store=store, site=site)
-        root = client_resource(node, node.machine, clock, components, clients=self.clients, turns=turns)
+        root = client_resource(node, node.machine, clock, components, clients=self.clients, budget=budget)
         if site is None:
             host: Any = Resource()
             host.putChild(b"store", MountedResource(root, errors))

@@ -128,7 +128,7 @@ class ReadTests(ServiceTestCase):
         model = Model()
         draw = Requests(1, model)
         turns: list[Any] = []
-        self.patch(self.service._reader._turns, "later", lambda work, caller: turns.append(work))
+        self.patch(self.service._reader._budget, "later", lambda work, caller: turns.append(work))
         sliced = 0
         for _ in range(400):
             request = draw.range()

@@ -250,7 +250,7 @@ class WatchTests(ServiceTestCase):
         self.start()
         self.execute(Put(b"k"))
         turns: list[Any] = []
-        self.patch(self.service._reader._turns, "later", lambda work, caller: turns.append(work))
+        self.patch(self.service._reader._budget, "later", lambda work, caller: turns.append(work))
         steps = [lambda: turns.pop()(), lambda: self.execute(Put(b"k"))]
         for count in range(3):  # waiting for a turn, idle, woken
             for cancels in (False, True):
@@ -284,7 +284,7 @@ class WatchTests(ServiceTestCase):
         self.start()
         readings = [self.idle(Watch(b"k")) for _ in range(20)]
         turns: list[Any] = []
-        self.patch(self.service._reader._turns, "later", lambda work, caller: turns.append(work))
+        self.patch(self.service._reader._budget, "later", lambda work, caller: turns.append(work))
         self.execute(Put(b"k"))
         self.assertEqual(len(turns), 2 + 9)
         while turns:

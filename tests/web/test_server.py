@@ -28,9 +28,9 @@ from tests.kits.turns import turn
 from zlayer_consensus.admission import Kind
 from zlayer_consensus.web import (
     Head,
+    HttpRefusal,
     HttpResponse,
     LimitedSite,
-    RequestRefused,
     Route,
     SiteLimits,
     _server,
@@ -334,7 +334,7 @@ class FriendlyTests(Case):
 
     def test_refusals_in_the_form_of_the_application(self) -> None:
         def render_error(error: BaseException | None, head: Head | None) -> HttpResponse:
-            assert isinstance(error, RequestRefused) and head is not None and head.method == b"POST"
+            assert isinstance(error, HttpRefusal) and head is not None and head.method == b"POST"
             return HttpResponse(error.status, b"Content-Type: application/json\r\n", b'{"status": %d}' % error.status)
 
         self.site.render_error = render_error
@@ -580,7 +580,7 @@ class ConnectionTests(Case):
 
     def test_one_client_does_not_lock_out_another(self) -> None:
         """If its requests take all places, one that has not begun makes room for the other's."""
-        while not self.site.admission.turns.over:
+        while not self.site.admission.budget.over:
             self.clock.rightNow += 1
         crowd = [(self.wire, self.channel), *(self.connect() for _ in range(4))]
         for _, channel in crowd:

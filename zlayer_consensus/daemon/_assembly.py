@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.web.resource import Resource
 
-from ..admission import Kind, Turns
+from ..admission import Kind, TimeBudget
 from ..application import Application
 from ..kv import KeyValueMachine
 from ..network import INetwork
@@ -50,11 +50,11 @@ def build_node(
     stores: tuple[FileLogStore, FileStateMachine],
     network: INetwork,
     reactor: Any,
-    turns: Turns,
+    budget: TimeBudget,
 ) -> ConsensusNode:
     """Create a node. Nothing is opened yet.
 
-    :param turns: divides the time of the event loop among everything that clients cause.
+    :param budget: divides the time of the event loop among everything that clients cause.
     """
     machine, check = stores[1].machine, None
     if isinstance(machine, KeyValueMachine):
@@ -69,7 +69,7 @@ def build_node(
         state_machine=stores[1],
         network=network,
         clock=reactor,
-        turns=turns,
+        budget=budget,
         check_command=check,
     )
 
@@ -80,12 +80,12 @@ def initial_members(config: NodeConfig) -> list[InitialMember]:
 
 
 def client_site(
-    config: NodeConfig, reactor: Any, connections: int, turns: Turns, errors: ErrorResponses | None = None
+    config: NodeConfig, reactor: Any, connections: int, budget: TimeBudget, errors: ErrorResponses | None = None
 ) -> LimitedSite:
     """Return the site of the client listener. It responds with 503 until its resource is set.
 
     :param connections: the number of descriptors for clients.
-    :param turns: divides the time of the event loop among everything that clients cause. Peers have their own share.
+    :param budget: divides the time of the event loop among everything that clients cause. Peers have their own share.
     :param errors: counts the requests that the site refuses.
     """
     errors = errors or ErrorResponses(None)
@@ -96,7 +96,7 @@ def client_site(
         memory=max(64 << 20, 8 * config.consensus.max_proposal_bytes),
     )
     recovering = Recovering(errors)
-    site = limited_site(recovering, limits=limits, reactor=reactor, turns=turns)
+    site = limited_site(recovering, limits=limits, reactor=reactor, budget=budget)
     site.route = recovering.route
     site.render_error = errors.response
     site.refuse_http2(Recovering.WAIT.message)
@@ -110,13 +110,13 @@ def client_root(
     clients: Clients,
     reactor: Any,
     components: Components,
-    turns: Turns,
+    budget: TimeBudget,
 ) -> ClientResource:
     """Return the resource of the clients' listener, with the application's own under ``/app``.
 
     :param clients: the clients that the node knows.
     :param components: the other components that status and metrics report on.
-    :param turns: divides the time of the event loop among everything that clients cause.
+    :param budget: divides the time of the event loop among everything that clients cause.
     """
     from .api._resource import client_resource
 
@@ -132,7 +132,7 @@ def client_root(
         clients=clients,
         application=application,
         pages=application_resource(application, node, config.sources.of("node.application")),
-        turns=turns,
+        budget=budget,
     )
 
 

@@ -23,7 +23,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 
-from ..admission import Turns
+from ..admission import TimeBudget
 from ..application import Application
 from ..config import ConsensusConfig
 from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
@@ -151,17 +151,17 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._reactor = reactor
         # An embedded node leaves half of the descriptors to its host.
         limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
-        turns = self._turns = Turns(reactor)
+        budget = self._budget = TimeBudget(reactor)
         self._transport = make_transport(config, reactor, limits.peers)
         log_store, snapshots = make_stores(config, application, reactor)
         self.node: ConsensusNode[Request, Response, State] = build_node(
-            config, application, (log_store, snapshots), self._transport.network, reactor, turns
+            config, application, (log_store, snapshots), self._transport.network, reactor, budget
         )
         """The node. You can subscribe to it and wait for it before the start. The service starts and stops it."""
         self.store: KeyValueService | None = None
         """Reads, writes and watches the key-value store within this process; None with another application."""
         if isinstance(self.node.machine, KeyValueMachine):
-            self.store = KeyValueService(self.node, turns, config.consensus.effective_proposal_timeout)
+            self.store = KeyValueService(self.node, budget, config.consensus.effective_proposal_timeout)
         self.error: BaseException | None = None
         """The error that stops the service, or None."""
 
@@ -169,7 +169,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._mounted = MountedResource(Recovering(errors), errors)
         self._listener: SiteListener | None = None
         if config.client_endpoint:
-            site = client_site(config, reactor, limits.clients, turns, errors)
+            site = client_site(config, reactor, limits.clients, budget, errors)
             self._listener = SiteListener(reactor, "listen.client", config.client_endpoint, site, config.client_tls)
             if owned is not None:
                 owned.sites.append(site)
@@ -280,7 +280,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
         components = attrs.evolve(self._components, history=record_history(node, self._reactor))
         # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
-        root = client_root(node, self._application, config, clients, self._reactor, components, self._turns)
+        root = client_root(node, self._application, config, clients, self._reactor, components, self._budget)
         await node.start()
         if clients:
             clients.refresh()

@@ -10,7 +10,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from ..admission import Turns
+from ..admission import TimeBudget
 from ..errors import Overloaded
 from ..node import Applied, ConsensusNode
 from ._machine import KeyValueMachine
@@ -37,16 +37,16 @@ _Entry = tuple[Any, bytes]
 class Reader:
     """Gives access to the state of one node, in slices that share the event loop with its other work."""
 
-    def __init__(self, node: ConsensusNode, clock: IReactorTime, turns: Turns) -> None:
+    def __init__(self, node: ConsensusNode, clock: IReactorTime, budget: TimeBudget) -> None:
         self.node = node
         self.clock = clock
         self.sort_bytes = 0
         """The memory that sorted reads use at present."""
-        self._turns = turns
+        self._budget = budget
 
     def turn(self, caller: str) -> Deferred[None]:
         """Wait for a later turn of the event loop. Different callers take turns."""
-        return self._turns.wait(caller)
+        return self._budget.wait(caller)
 
 
 class RangeRead:

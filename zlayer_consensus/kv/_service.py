@@ -9,7 +9,7 @@ from typing import Any, Final
 import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
-from ..admission import Turns
+from ..admission import TimeBudget
 from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
 from ..node import Applied, ConsensusNode
 from ._commands import AsClient, decode_result, encode, frees_space
@@ -52,18 +52,20 @@ class KeyValueService:
     invalid request fails with a :exc:`~zlayer_consensus.errors.DomainError`; see :func:`validate`.
 
     :param node: a node that runs the store. It need not have started.
-    :param turns: the event loop's time budget, which large reads and watches share with the node's other clients.
+    :param budget: the event loop's time budget, which large reads and watches share with the node's other clients.
     :param timeout: the node's timeout for a proposal in seconds, which includes the check of the command's session.
     :raises TypeError: if the node runs another application.
     """
 
-    def __init__(self, node: ConsensusNode, turns: Turns | None = None, timeout: float = _DEFAULT_TIMEOUT) -> None:
+    def __init__(
+        self, node: ConsensusNode, budget: TimeBudget | None = None, timeout: float = _DEFAULT_TIMEOUT
+    ) -> None:
         if not isinstance(node.machine, KeyValueMachine):
             raise TypeError(f"the node runs {type(node.machine).__qualname__}, not the key-value store")
         self._node = node
         self._clock = node.clock
         self._timeout = timeout
-        self._reader = Reader(node, self._clock, turns or Turns(self._clock))
+        self._reader = Reader(node, self._clock, budget or TimeBudget(self._clock))
         self._watches = Watches(self._reader)
         self._has_caught_up = False
 

@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 from twisted.logger import Logger
 
-from ..admission import Turns
+from ..admission import TimeBudget
 from ..config import ConsensusConfig
 from ._events import EventLog
 from ._lifecycle import Lifecycle
@@ -43,7 +43,7 @@ class NodeContext:
     """The node's identity, settings, clocks, log and lifecycle. It gives no access to other parts.
 
     :param clock: a :class:`~._clock.NodeClock`: monotonic time, and timers that end with the node.
-    :param turns: divides work for clients among the turns of the event loop.
+    :param budget: divides work for clients among the turns of the event loop.
     :param wall_clock: seconds since 1970.
     :param events: keeps the latest lines of ``log``.
     :param check_command: see :class:`ConsensusNode`.
@@ -53,7 +53,7 @@ class NodeContext:
     lifecycle: Lifecycle
     config: ConsensusConfig
     clock: Any
-    turns: Turns
+    budget: TimeBudget
     wall_clock: Callable[[], float]
     log: Logger
     events: EventLog

@@ -20,7 +20,7 @@ from zope.interface import implementer
 
 from .._clock import monotonic
 from .._version import VERSION
-from ..admission import Turns
+from ..admission import TimeBudget
 from ..config import ConsensusConfig
 from ..errors import ConsensusError, DeadlineExceeded, NodeRemoved, NodeStopped
 from ..network import Event
@@ -96,7 +96,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :meth:`handle`.
     :param clock: the reactor, or a test clock. With a reactor, the node measures time with the system's monotonic
         clock.
-    :param turns: the event loop's time budget for reads. Share it with the sites that serve this node's clients. By
+    :param budget: the event loop's time budget for reads. Share it with the sites that serve this node's clients. By
         default the node has its own.
     :param types: the application's types; by default any plain values.
     :param application_name: the ``name`` of an :class:`~zlayer_consensus.Application`.
@@ -123,7 +123,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         state_machine: IStateMachineStore,
         network: INetwork,
         clock: IReactorTime,
-        turns: Turns | None = None,
+        budget: TimeBudget | None = None,
         types: RaftTypes[Request, Response] | None = None,
         application_name: str | None = None,
         version: int = 1,
@@ -166,7 +166,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             lifecycle=self._lifecycle,
             config=config,
             clock=self._lifecycle.clock,
-            turns=turns or Turns(clock),
+            budget=budget or TimeBudget(clock),
             wall_clock=wall_clock,
             log=log,
             events=events,

@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from ..admission import Turns
+from ..admission import TimeBudget
 from ..errors import ConsensusError, InvalidMessage, PeerUnreachable
 from ..network import (
     Envelope,
@@ -148,7 +148,7 @@ class MemoryNetwork:
         self._sockets = self._medium.sockets
         self._busy_until: dict[tuple[str, str], float] = {}
         """When each link with limited bandwidth has sent the packets in its queue."""
-        self._turns = Turns(clock)
+        self._budget = TimeBudget(clock)
 
     def endpoint(self, address: str, clock: IReactorTime | None = None, enter: Enter = _at_once) -> INetwork:
         """Return the network as seen from ``address``, always the same object until it is stopped.
@@ -417,7 +417,7 @@ class MemoryNetwork:
                 server.loseConnection()
                 return
             refuse = partial(_refuse, target)
-            stream = ServerStream(service, envelope, PROTOCOL_VERSION, _FRAME_LIMITS, refuse, self.clock, self._turns)
+            stream = ServerStream(service, envelope, PROTOCOL_VERSION, _FRAME_LIMITS, refuse, self.clock, self._budget)
             server.on_close = partial(self._connection_closed, client.address, target, envelope)
             server.write(b"101")
             server.switch_to(stream)

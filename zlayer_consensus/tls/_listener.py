@@ -16,7 +16,7 @@ from twisted.protocols.tls import BufferingTLSTransport, TLSMemoryBIOFactory
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from ..admission import Admission, Turns
+from ..admission import Admission, TimeBudget
 from ._connection import HandshakeFailed, TlsConnection
 
 _TURN_SECONDS: Final = 0.005
@@ -57,7 +57,7 @@ class TlsListener(TLSMemoryBIOFactory):
         self.refused = refused
         self.reactor = reactor
         self.stopwatch = _Stopwatch(reactor)
-        self.admission = Admission(Turns(self.stopwatch, _TURN_SECONDS), {}, _MEMORY_BYTES)
+        self.admission = Admission(TimeBudget(self.stopwatch, _TURN_SECONDS), {}, _MEMORY_BYTES)
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         """Return a protocol for a new connection, or None if the other factory refuses it."""
@@ -148,12 +148,12 @@ class _Caller(BufferingTLSTransport):
 
     def _work(self, own_turn: bool) -> None:
         """Decrypt buffered input. Established connections have priority over handshakes, and hosts take turns."""
-        turns = self.factory.admission.turns
+        budget = self.factory.admission.budget
         while len(self._input) >= (1 if self._record_left else _HEADER_BYTES):
-            if not (own_turn or turns.may_start(self._established)):
+            if not (own_turn or budget.may_start(self._established)):
                 self._queued = True
                 self.transport.pauseProducing()
-                turns.later(self._take_turn, self._established, self._host)
+                budget.later(self._take_turn, self._established, self._host)
                 return
             own_turn = False
             self._decrypt_slice()

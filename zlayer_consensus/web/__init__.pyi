@@ -10,7 +10,7 @@ from ._headers import (
     BROWSER_HEADERS as BROWSER_HEADERS,
     Head as Head,
     HttpResponse as HttpResponse,
-    RequestRefused as RequestRefused,
+    HttpRefusal as HttpRefusal,
     Response as Response,
     header_lines as header_lines,
 )

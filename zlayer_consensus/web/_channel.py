@@ -73,7 +73,7 @@ class Channel:
             self._producer.resumeProducing()
         elif self._producer is not None and not self._pull_queued:
             self._pull_queued = True
-            self.site.admission.turns.later(self._pull, caller=self.connection.network)
+            self.site.admission.budget.later(self._pull, caller=self.connection.network)
 
     def disconnected(self, reason: Failure) -> None:
         """Notify the resource that the connection has ended before the response."""

@@ -59,7 +59,7 @@ class Head(NamedTuple):
         return getattr(self.address, "host", "unknown")
 
 
-class RequestRefused(Exception):
+class HttpRefusal(Exception):
     """A request is not valid HTTP, or exceeds a limit of the site. Nothing was executed.
 
     :param status: the status of the response: 400, 408, 413, 431 or 503.

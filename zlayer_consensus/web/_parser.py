@@ -13,7 +13,7 @@ from urllib.parse import unquote_to_bytes
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
-from ._headers import Head, RequestRefused
+from ._headers import Head, HttpRefusal
 
 MAX_HEAD_BYTES: Final = 16 << 10
 """The limit for a request line and its headers together."""
@@ -38,7 +38,7 @@ _CHUNKED_HEAD: Final = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nConnec
 class RequestParser:
     """Parses a connection's requests from :attr:`buffer`. Call ``read_head`` and ``read_body`` alternately.
 
-    Both raise :exc:`RequestRefused`, after which the parser must not be used.
+    Both raise :exc:`HttpRefusal`, after which the parser must not be used.
 
     :param transport, address: for each :class:`Head`.
     """
@@ -80,9 +80,9 @@ class RequestParser:
         if size >= 4:
             return self._parse_head(self._take(size))
         if self.buffer.startswith(_TLS_HELLO):  # each side would wait for the other until the timeout
-            raise RequestRefused(400, "the client speaks TLS, and this port does not")
+            raise HttpRefusal(400, "the client speaks TLS, and this port does not")
         if len(self.buffer) >= MAX_HEAD_BYTES:
-            raise RequestRefused(431, f"the request line and the headers have more than {MAX_HEAD_BYTES} bytes")
+            raise HttpRefusal(431, f"the request line and the headers have more than {MAX_HEAD_BYTES} bytes")
         return None
 
     def read_body(self, limit: int) -> bytes | None:
@@ -97,7 +97,7 @@ class RequestParser:
         chunks = self._chunks = self._chunks or _ChunkDecoder()
         del self.buffer[: chunks.decode(self.buffer[:_SLICE_BYTES])]
         if len(chunks.body.data) > limit:
-            raise RequestRefused(413, f"the body is larger than the limit of {limit} bytes", limit=limit)
+            raise HttpRefusal(413, f"the body is larger than the limit of {limit} bytes", limit=limit)
         if not chunks.body.complete:
             return None
         self._chunks = None
@@ -111,17 +111,17 @@ class RequestParser:
     def _parse_head(self, text: bytes) -> Head:
         count = text.count(b"\n") - 2
         if count > _MAX_HEADERS:
-            raise RequestRefused(400, f"the request has more than {_MAX_HEADERS} headers")
+            raise HttpRefusal(400, f"the request has more than {_MAX_HEADERS} headers")
         fields = _HeadFields()
         parser = HttpRequestParser(fields)
         _feed(parser, text)
         method, target, headers = parser.get_method(), fields.target, fields.headers
         if len(text) > _MAX_NAME_BYTES and any(len(name) > _MAX_NAME_BYTES for name in headers):
-            raise RequestRefused(431, f"the name of a header has more than {_MAX_NAME_BYTES} bytes")
+            raise HttpRefusal(431, f"the name of a header has more than {_MAX_NAME_BYTES} bytes")
         # llhttp also accepts HTTP/0.9, HTTP/2.0 and RTSP, and does not distinguish RTSP from HTTP.
         version = text[: text.index(b"\n")].rpartition(b" ")[2]
         if version not in (b"HTTP/1.1\r", b"HTTP/1.0\r"):
-            raise RequestRefused(400, "the request is neither HTTP/1.1 nor HTTP/1.0")
+            raise HttpRefusal(400, "the request is neither HTTP/1.1 nor HTTP/1.0")
         self.version = version[:-1]
         self.keep_alive = self.version == b"HTTP/1.1" and not _asks_to_close(headers)
         self.length = self._body_length(headers)
@@ -137,7 +137,7 @@ class RequestParser:
         if b"cookie" in headers:
             parts += b"".join(headers[b"cookie"]).count(b";")
         if parts > _MAX_PARTS:
-            raise RequestRefused(400, f"the query and the cookies have more than {_MAX_PARTS} parts")
+            raise HttpRefusal(400, f"the query and the cookies have more than {_MAX_PARTS} parts")
         # The text may be kept three times: as the target, as segments, and in twisted.web's request.
         self.head_memory = 3 * len(text) + _PART_MEMORY * (count + len(segments) + parts)
         return Head(method, target, tuple(segments), headers, self._transport, self._address)
@@ -147,21 +147,21 @@ class RequestParser:
         if b"transfer-encoding" in headers:
             # A proxy might interpret any other combination differently (RFC 9112, section 6.1).
             if b",".join(headers[b"transfer-encoding"]).lower() != b"chunked" or self.version != b"HTTP/1.1":
-                raise RequestRefused(400, "the only transfer encoding is chunked, in HTTP/1.1")
+                raise HttpRefusal(400, "the only transfer encoding is chunked, in HTTP/1.1")
             return None
         if b"content-length" not in headers:
             return 0
         [digits] = headers[b"content-length"]
         if len(digits) > _MAX_LENGTH_DIGITS:
-            raise RequestRefused(400, f"the header Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
+            raise HttpRefusal(400, f"the header Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
         return int(digits)
 
     def _check_host(self, headers: dict[bytes, list[bytes]]) -> None:
         hosts = headers.get(b"host", ())
         if len(hosts) != 1 and (hosts or self.version != b"HTTP/1.0"):
-            raise RequestRefused(400, "the request must have one header Host")
+            raise HttpRefusal(400, "the request must have one header Host")
         if hosts and not _HOST.fullmatch(hosts[0]):
-            raise RequestRefused(400, "the header Host is not a host name")
+            raise HttpRefusal(400, "the header Host is not a host name")
 
 
 def _asks_to_close(headers: dict[bytes, list[bytes]]) -> bool:
@@ -176,7 +176,7 @@ def _origin_form(method: bytes, target: bytes, headers: dict[bytes, list[bytes]]
         return target
     url = _ABSOLUTE_FORM.fullmatch(target)
     if url is None:
-        raise RequestRefused(400, "the target of the request is neither a path nor an http URL")
+        raise HttpRefusal(400, "the target of the request is neither a path nor an http URL")
     host, path, query = url.groups(b"")
     headers[b"host"] = [host]
     return b"*" if method == b"OPTIONS" and not path + query else (path or b"/") + query
@@ -188,7 +188,7 @@ def _feed(parser: HttpRequestParser, data: bytes | bytearray) -> None:
     except HttpParserUpgrade:
         pass  # the resource decides whether to upgrade; until then this is an ordinary request
     except HttpParserError as error:
-        raise RequestRefused(400, f"the request is not valid HTTP: {error}") from None
+        raise HttpRefusal(400, f"the request is not valid HTTP: {error}") from None
 
 
 class _HeadFields:
@@ -241,5 +241,5 @@ class _ChunkDecoder:
         self._decoded += start - 2
         # Sizes, extensions and trailers take time, and the limit for the body does not count them.
         if self._decoded > _SLICE_BYTES + len(self.body.data) * 3 // 2:
-            raise RequestRefused(400, "the body has too many small chunks, or too long extensions or trailers")
+            raise HttpRefusal(400, "the body has too many small chunks, or too long extensions or trailers")
         return start - 2

@@ -32,10 +32,10 @@ from twisted.web.http import RESPONSES, datetimeToString
 from twisted.web.resource import IResource, Resource
 from zope.interface import implementer
 
-from ..admission import WITHOUT_SLOT, Kind, Turns
+from ..admission import WITHOUT_SLOT, Kind, TimeBudget
 from ._channel import Channel
 from ._congestion import use_bbr
-from ._headers import BROWSER_HEADERS, Head, HttpResponse, RequestRefused, Response, header_lines
+from ._headers import BROWSER_HEADERS, Head, HttpRefusal, HttpResponse, Response, header_lines
 from ._parser import MAX_HEAD_BYTES, RequestParser
 from ._site import LimitedSite, Route, SiteLimits
 
@@ -59,7 +59,7 @@ _log = Logger()
 
 
 def limited_site(
-    resource: IResource, *, limits: SiteLimits, reactor: IReactorTime, turns: Turns | None = None
+    resource: IResource, *, limits: SiteLimits, reactor: IReactorTime, budget: TimeBudget | None = None
 ) -> LimitedSite:
     """Return a site that serves ``resource`` and enforces ``limits`` while requests arrive.
 
@@ -73,9 +73,9 @@ def limited_site(
     Requests are executed for up to 10 ms per turn of the event loop; the rest wait for later turns. A connection
     executes at most one request per turn, and the next only once the client is reading the response.
 
-    :param turns: shares this time with others; by default the site has its own.
+    :param budget: shares this time with others; by default the site has its own.
     """
-    return LimitedSite(resource, limits, reactor, turns or Turns(reactor), Connection)
+    return LimitedSite(resource, limits, reactor, budget or TimeBudget(reactor), Connection)
 
 
 class State(Enum):
@@ -182,7 +182,7 @@ class Connection(Protocol):
         else:
             self.site.received += len(data)
             self._parser.buffer += data
-            has_time = self.site.admission.turns.may_start()
+            has_time = self.site.admission.budget.may_start()
             self._advance(may_parse=has_time, may_execute=has_time)
 
     def pauseProducing(self) -> None:
@@ -242,7 +242,7 @@ class Connection(Protocol):
                     self._execute()
                 else:
                     self._queue_request()
-        except RequestRefused as refusal:
+        except HttpRefusal as refusal:
             self._refuse(refusal)
         except Exception:  # a bug; work in a turn must not raise
             _log.failure("A request could not be handled; its client is disconnected")
@@ -279,7 +279,7 @@ class Connection(Protocol):
         route = self._route = self.site.route(head)
         length, limit = parser.length, route.body_limit
         if length is not None and length > limit:
-            raise RequestRefused(413, f"the body has {length} bytes, the limit is {limit}", size=length, limit=limit)
+            raise HttpRefusal(413, f"the body has {length} bytes, the limit is {limit}", size=length, limit=limit)
         self.state = State.BODY
         expects = b"expect" in head.headers and (head.header(b"expect") or b"").lower() == b"100-continue"
         if length is not None and length <= len(parser.buffer) and not expects:
@@ -305,7 +305,7 @@ class Connection(Protocol):
         if self._route.refuse is None and kind not in WITHOUT_SLOT:
             if not site.admission.enter(kind):
                 reason = "too many watches are open" if kind is Kind.WATCH else "too many requests wait"
-                raise RequestRefused(503, f"{reason} here already")
+                raise HttpRefusal(503, f"{reason} here already")
             self._slot = kind
         self.state, self._body, self._started_at = State.READY, body, self._clock.seconds()
 
@@ -318,7 +318,7 @@ class Connection(Protocol):
         # Anybody can send requests that need no slot, so a new connection may evict them while they wait.
         self.site.mark(self, busy=self._slot is not None)
         urgent = self._route.refuse is None and self._route.kind in (Kind.PROBE, Kind.ADMINISTRATION)
-        self.site.admission.turns.later(partial(self._take_turn, may_execute=True), urgent, self.network)
+        self.site.admission.budget.later(partial(self._take_turn, may_execute=True), urgent, self.network)
 
     def _take_turn(self, may_execute: bool) -> None:
         self.queued = False
@@ -488,7 +488,7 @@ class Connection(Protocol):
     def forfeit(self) -> None:
         """Free the memory, because others need it."""
         if self.state in (*_READING, State.READY) and not self._unsent:
-            self._refuse(RequestRefused(503, "there is no memory for the request now"))
+            self._refuse(HttpRefusal(503, "there is no memory for the request now"))
         else:
             self.abort()
 
@@ -512,13 +512,13 @@ class Connection(Protocol):
         elif self.state in _READING and self.queued:  # the rest of the request may be here already
             self._set_timeout(1.0)
         elif self.state is State.BODY or (self.state is State.HEAD and self._parser.buffer):
-            self._refuse(RequestRefused(408, "the request took too long to arrive"))
+            self._refuse(HttpRefusal(408, "the request took too long to arrive"))
         else:  # no response, because browsers open spare connections in advance
             self.close()
 
     # Ending
 
-    def _refuse(self, refusal: RequestRefused) -> None:
+    def _refuse(self, refusal: HttpRefusal) -> None:
         client = getattr(self.transport.getPeer(), "host", "unknown")
         text = "Refused a request from {client} with {status}: {reason}"
         self.site.refusals.log(text, client=client, status=refusal.status, reason=str(refusal))

@@ -21,8 +21,8 @@ from twisted.web.resource import IResource
 from twisted.web.server import Site
 
 from .._histogram import Histogram
-from ..admission import Admission, Kind, RefusalLog, Turns
-from ._headers import Head, HttpResponse, RequestRefused, Response, header_lines
+from ..admission import Admission, Kind, RefusalLog, TimeBudget
+from ._headers import Head, HttpRefusal, HttpResponse, Response, header_lines
 
 BATCH_LABEL: Final = "batch"
 """The label of requests with several calls. The route counts each call, so only a refused request is counted."""
@@ -117,7 +117,7 @@ class LimitedSite(Site):
         resource: IResource,
         limits: SiteLimits,
         reactor: IReactorTime,
-        turns: Turns,
+        budget: TimeBudget,
         connect: Callable[[LimitedSite, str], _Connection],
     ) -> None:
         super().__init__(resource, reactor=reactor)
@@ -125,16 +125,16 @@ class LimitedSite(Site):
         self.route: Callable[[Head], Route] = lambda _head: Route(limits.body)
         """Returns the route of each request; see :meth:`serve`."""
         self.render_error: Callable[[BaseException | None, Head | None], HttpResponse] = _plain_error
-        """Returns the response for a :exc:`RequestRefused`, or for an exception of a route or resource. It also gets
+        """Returns the response for a :exc:`HttpRefusal`, or for an exception of a route or resource. It also gets
         the head of the request, if that was parsed. By default the response is plain text."""
         self.http2: Callable[[Any], IProtocol | str] | None = None
         """Gets a connection that starts with HTTP/2's preface, and returns the protocol for the rest of it, or why the
         client is disconnected. By default the preface is an invalid request."""
         self.drain: Callable[[], Awaitable[None]] = lambda: succeed(None)
         """Sends the clients of HTTP/2 away, and waits for their calls. Call it when the site no longer listens."""
-        self.admission = Admission(turns, limits.slots(), limits.memory)
-        self.parsing = Turns(reactor, _PARSING_SECONDS)
-        """The budget for parsing when ``admission.turns`` is used up. Only the head shows if a request is urgent."""
+        self.admission = Admission(budget, limits.slots(), limits.memory)
+        self.parsing = TimeBudget(reactor, _PARSING_SECONDS)
+        """The budget for parsing when ``admission.budget`` is used up. Only the head shows if a request is urgent."""
         self.refusals = RefusalLog(_log, reactor.seconds)
         self.requests: dict[tuple[str, ...], Histogram] = {}
         """How long requests took, by label and outcome: ``ok``, ``refused`` or ``failed``."""
@@ -264,7 +264,7 @@ def _network_of(host: str) -> str:
 
 
 def _plain_error(error: BaseException | None, _head: Head | None) -> HttpResponse:
-    if not isinstance(error, RequestRefused):
+    if not isinstance(error, HttpRefusal):
         _log.failure("A request has failed; its client gets 500", Failure(error))
         return HttpResponse(500, header_lines({b"Content-Type": b"text/plain"}), b"the request has failed\n")
     headers = {b"Content-Type": b"text/plain"} | ({b"Retry-After": b"1"} if error.status == 503 else {})

@@ -22,7 +22,7 @@ from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.api import JSON, Answer, ApiTestCase
 from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.node_cluster import NodeCluster, log_lines
-from zlayer_consensus.admission import Turns
+from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
@@ -733,7 +733,7 @@ class SiteTests(SynchronousTestCase):
     def refused(self, request: bytes) -> tuple[bytes, Any]:
         """Sends bytes to the client listener's site; returns the status line and the JSON body."""
         clock = Clock()
-        site = client_site(parse(BOOTSTRAP), clock, 10, Turns(clock))
+        site = client_site(parse(BOOTSTRAP), clock, 10, TimeBudget(clock))
         site.serve(Resource(), lambda _: Route(1 << 20))
         wire = StringTransport()
         channel = site.buildProtocol(None)

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from tests.kits.etcd_wire import EtcdCase, Wire
 from zlayer_consensus import kv
 from zlayer_consensus._encoding._calls import PART, RESULT, Reply, decode_error, take_frames
-from zlayer_consensus.admission import Kind, Turns
+from zlayer_consensus.admission import Kind, TimeBudget
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv._commands import load_result
 
@@ -69,9 +69,9 @@ class CallsTests(EtcdCase):
         self.assertEqual(self.assertRaises(DomainError, kv.decode, too_many).reason, "invalid_command")
 
     def test_keepalive_does_not_wait_for_the_turns_of_other_batches(self) -> None:
-        self.patch(Turns, "may_start", lambda *_: True)
-        self.patch(Turns, "over", True)
-        self.patch(Turns, "wait", lambda *_: Deferred())
+        self.patch(TimeBudget, "may_start", lambda *_: True)
+        self.patch(TimeBudget, "over", True)
+        self.patch(TimeBudget, "wait", lambda *_: Deferred())
         self.assertEqual(codes_of(self.batch(call(COMMAND, kv.KeepAlive(1)))), [""])
 
     def test_each_call_takes_a_slot_and_is_counted(self) -> None:

@@ -18,9 +18,9 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.budget import turn
 from tests.kits.fake_node import FakeNode
-from tests.kits.turns import turn
-from zlayer_consensus.admission import Turns
+from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
@@ -44,7 +44,7 @@ class Listener:
     def __init__(self, direct: bool, clients: Clients | None = None) -> None:
         self.clock = Clock()
         self.node = FakeNode()
-        self.site = client_site(parse(BOOTSTRAP), self.clock, 100, Turns(self.clock))
+        self.site = client_site(parse(BOOTSTRAP), self.clock, 100, TimeBudget(self.clock))
         root = client_resource(
             self.node, self.node.machine, self.clock, components=Components(site=self.site), clients=clients
         )

@@ -13,7 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
-from zlayer_consensus.admission import Turns
+from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api import _history
 from zlayer_consensus.daemon.api._components import Components
@@ -73,7 +73,7 @@ class WatchTests(SynchronousTestCase):
         self.asked = 0
         self.cluster.network.watch = self._watch
         clock = self.cluster.clock
-        self.site = client_site(parse(BOOTSTRAP), clock, 100, Turns(clock))
+        self.site = client_site(parse(BOOTSTRAP), clock, 100, TimeBudget(clock))
         self.serve(Components(site=self.site))
 
     def serve(self, components: Components) -> None:

@@ -18,12 +18,12 @@ from hyperframe import frame
 from twisted.internet.defer import Deferred
 
 from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.budget import turn
 from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import GrpcClient, framed, request_headers
 from tests.kits.node_cluster import log_lines
-from tests.kits.turns import turn
 from zlayer_consensus import etcd
-from zlayer_consensus.admission import Kind, Turns
+from zlayer_consensus.admission import Kind, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api import _access
 from zlayer_consensus.errors import NodeStopped
@@ -168,7 +168,7 @@ class CallTests(Http2Case):
 
     def test_frames_wait_when_the_turn_is_used_up(self) -> None:
         self.client.takes_turns = False
-        self.assertFalse(self.site.admission.turns.over)
+        self.assertFalse(self.site.admission.budget.over)
         self.cluster.clock.rightNow += 0.02
         call = self.client.call("/t/Echo", b"later")
         self.assertEqual(self.served, [])
@@ -181,7 +181,7 @@ class CallTests(Http2Case):
         other.call("/t/Chat", end=False)
         calls = [self.client.call("/t/Wait", b"later"), self.client.call("/t/Chat", end=False)]
         self.client.takes_turns = False
-        self.assertFalse(self.site.admission.turns.over)
+        self.assertFalse(self.site.admission.budget.over)
         self.cluster.clock.rightNow += 0.02
         self.gate.callback(None)
         self.served[2].finish(9)
@@ -360,7 +360,7 @@ class SendingAwayTests(Http2Case):
         self.assertFalse(self.client.is_connected)
 
     def test_node_that_recovers_refuses_connections_without_a_response(self) -> None:
-        self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 10, Turns(self.cluster.clock))
+        self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 10, TimeBudget(self.cluster.clock))
         self.assertEqual((self.connect().is_connected, self.site.sent), (False, 0))
         self.assertEqual(self.logged("Refused the gRPC client 127.0.0.1: the node is recovering"), 1)
 

@@ -24,7 +24,7 @@ from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus._histogram import BOUNDS, Histogram
-from zlayer_consensus.admission import Turns
+from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._errors import ErrorResponses
@@ -82,7 +82,7 @@ class ClusterTests(SynchronousTestCase):
         self.cluster = DiskCluster(self, application=lambda: (KeyValueMachine(),))
         self.lead = self.cluster.bootstrap(1, 2, 3)
         self.others = [node.metrics().node_id for node in self.cluster.followers()]
-        self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.lead._node.turns)
+        self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.lead._node.budget)
         self.store = KeyValueService(self.lead)
         components = Components(site=self.site, store=self.store)
         client_resource(self.lead, self.lead.machine, self.cluster.clock, components=components).serve_at(self.site)
@@ -205,7 +205,7 @@ def families() -> list[Metric]:
     )
     machine: Any = KeyValueMachine()
     machine.syncs = times
-    site = client_site(parse(BOOTSTRAP), clock, 400, Turns(clock))
+    site = client_site(parse(BOOTSTRAP), clock, 400, TimeBudget(clock))
     site.requests["get", "ok"] = times
     backups: Any = SimpleNamespace(last=None, interval_seconds=60, problem="")
     tls: Any = SimpleNamespace(expires=datetime.now(UTC), problem="")

@@ -32,8 +32,8 @@ class OverloadTests(SynchronousTestCase):
 
         cluster.make_machine = lambda: MemStateMachine(SlowMachine())
         lead = self.lead = cluster.bootstrap(1, 2, 3)
-        turns = lead._node.turns
-        self.site = client_site(parse(BOOTSTRAP), clock, 400, turns)
+        budget = lead._node.budget
+        self.site = client_site(parse(BOOTSTRAP), clock, 400, budget)
         resource = client_resource(lead, lead.machine, clock, components=Components(site=self.site))
         resource.serve_at(self.site)
         self.wires: list[StringTransport] = []

@@ -14,10 +14,10 @@ from twisted.web.server import NOT_DONE_YET
 
 from tests.daemon.api.test_access import ALL, AccessCase, Page
 from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.budget import turn
 from tests.kits.heads import head_for
-from tests.kits.turns import turn
 from tests.web.test_server import Wire
-from zlayer_consensus.admission import ABORTS_PER_TURN, Kind, Turns
+from zlayer_consensus.admission import ABORTS_PER_TURN, Kind, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._access import Policy
 from zlayer_consensus.daemon.api._components import Components
@@ -30,7 +30,7 @@ from zlayer_consensus.web import Route
 class RouteCase(AccessCase):
     def setUp(self) -> None:
         super().setUp()
-        self.site = client_site(parse(BOOTSTRAP), self.clock, 1000, Turns(self.clock))
+        self.site = client_site(parse(BOOTSTRAP), self.clock, 1000, TimeBudget(self.clock))
         components = Components(site=self.site)
         self.resource = client_resource(
             self.node, self.node.machine, self.clock, components, clients=self.clients, pages=Page()

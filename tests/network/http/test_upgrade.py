@@ -134,7 +134,7 @@ class ListenerTests(ListenerCase):
         streams = [self.ask() for _ in range(2)]
         for _, wire in streams:
             wire.clear()
-        while not site.admission.turns.over:
+        while not site.admission.budget.over:
             self.clock.rightNow += 1.0
         for channel, _ in streams:
             channel.dataReceived(VOTE)

@@ -11,8 +11,8 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.turns import turn
-from zlayer_consensus.admission import Turns
+from tests.kits.budget import turn
+from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.errors import ClusterMismatch, InvalidMessage, NodeRemoved, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import (
     Envelope,
@@ -110,9 +110,9 @@ class StreamTestCase(SynchronousTestCase):
         )
         self.traffic = called, Traffic()
         limits = request_frame_limits(request_limits())
-        self.turns = Turns(self.clock)
+        self.budget = TimeBudget(self.clock)
         self.server = ServerStream(
-            self.node, ENVELOPE, 1, limits, self.refuse, self.clock, self.turns, traffic=self.traffic[1]
+            self.node, ENVELOPE, 1, limits, self.refuse, self.clock, self.budget, traffic=self.traffic[1]
         )
         self.here, self.there = Wire(), Wire()
         self.here.other, self.there.other = self.there, self.here
@@ -417,7 +417,7 @@ class ServerTests(StreamTestCase):
         self.here.flush()
         self.assertEqual((len(self.node.arrived), self.there.reads), (4, False))
         others: list[str] = []
-        self.turns.later(lambda: others.append("another stream"), caller="another host")
+        self.budget.later(lambda: others.append("another stream"), caller="another host")
         turn(self.clock)
         self.assertEqual((len(self.node.arrived), self.there.reads, others), (8, False, []))
         turn(self.clock)
@@ -426,7 +426,7 @@ class ServerTests(StreamTestCase):
     def test_requests_of_lost_connection_are_dropped_before_their_turn(self) -> None:
         kept: list[int] = []
         self.server.report_memory = kept.append
-        while not self.turns.over:
+        while not self.budget.over:
             self.clock.rightNow += 1.0
         call = self.call(REQUESTS["vote"])
         self.here.flush()

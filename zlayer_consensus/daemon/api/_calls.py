@@ -20,7 +20,7 @@ from ..._encoding._calls import (
     encode_error,
     encode_frame,
 )
-from ...admission import Kind, Turns
+from ...admission import Kind, TimeBudget
 from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused
 from ...kv import Client
 from ...node import Applied, ConsensusNode
@@ -70,7 +70,7 @@ class CallsApi:
         gate: Gate,
         errors: ErrorResponses,
         clock: IReactorTime,
-        turns: Turns,
+        budget: TimeBudget,
         site: LimitedSite | None,
     ) -> None:
         self._node = node
@@ -78,7 +78,7 @@ class CallsApi:
         self._streams = Streams(gate, errors, clock)
         self._errors = errors
         self._clock = clock
-        self._turns = turns
+        self._budget = budget
         self._site = site
 
     # The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write.
@@ -129,7 +129,7 @@ class CallsApi:
             # All queries that wait here continue in the same turn. Their work and their results are paced below.
             await self._node.ensure_linearizable(call.timeout_ms / 1000)
         # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
-        if (position or call.kind is not CallKind.COMMAND) and (replies.is_full or self._turns.over):
+        if (position or call.kind is not CallKind.COMMAND) and (replies.is_full or self._budget.over):
             await self._wait(client, replies)
         timeout = max(0.001, end - self._clock.seconds())
         if call.kind is CallKind.COMMAND:
@@ -145,10 +145,10 @@ class CallsApi:
 
     async def _wait(self, client: Client, replies: _Replies) -> None:
         """Wait for a turn of the event loop in which the response has room for a result."""
-        await self._turns.wait(client.name)
+        await self._budget.wait(client.name)
         while replies.is_full:
             await replies.room()
-            await self._turns.wait(client.name)
+            await self._budget.wait(client.name)
 
     def _encode_error(self, head: Head, principal: Principal, error: Exception) -> tuple[int, bytes]:
         described = self._errors.describe(error, head)

@@ -16,7 +16,7 @@ from twisted.web.server import NOT_DONE_YET
 from ... import errors
 from ...etcd import EtcdError, translate_error
 from ...node import ConsensusNode
-from ...web import Head, HttpResponse, RequestRefused, Response, header_lines
+from ...web import Head, HttpRefusal, HttpResponse, Response, header_lines
 from ._http import ApiError, is_etcd, to_json, wants_native
 
 _log = Logger()
@@ -94,7 +94,7 @@ class ErrorResponses:
 
     def describe(self, error: BaseException | None, head: Head | None) -> ApiError:
         """Count an error, log it if it is a bug, and return what the client is told."""
-        if isinstance(error, RequestRefused):
+        if isinstance(error, HttpRefusal):
             headers = {b"retry-after": b"1"} if error.status == 503 else {}
             code = _SITE_CODES.get(error.status, "invalid_http")
             error = ApiError(error.status, code, str(error), headers, **error.details)

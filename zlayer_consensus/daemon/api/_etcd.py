@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred, DeferredLock, FirstError, gatherRes
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from ...admission import Kind, Turns
+from ...admission import Kind, TimeBudget
 from ...errors import ConsensusError, DomainError, Overloaded
 from ...etcd import json, requests, responses
 from ...kv import Changes, KeyValue, KeyValueService, Range, RangeResult, Right, Watch, Watcher
@@ -35,7 +35,7 @@ _TXN: Final = Policy(None, Kind.DATA, "txn", 256 << 10, proposes_body=True, in_b
 class EtcdApi:
     """Serves ``/v3`` for one node.
 
-    :param turns: the event loop's time budget for clients.
+    :param budget: the event loop's time budget for clients.
     """
 
     def __init__(
@@ -45,14 +45,14 @@ class EtcdApi:
         gate: Gate,
         errors: ErrorResponses,
         clock: IReactorTime,
-        turns: Turns,
+        budget: TimeBudget,
         responder: responses.Responder,
     ) -> None:
         self._node = node
         self._store = store
         self._gate = gate
         self._errors = errors
-        self._turns = turns
+        self._budget = budget
         self._responder = responder
         self._streams = Streams(gate, errors, clock)
 
@@ -160,7 +160,7 @@ class EtcdApi:
             part = next(parts)
             for following in parts:
                 await stream.write(json.encode_part(part, "leases", is_first=not stream.started, is_last=False))
-                await self._turns.wait(principal.client.name)
+                await self._budget.wait(principal.client.name)
                 part = following
             return json.encode_part(part, "leases", is_first=not stream.started, is_last=True)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from ...admission import Turns
+from ...admission import TimeBudget
 from ...etcd import EtcdError
 from ...etcd.responses import Responder
 from ...kv import KeyValueService
@@ -30,14 +30,14 @@ class GrpcHost:
     _errors: ErrorResponses
     _max_proposal_bytes: int
 
-    def load(self, store: KeyValueService, responder: Responder, turns: Turns) -> Callable[[LimitedSite], object]:
+    def load(self, store: KeyValueService, responder: Responder, budget: TimeBudget) -> Callable[[LimitedSite], object]:
         """Import gRPC, and return a function that makes a site serve it, or refuse it if the extra is missing."""
         try:
             from ...etcd import grpc
         except ImportError as error:
             reason = f"install this package with its extra grpc, and restart the node ({error})"
             return lambda site: site.refuse_http2(reason)
-        methods = grpc.Services(store, responder, turns, self._gate.check_password).methods()
+        methods = grpc.Services(store, responder, budget, self._gate.check_password).methods()
         return lambda site: grpc.GrpcServer(site, self, methods)
 
     def not_ready(self) -> str:

@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.web.resource import IResource, Resource
 
-from ...admission import Kind, Turns
+from ...admission import Kind, TimeBudget
 from ...application import Application
 from ...config import ConsensusConfig
 from ...etcd.responses import Responder
@@ -56,7 +56,7 @@ def client_resource(
     clients: Clients | None = None,
     application: Application | None = None,
     pages: IResource | None = None,
-    turns: Turns | None = None,
+    budget: TimeBudget | None = None,
 ) -> ClientResource:
     """Return the resource of the client listener; see "HTTP interface" in the documentation.
 
@@ -70,7 +70,7 @@ def client_resource(
     :param clients: the clients that the node knows; None if everybody may do anything.
     :param application: what the node runs, for the calls of clients. The key-value store does not need it.
     :param pages: the application's own resource, for ``/app``.
-    :param turns: the event loop's time budget for the node's clients; by default the resource has its own.
+    :param budget: the event loop's time budget for the node's clients; by default the resource has its own.
     """
     # Klein imports the reactor, and a program that only imports this package may not have installed its own yet.
     from ._router import Router
@@ -81,23 +81,23 @@ def client_resource(
     components = components or Components()
     errors = components.errors or ErrorResponses(node)
     clients = Clients() if clients is None else clients
-    gate, turns = Gate(node, clients, allowed_hosts, clock), turns or Turns(clock)
+    gate, budget = Gate(node, clients, allowed_hosts, clock), budget or TimeBudget(clock)
     router, store = Router(errors), components.store
     handler: CallHandler | None = None
     if isinstance(machine, KeyValueMachine):
-        store = store or KeyValueService(node, turns)
+        store = store or KeyValueService(node, budget)
         handler = KeyValueCalls(store)
         router.add(KeyValueApi(store))
         responder = Responder(node, components.certificates.keys())
-        router.add(EtcdApi(node, store, gate, errors, clock, turns, responder))
-        serve_grpc = GrpcHost(node, router, gate, errors, max_proposal_bytes).load(store, responder, turns)
+        router.add(EtcdApi(node, store, gate, errors, clock, budget, responder))
+        serve_grpc = GrpcHost(node, router, gate, errors, max_proposal_bytes).load(store, responder, budget)
     else:
         for api in (KeyValueApi, EtcdApi):
             router.refuse(api, _NO_STORE)
         serve_grpc = partial(LimitedSite.refuse_http2, reason=_NO_STORE)
         handler = None if application is None else ApplicationCalls(node, application)
     if handler is not None:
-        router.add(CallsApi(node, handler, gate, errors, clock, turns, components.site))
+        router.add(CallsApi(node, handler, gate, errors, clock, budget, components.site))
     components = attrs.evolve(components, errors=errors, store=store)
     admin = AdminApi(node, components, clients)
     router.add(admin)

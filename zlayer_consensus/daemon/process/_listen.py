@@ -28,7 +28,7 @@ from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
 
 from ..._clock import monotonic
-from ...admission import ABORTS_PER_TURN, Turns
+from ...admission import ABORTS_PER_TURN, TimeBudget
 from ...errors import AddressInUse, StorageError
 from ...storage import RealFileSystem
 from ...storage.log.recovery import Layout
@@ -115,10 +115,10 @@ def listen(reactor: Any, description: str, factory: IProtocolFactory) -> Deferre
     """
     sockets = _Sockets(reactor, use_umask=not _NAMES_A_MODE.search(description))
     listening: Deferred[IListeningPort] = serverFromString(sockets, description).listen(factory)
-    return listening.addCallback(_pace_closing, Turns(monotonic(reactor), _CLOSING_SECONDS))
+    return listening.addCallback(_pace_closing, TimeBudget(monotonic(reactor), _CLOSING_SECONDS))
 
 
-def _pace_closing(port: Any, turns: Turns) -> IListeningPort:
+def _pace_closing(port: Any, budget: TimeBudget) -> IListeningPort:
     """Spread the handling of connections closed by their clients over several turns of the event loop.
 
     Closing one takes 0.15 ms with TLS. A client can close thousands at once, and the reactor handles all pending events
@@ -129,10 +129,10 @@ def _pace_closing(port: Any, turns: Turns) -> IListeningPort:
         def doRead(self) -> Exception | None:
             """Read data. At the end of the input, return the reason only if this turn has time left."""
             reason: Exception | None = super().doRead()
-            if reason is None or turns.may_start():
+            if reason is None or budget.may_start():
                 return reason
             self.stopReading()
-            turns.later(partial(self._input_ended, reason))
+            budget.later(partial(self._input_ended, reason))
             return None
 
         def _input_ended(self, reason: Exception) -> None:

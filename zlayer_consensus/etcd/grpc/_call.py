@@ -225,9 +225,9 @@ class Call:
 
     async def _take_turn(self, now: bool = False) -> None:
         """Wait for a later turn if this one is used up, unless ``now``. Then check that the call may go on."""
-        if not now and self._admission.turns.over:
+        if not now and self._admission.budget.over:
             self._account()
-            await self._admission.turns.wait(self._connection.network)
+            await self._admission.budget.wait(self._connection.network)
         if self.principal.is_revoked:
             self.revoke()
         if self._connection.closed:
@@ -243,7 +243,7 @@ class Call:
     def _after(self, seconds: float, work: Callable[[], None]) -> IDelayedCall:
         """Start a timer whose work waits for a turn, since a client can let thousands of them end at once."""
         timer: IDelayedCall = self._clock.callLater(
-            seconds, self._admission.turns.later, work, caller=self._connection.network
+            seconds, self._admission.budget.later, work, caller=self._connection.network
         )
         return timer
 
@@ -304,7 +304,7 @@ class Call:
         self._deadline = self._arrival = None  # they refer to this call
         if self.task is not None:
             # Later, because a coroutine cannot be cancelled while it runs, and thousands may end at once.
-            self._admission.turns.later(self.task.cancel, caller=self._connection.network)
+            self._admission.budget.later(self.task.cancel, caller=self._connection.network)
 
 
 def _cancel(timer: IDelayedCall | None) -> None:

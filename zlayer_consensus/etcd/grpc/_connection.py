@@ -108,7 +108,7 @@ class Http2Connection(protocol.Protocol):
         """Whether nothing more can be sent. The calls are cancelled within the next turns."""
         self._link = link
         self._on_request = on_request
-        self._turns = self.site.admission.turns
+        self._budget = self.site.admission.budget
         self._clock = self.site.reactor
         self._h2 = _H2(_CONFIG)
         self._h2.local_settings = Settings(client=False, initial_values=_SETTINGS)
@@ -147,7 +147,7 @@ class Http2Connection(protocol.Protocol):
         """Process frames, now or in a later turn of the event loop."""
         self._input += data
         if not self._queued:
-            self._work(self._turns.may_start())
+            self._work(self._budget.may_start())
         self._account()
 
     def pauseProducing(self) -> None:
@@ -176,13 +176,13 @@ class Http2Connection(protocol.Protocol):
         if self._linger is not None and self._linger.active():
             self._linger.cancel()
         if self.calls:
-            self._turns.later(self._cancel_all, caller=self.network)
+            self._budget.later(self._cancel_all, caller=self.network)
 
     def _cancel_all(self) -> None:
         for stream_id in list(self.calls):
             self._cancel(stream_id)
-            if self._turns.over:
-                self._turns.later(self._cancel_all, caller=self.network)
+            if self._budget.over:
+                self._budget.later(self._cancel_all, caller=self.network)
                 return
 
     # Receiving
@@ -199,12 +199,12 @@ class Http2Connection(protocol.Protocol):
             while size := self._next_frame():
                 if not has_time:
                     self._queued = True
-                    self._turns.later(self._take_turn, caller=self.network)
+                    self._budget.later(self._take_turn, caller=self.network)
                     break
                 frame = self._input[:size]
                 del self._input[:size]
                 self._receive(frame)
-                has_time = not self._turns.over
+                has_time = not self._budget.over
             self._flush()
             self._wake_senders()
         except ProtocolError as error:
@@ -330,10 +330,10 @@ class Http2Connection(protocol.Protocol):
         """Send a call's status when the event loop has time for it. Thousands of calls may fail at once."""
         if self.closed or stream_id not in self.calls:
             return
-        if has_time or not self._turns.over:
+        if has_time or not self._budget.over:
             self.send_status(stream_id, code, message)
         else:
-            self._turns.later(partial(self.end_call, stream_id, code, message, True), caller=self.network)
+            self._budget.later(partial(self.end_call, stream_id, code, message, True), caller=self.network)
 
     def send_status(self, stream_id: int, code: int, message: str) -> None:
         """End an open stream with a status of gRPC."""

@@ -9,7 +9,7 @@ from typing import Any, Final, get_type_hints
 import attrs
 from msgspec import Struct
 
-from ...admission import Turns
+from ...admission import TimeBudget
 from ...kv import KeyValueService, Range, RangeResult
 from .. import requests, responses
 from .._errors import Code
@@ -59,7 +59,7 @@ class Services:
 
     _store: KeyValueService
     _responder: responses.Responder
-    _turns: Turns
+    _budget: TimeBudget
     _check_password: Callable[[Any, str, str], None]
 
     def methods(self) -> dict[bytes, Method]:
@@ -108,7 +108,7 @@ class Services:
         return Method(serve, like)
 
     def _stream(self, like: str, kind: type[WatchStream | KeepAliveStream]) -> Method:
-        return Method(lambda call: kind(call, self._store, self._responder, self._turns).serve(), like, endless=True)
+        return Method(lambda call: kind(call, self._store, self._responder, self._budget).serve(), like, endless=True)
 
     async def _range(self, call: Call) -> bytes | None:
         """Serve ``Range``. A message starts with its length, so a large range is read twice: first only to measure."""
@@ -148,7 +148,7 @@ class Services:
         parts = []
         for part in responses.of_leases(self._responder.header(revision), ids):
             parts.append(encode(responses.LeaseLeasesResponse, part))
-            await self._turns.wait(call.client.name)
+            await self._budget.wait(call.client.name)
         return b"".join(parts)
 
     async def _members(self, call: Call) -> bytes:

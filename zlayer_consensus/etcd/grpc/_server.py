@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 
 from ...admission import Kind
 from ...errors import DomainError
-from ...web import Connection, Head, LimitedSite, RequestRefused, Route
+from ...web import Connection, Head, HttpRefusal, LimitedSite, Route
 from .._errors import Code, EtcdError
 from ._call import Call, GrpcError, Method, Principal
 from ._connection import Http2Connection
@@ -109,7 +109,7 @@ class GrpcServer:
         if not self._site.admission.enter(route.kind):
             reason = "too many watches are open here already" if method.endless else "too many calls wait here already"
             self._site.refusals.log("Refused a gRPC call of {client}: {reason}", client=head.caller, reason=reason)
-            self._host.explain(RequestRefused(503, reason), head)  # so that the status reports the overload
+            self._host.explain(HttpRefusal(503, reason), head)  # so that the status reports the overload
             connection.refuse(stream_id)
             return
         call = Call(connection, stream_id, head, principal, route)
@@ -152,7 +152,7 @@ class GrpcServer:
             text = "Sending the gRPC clients on {count} connections to other nodes: {reason}"
             _log.info(text, count=len(self._connections), reason=reason)
         for connection in self._connections:
-            self._site.admission.turns.later(partial(self._go_away, connection, reason), urgent=True)
+            self._site.admission.budget.later(partial(self._go_away, connection, reason), urgent=True)
         self._sent_away |= self._connections
         self._connections.clear()
 
@@ -160,7 +160,7 @@ class GrpcServer:
         connection.go_away(reason)
         for call in connection.calls.values():
             if call.endless:
-                self._site.admission.turns.later(partial(_interrupt, call.finish, reason), caller=connection.network)
+                self._site.admission.budget.later(partial(_interrupt, call.finish, reason), caller=connection.network)
 
     async def _drain(self) -> None:
         self._send_away(_STOPPING)

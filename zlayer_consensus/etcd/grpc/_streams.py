@@ -11,7 +11,7 @@ from msgspec import Struct
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock, DeferredSemaphore
 from twisted.python.failure import Failure
 
-from ...admission import Turns
+from ...admission import TimeBudget
 from ...errors import DomainError, RequestRefused
 from ...kv import Changes, KeepAlive, KeyValueService, Watcher
 from ..requests import EmptyRequest, LeaseKeepAliveRequest, WatchCreateRequest
@@ -44,11 +44,11 @@ class WatchRequest(Struct):
 class _Stream:
     """A call that is served by several tasks. It ends when all of them have ended, or when one fails."""
 
-    def __init__(self, call: Call, store: KeyValueService, responder: Responder, turns: Turns) -> None:
+    def __init__(self, call: Call, store: KeyValueService, responder: Responder, budget: TimeBudget) -> None:
         self._call = call
         self._store = store
         self._responder = responder
-        self._turns = turns
+        self._budget = budget
         self._lock = DeferredLock()
         """Is held by the task that sends."""
         self._tasks: set[Deferred[None]] = set()
@@ -84,7 +84,7 @@ class _Stream:
         and a long queue of tasks would overflow the stack.
         """
         async with self._lock:
-            await self._turns.wait(self._call.client.name)
+            await self._budget.wait(self._call.client.name)
             yield
 
 
@@ -111,8 +111,8 @@ class KeepAliveStream(_Stream):
 class WatchStream(_Stream):
     """Serves one call of ``Watch``. Its requests are handled one after the other."""
 
-    def __init__(self, call: Call, store: KeyValueService, responder: Responder, turns: Turns) -> None:
-        super().__init__(call, store, responder, turns)
+    def __init__(self, call: Call, store: KeyValueService, responder: Responder, budget: TimeBudget) -> None:
+        super().__init__(call, store, responder, budget)
         self._watchers: dict[int, Watcher] = {}
         self._ids = count()
 

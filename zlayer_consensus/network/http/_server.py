@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 from twisted.web.server import NOT_DONE_YET
 
-from ...admission import RefusalLog, Turns
+from ...admission import RefusalLog, TimeBudget
 from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
 from ...raft import VoteRequest
 from ...tls import certified_name
@@ -70,7 +70,7 @@ class RpcServer:
 
     :param service: the node.
     :param clock: limits the rate of log lines.
-    :param turns: divides the time of the event loop among all streams.
+    :param budget: divides the time of the event loop among all streams.
     :param traffic: counts the bytes of requests and replies.
     :param on_disconnect: called with a caller whose last connection has closed, before the node is told.
     """
@@ -79,7 +79,7 @@ class RpcServer:
         self,
         service: IRaftService,
         clock: IReactorTime,
-        turns: Turns,
+        budget: TimeBudget,
         traffic: Traffic | None = None,
         on_disconnect: Callable[[Envelope], object] | None = None,
     ) -> None:
@@ -87,7 +87,7 @@ class RpcServer:
         self._traffic = traffic or Traffic()
         self._service = service
         self._clock = clock
-        self._turns = turns
+        self._budget = budget
         self._limits = request_limits()
         self._frames = request_frame_limits(self._limits)
         self._refusals = RefusalLog(_log, clock.seconds)
@@ -157,7 +157,7 @@ class RpcServer:
 
         host = head.caller
         ends = self._service, caller, version, self._frames, refuse
-        stream = ServerStream(*ends, self._clock, self._turns, host, self._traffic)
+        stream = ServerStream(*ends, self._clock, self._budget, host, self._traffic)
         self._track(channel, caller)
         switch_to_stream(channel, version, stream)
         return NOT_DONE_YET

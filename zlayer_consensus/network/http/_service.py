@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.resource import Resource
 
-from ...admission import Turns
+from ...admission import TimeBudget
 from ...web import LimitedSite, SiteLimits, limited_site
 from ..interfaces import Envelope, IRaftService
 from ..stream._frames import Traffic
@@ -22,7 +22,7 @@ def raft_service_resource(
     service: IRaftService,
     *,
     clock: IReactorTime | None = None,
-    turns: Turns | None = None,
+    budget: TimeBudget | None = None,
     traffic: Traffic | None = None,
     on_disconnect: Callable[[Envelope], object] | None = None,
 ) -> RpcResource:
@@ -40,7 +40,7 @@ def raft_service_resource(
 
     :param service: the node.
     :param clock: limits the rate of log lines; the default is the reactor.
-    :param turns: divides the time of the event loop among all streams; by default they have their own share.
+    :param budget: divides the time of the event loop among all streams; by default they have their own share.
     :param traffic: counts the bytes of requests and replies.
     :param on_disconnect: called with a caller whose last connection has closed, before the node is told.
     """
@@ -51,7 +51,7 @@ def raft_service_resource(
         from twisted.internet import reactor
 
         clock = IReactorTime(reactor)
-    return RpcResource(RpcServer(service, clock, turns or Turns(clock), traffic, on_disconnect))
+    return RpcResource(RpcServer(service, clock, budget or TimeBudget(clock), traffic, on_disconnect))
 
 
 def raft_site(
@@ -74,8 +74,8 @@ def raft_site(
     root = Resource()
     site = limited_site(root, limits=SiteLimits(body_rate=0, connections=connections, clients="peers"), reactor=reactor)
     site.bbr = wan
-    turns = site.admission.turns
-    raft = raft_service_resource(service, clock=reactor, turns=turns, traffic=traffic, on_disconnect=on_disconnect)
+    budget = site.admission.budget
+    raft = raft_service_resource(service, clock=reactor, budget=budget, traffic=traffic, on_disconnect=on_disconnect)
     root.putChild(b"raft", raft)
     site.serve(root, raft.route)
     return site

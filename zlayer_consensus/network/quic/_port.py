@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import DatagramProtocol
 
-from ...admission import Turns
+from ...admission import TimeBudget
 from ._aioquic import ID_BYTES
 
 Address = tuple[str, int]
@@ -53,7 +53,7 @@ class Port(DatagramProtocol):
         self.connections: dict[bytes, Receiver] = {}
         """By connection id. Each connection has several."""
         self._unknown = unknown
-        self._turns = Turns(clock, _TURN_SECONDS)
+        self._budget = TimeBudget(clock, _TURN_SECONDS)
         self._socket = reactor.listenUDP(address[1], self, interface=address[0])
         self._throughput = self._socket.maxThroughput
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
@@ -62,10 +62,10 @@ class Port(DatagramProtocol):
 
     def datagramReceived(self, datagram: bytes, addr: Address) -> None:
         """Route a datagram."""
-        if self._turns.over and self._socket.maxThroughput > 0:
+        if self._budget.over and self._socket.maxThroughput > 0:
             # Twisted reads until it has this many bytes, which is forever if the datagrams are empty.
             self._socket.maxThroughput = 0
-            self._turns.later(self._read_again)
+            self._budget.later(self._read_again)
         try:
             header = pull_quic_header(Buffer(data=datagram), host_cid_length=ID_BYTES)
         except ValueError:

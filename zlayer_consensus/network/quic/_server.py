@@ -18,7 +18,7 @@ from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
 from ..._clock import monotonic
-from ...admission import RefusalLog, Turns
+from ...admission import RefusalLog, TimeBudget
 from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
 from ...raft import VoteRequest
 from .._codec import SUPPORTED_VERSIONS
@@ -74,7 +74,7 @@ class QuicListener:
         self._clock = monotonic(IReactorTime(reactor))
         self._tls = tls
         self._traffic = traffic
-        self._turns = Turns(self._clock)
+        self._budget = TimeBudget(self._clock)
         self._limits = request_frame_limits(request_limits())
         self._refusals = RefusalLog(_log, self._clock.seconds)
         self._tokens = QuicRetryTokenHandler()
@@ -162,7 +162,7 @@ class QuicListener:
         host = self._unfinished.pop(connection)
         self._callers[connection] = caller
         ends = self._service, caller, version, self._limits, partial(self._failed, host)
-        connection.attach(ServerStream(*ends, self._clock, self._turns, host, self._traffic))
+        connection.attach(ServerStream(*ends, self._clock, self._budget, host, self._traffic))
 
     def _ended(self, connection: Connection, reason: str) -> None:
         self._callers.pop(connection, None)

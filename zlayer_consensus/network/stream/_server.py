@@ -11,7 +11,7 @@ from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from ...admission import Turns
+from ...admission import TimeBudget
 from ...errors import ConsensusError, InvalidMessage
 from .._codec import decode_request, encode_reply
 from .._endpoints import ENDPOINTS
@@ -56,7 +56,7 @@ class ServerStream(Protocol):
     :param refuse: logs an error of a request if necessary, and returns the status and body of the response. Its
         arguments are the failure, the name of the RPC, and the request's body if there is one.
     :param clock: for the idle timeout.
-    :param turns: divides the time of the event loop among all streams.
+    :param budget: divides the time of the event loop among all streams.
     :param host: the caller's host. Streams with the same certificate, or else from the same host, share one queue for
         turns.
     :param traffic: counts the bytes.
@@ -70,7 +70,7 @@ class ServerStream(Protocol):
         limits: Limits,
         refuse: Callable[[Failure, str, bytes | None], tuple[int, bytes]],
         clock: IReactorTime,
-        turns: Turns,
+        budget: TimeBudget,
         host: str = "",
         traffic: Traffic | None = None,
     ) -> None:
@@ -84,7 +84,7 @@ class ServerStream(Protocol):
         self._version = version
         self._refuse = refuse
         self._clock = clock
-        self._turns = turns
+        self._budget = budget
         self._queue_key = caller.sender_name or host
         self._reader = FrameReader(limits, self._admit_frame)
         self._wire: Any = None
@@ -129,7 +129,7 @@ class ServerStream(Protocol):
         self._traffic.received[self._caller.sender_id] += len(data)
         self._reader.feed(data)
         if not self._queued:
-            if self._turns.may_start():
+            if self._budget.may_start():
                 self._work()
             else:
                 self._wait_for_turn()
@@ -137,7 +137,7 @@ class ServerStream(Protocol):
     def _wait_for_turn(self) -> None:
         """Defer the remaining frames to a later turn."""
         self._queued = True
-        self._turns.later(self._work, caller=self._queue_key)
+        self._budget.later(self._work, caller=self._queue_key)
         self._update_reading()
         self._report_memory()
 
@@ -153,7 +153,7 @@ class ServerStream(Protocol):
                 else:
                     self._request(rpc, number, body)
                 handled += 1
-                if handled % _FRAMES_AT_ONCE == 0 and not self._turns.may_start():
+                if handled % _FRAMES_AT_ONCE == 0 and not self._budget.may_start():
                     self._wait_for_turn()
                     return
         except BadFrame as error:

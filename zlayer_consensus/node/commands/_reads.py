@@ -59,7 +59,7 @@ class Reads(Part):
         applier: Applier,
     ) -> None:
         super().__init__(node)
-        self._turns = node.turns
+        self._budget = node.budget
         self._core = core
         self._driver = driver
         self._state = state
@@ -152,11 +152,11 @@ class Reads(Part):
 
     def _execute(self, batch: list[Read], index: int) -> None:
         for done, read in enumerate(batch):
-            if self._turns.over:
+            if self._budget.over:
                 # Still linearizable: the state can only be newer when the rest is read.
                 rest: Deferred[int] = Deferred()
                 self._waiting[rest] = batch[done:]
-                self._turns.later(partial(self._ready, index, rest))
+                self._budget.later(partial(self._ready, index, rest))
                 return
             self.count -= 1
             if read.called:
