@@ -45,13 +45,20 @@ class RaftTypes(Generic[Request, Response]):
     """
 
     def __init__(
-        self, request: object, response: object, client_commands: object, queries: object, configure: Configure | None
+        self,
+        request: object,
+        response: object,
+        client_commands: object,
+        queries: object,
+        max_values: int,
+        configure: Configure | None,
     ) -> None:
         self.request = request
         self.response = response
         self.client_commands = client_commands
         self.client_queries = queries
         self._configure = configure
+        self._max_values = max_values
         self._result_codecs: dict[object, Codec] = {}
         self.request_codec = request_codec = self._input_codec(request, "request")
         self.response_codec = response_codec = self._output_codec(response, "response")
@@ -74,7 +81,7 @@ class RaftTypes(Generic[Request, Response]):
 
     def _input_codec(self, kind: object, what: str) -> Codec:
         # A request, or its response, is decoded in one turn of the event loop.
-        return codec_for(kind, what, max_items=MANY_ITEMS, max_depth=MAX_REQUEST_DEPTH, configure=self._configure)
+        return codec_for(kind, what, max_items=self._max_values, max_depth=MAX_REQUEST_DEPTH, configure=self._configure)
 
     def _output_codec(self, kind: object, what: str) -> Codec:
         # The caller may get the result itself, others a decoded copy: the order of keys must be the same.
@@ -115,6 +122,7 @@ def declare_raft_types(
     *,
     client_commands: TypeForm[Any] | None = None,
     client_queries: TypeForm[Query[Any]] | None = None,
+    max_values: int = MANY_ITEMS,
     configure: Configure | None = None,
 ) -> RaftTypes[Request, Response]:
     """Declare the types of an application's requests and responses.
@@ -150,9 +158,11 @@ def declare_raft_types(
         none. An exception in ``apply`` stops every member, unless exceptions are results.
     :param client_queries: the queries that clients may send: a :class:`Query` class or a union of them; by default
         none. Changing either of the two needs no new version.
+    :param max_values: a lower limit on the values in a request or query. Converting 65,536 blocks a node for about
+        0.1 s. It also applies to entries in the log, so never reduce it for an existing cluster.
     :param configure: called with each ``cattrs.Converter``, to register hooks that convert further types to plain
         values and back. Changes of such a type or of its hooks are not detected.
     :raises TypeError: if a type cannot be converted; the text names the field. Also if ``client_commands`` or
         ``client_queries`` has other types than these.
     """
-    return RaftTypes(request, response, client_commands, client_queries, configure)
+    return RaftTypes(request, response, client_commands, client_queries, min(max_values, MANY_ITEMS), configure)

@@ -15,7 +15,6 @@ from typing import Any, Final
 
 import attrs
 
-from .._encoding._cbor import CborError, check_count
 from ..errors import ConversionError, DomainError
 from ..types import RaftTypes, declare_raft_types
 from ._model import (
@@ -49,8 +48,8 @@ PUT, DELETE, RANGE, TXN, COMPACT, LEASE, HISTORY = 1, 2, 3, 4, 5, 6, 7
 _GET: Final = b"\0"
 _COMPACT_PUT: Final = 1
 _DECLARED: Final = 2
-_MAX_ITEMS: Final = 32 * MAX_TXN_TOTAL
-"""More CBOR items than a valid command has. Converting all that a request may have would block the event loop."""
+_MAX_VALUES: Final = 32 * MAX_TXN_TOTAL
+"""More values than a valid command has. Converting all that a request may have would block the event loop."""
 _PUT_HEAD: Final = struct.Struct("<BxH")
 """The form and the length of the key. They are followed by the key and the value."""
 
@@ -68,7 +67,7 @@ class AsClient:
 
 @cache
 def _declared() -> RaftTypes[Any, Any]:
-    return declare_raft_types(request=Command | AsClient)
+    return declare_raft_types(request=Command | AsClient, max_values=_MAX_VALUES)
 
 
 def frees_space(command: Command) -> bool:
@@ -122,8 +121,7 @@ def _parse(data: bytes) -> Command | AsClient | None:
         end = _PUT_HEAD.size + _PUT_HEAD.unpack_from(data)[1]
         return Put(data[_PUT_HEAD.size : end], data[end:]) if end <= len(data) else None
     if form == _DECLARED:
-        with suppress(ConversionError, CborError):
-            check_count(data[1:], _MAX_ITEMS)
+        with suppress(ConversionError):
             command: Command | AsClient = _declared().decode_request(data[1:])
             return command
     return None
