@@ -10,7 +10,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint format docs unit pythons trial test test-slow simulate soak fuzz acceptance mutants compat bench demo cluster clean
+.PHONY: help venv lint format docs unit coverage pythons trial test test-slow simulate soak fuzz acceptance mutants compat bench demo cluster clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
@@ -47,21 +47,20 @@ PYTEST := $(BIN)/python -m pytest --quiet --no-header --numprocesses auto --dist
 unit: venv ## Run the tests of `make test` alone, on all cores: make unit TESTS=tests/cli
 	@$(PYTEST) -m "not slow" $(TESTS)
 
+coverage: venv ## Report which branches the tests of `make test` never take: make coverage TESTS=tests/raft
+	@$(PYTEST) -m "not slow" --cov --cov-report=term-missing:skip-covered $(TESTS)
+
 test-slow: venv ## Run the other tests: the slow ones, and those that need root, Linux, a browser or a system package
 	@$(PYTEST) -m slow $(TESTS)
 
-# Each gets an environment of its own. They are found on PATH and among those of pyenv. Tests
-# that fail run once more: those that depend on the version fail again, and those that the busy machine has delayed pass.
+# Each gets an environment of its own. They are found on PATH and among those of pyenv.
 pythons: ## Run the tests of `make test` with each other Python that setup.cfg names
 	@for version in $$(sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg); do \
 	    $(PYTHON) -c "import sys; sys.exit('%d.%d' % sys.version_info[:2] == '$$version')" || continue; \
 	    python=$$(for each in python$$version ~/.pyenv/versions/$$version.*/bin/python; do \
 	        $$each -c 'import sys; print(sys.executable)' 2>/dev/null && break; done) || continue; \
 	    echo "With $$python:"; \
-	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version unit || { \
-	        echo "Once more, one by one, those that have failed:"; \
-	        $(VENV)-$$version/bin/python -m pytest --quiet --no-header --last-failed --last-failed-no-failures none \
-	            -m "not slow" $(TESTS) || exit 1; }; \
+	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version unit || exit 1; \
 	done
 
 # CI makes Hypothesis take the profile that pyproject.toml names.
@@ -127,7 +126,7 @@ cluster: venv ## Start a cluster on this machine and keep it running
 	@$(BIN)/python -m zlayer_consensus.demo.cluster
 
 clean: ## Remove what the targets made
-	rm -rf $(VENV) $(VENV)-* build dist *.egg-info docs/_build _trial_temp* .hypothesis
+	rm -rf $(VENV) $(VENV)-* build dist *.egg-info docs/_build _trial_temp* .hypothesis .coverage
 	rm -rf .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 	rm -f twisted/plugins/dropin.cache
