@@ -70,8 +70,15 @@ zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "counter4",
 
 
 def blocks(page: str) -> Iterator[tuple[str, str]]:
-    """Yield the language of each shell block, ``sh`` or ``console``, and its text."""
-    text = PAGES[page].read_text(encoding="utf-8")
+    """Yield the language of each shell block, ``sh`` or ``console``, and its text.
+
+    :param page: the name of a page. ``NAME before LABEL`` and ``NAME from LABEL`` select a part of it.
+    """
+    name, *part = page.split()
+    text = PAGES[name].read_text(encoding="utf-8")
+    if part:
+        side, label = part
+        text = text.split(f".. _{label}:")[("before", "from").index(side)]
     if page == "README":
         yield from (("sh", block) for block in re.findall(r"(?ms)^```sh\n(.*?)^```", text))
         return
@@ -202,6 +209,7 @@ class PagesTests(SynchronousTestCase):
         """
         self.follow(
             "troubleshooting",
+            "disaster before lost-majority",
             "log-tool",
             before=CLUSTER,
             meanwhile={
@@ -234,7 +242,7 @@ class PagesTests(SynchronousTestCase):
             '
         """
         meanwhile = {"mkdir -m 700 rescue": damage, "zconsensus status --wait": "start_nodes cluster"}
-        self.follow("disaster", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
+        self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
     def test_http(self) -> None:
         self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {DOCS}/examples/next_number.py .")
@@ -283,7 +291,7 @@ class PagesTests(SynchronousTestCase):
         source = "".join(path.read_text("utf-8") for path in (Path(__file__), ROOT / "tests" / "compat" / "_page.py"))
         for page in PAGES:
             if not all(ELSEWHERE.search(command) for command, _ in examples(page)):
-                self.assertIn(f'"{page}"', source)
+                self.assertRegex(source, f'"{page}("| before )')
 
 
 class OptionsTests(SynchronousTestCase):

@@ -48,7 +48,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Member {{ $labels.subject }} of {{ $labels.job }} has lost entries, and does not count towards a quorum"
-          runbook: "A node that lost its data (docs/troubleshooting.rst)"
+          runbook: "A node that lost its data (docs/disaster.rst)"
 
       - alert: ZconsensusDiskFull
         expr: zconsensus_problem{kind="disk_full"} == 1
