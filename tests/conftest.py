@@ -15,9 +15,10 @@ __all__: list[str] = []
 
 @pytest.fixture(autouse=True, scope="module")
 def _freeze_older_objects() -> None:
-    """Let the garbage collector skip what earlier modules have left: a full collection would take seconds.
+    """
+    Make the garbage collector skip objects left by earlier modules, because a full collection would take seconds.
 
-    Once after the collection of the tests is not enough, because each simulation unfreezes everything.
+    Doing this once after test collection is not enough, because each simulation unfreezes everything.
     """
     gc.collect()
     gc.freeze()

@@ -20,11 +20,11 @@ from . import ROOT
 _LIBRARIES = ("twisted", "klein", "treq")
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 _CAMEL_CASE = re.compile(r"_[a-z]+[A-Z]\w*")
-_OF_NAMED_TUPLES = frozenset({"_asdict", "_fields", "_make", "_replace"})
-_LOOKS_INTO_THE_NODE = "zlayer_consensus.testing._node_internals"
-"""It uses the node's private names, some of which Twisted has, too. It handles no object of Twisted."""
-_LOOKS_INTO_AIOQUIC = "zlayer_consensus.network.quic._aioquic"
-"""The same for aioquic's private names."""
+_NAMED_TUPLE_MEMBERS = frozenset({"_asdict", "_fields", "_make", "_replace"})
+_USES_NODE_INTERNALS = "zlayer_consensus.testing._node_internals"
+"""This module uses the node's private names, some of which Twisted also has. It handles no Twisted objects."""
+_USES_AIOQUIC_INTERNALS = "zlayer_consensus.network.quic._aioquic"
+"""This module uses aioquic's private names, some of which Twisted also has."""
 _DEFINITION = re.compile(r"(?:def |class |self\.|^ *)(_[A-Za-z]\w*) *[(:=]", re.MULTILINE)
 
 
@@ -82,7 +82,7 @@ def private_names(source: str, namespace: Mapping[str, Any]) -> list[tuple[int, 
     """
     nodes = list(ast.walk(ast.parse(source)))
     classes = [node for node in nodes if isinstance(node, ast.ClassDef)]
-    foreign = _library_names() - _OF_NAMED_TUPLES - {name for each in classes for _, name in _members(each)}
+    foreign = _library_names() - _NAMED_TUPLE_MEMBERS - {name for each in classes for _, name in _members(each)}
     found = set()
     for each in classes:
         inherited = _inherited(each, namespace)
@@ -109,7 +109,7 @@ def main() -> int:
     for path in sorted((ROOT / "zlayer_consensus").rglob("*.py")):
         relative = path.relative_to(ROOT)
         module = ".".join(relative.with_suffix("").parts).removesuffix(".__init__")
-        if module in (_LOOKS_INTO_THE_NODE, _LOOKS_INTO_AIOQUIC):
+        if module in (_USES_NODE_INTERNALS, _USES_AIOQUIC_INTERNALS):
             continue
         namespace = {} if path.stem == "__main__" else vars(import_module(module))
         for line, name in private_names(path.read_text(encoding="utf-8"), namespace):

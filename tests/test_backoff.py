@@ -10,5 +10,5 @@ from zlayer_consensus._backoff import backoff
 
 
 class BackoffTests(SynchronousTestCase):
-    def test_the_delay_doubles_up_to_the_longest(self) -> None:
+    def test_delay_doubles_up_to_the_maximum(self) -> None:
         self.assertEqual(list(islice(backoff(1, 5), 5)), [1, 2, 4, 5, 5])

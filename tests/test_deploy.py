@@ -1,4 +1,4 @@
-"""The files in docs/deploy that run nodes are ones that their tools read, and stand in the page word for word."""
+"""The deployment files in docs/deploy are valid for their tools, and the documentation quotes them exactly."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ LANGUAGES = {
 
 
 class DeployTests(SynchronousTestCase):
-    def test_the_pages_show_each_file(self) -> None:
+    def test_documentation_quotes_each_deployment_file(self) -> None:
         names = ("deploy.rst", "metrics.rst", "postgresql.rst")
         pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in names)
         texts = {name: SYSTEMD_UNITS.get(name) or (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES}
         for name, text in texts.items():
             self.assertIn(f".. code-block:: {LANGUAGES[name]}\n\n{textwrap.indent(text, '   ')}", pages, name)
 
-    def test_compose_reads_its_file(self) -> None:
+    def test_compose_file_matches_the_compose_schema(self) -> None:
         command = [sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec"]
         found = subprocess.run([*command, DEPLOY / "compose.yaml"], capture_output=True, text=True, check=False)
         self.assertEqual(found.returncode, 0, found.stdout)
 
-    def test_kubernetes_reads_its_objects_and_a_pod_its_configuration(self) -> None:
+    def test_kubernetes_objects_and_their_node_configuration_are_valid(self) -> None:
         with (DEPLOY / "kubernetes.yaml").open(encoding="utf-8") as file:
             objects: dict[str, Any] = {each["kind"]: each for each in yaml.safe_load_all(file)}
         for each in objects.values():

@@ -66,7 +66,7 @@ def subclasses(kind: type[ConsensusError]) -> Iterator[type[ConsensusError]]:
 
 
 class ErrorTests(SynchronousTestCase):
-    def test_an_incomplete_error_cannot_be_defined(self) -> None:
+    def test_error_class_must_declare_all_required_attributes(self) -> None:
         def define() -> None:
             class Incomplete(ConsensusError):
                 code = "incomplete"
@@ -75,12 +75,12 @@ class ErrorTests(SynchronousTestCase):
         error = self.assertRaises(TypeError, define)
         self.assertIn("Incomplete does not declare may_have_happened, travels, exit_code", str(error))
 
-    def test_codes_are_unique(self) -> None:
+    def test_error_codes_are_unique(self) -> None:
         codes = [kind.code for kind in error_classes()]
         self.assertEqual(sorted(set(codes)), sorted(codes))
 
-    def test_all_errors_are_in_one_module(self) -> None:
-        """A class elsewhere may add to the text of an error, but not be an error with a code of its own."""
+    def test_all_error_codes_are_defined_in_the_errors_module(self) -> None:
+        """A subclass elsewhere may extend an error's message, but may not introduce a new code."""
         for module in pkgutil.walk_packages(zlayer_consensus.__path__, "zlayer_consensus."):
             if not module.name.endswith("__main__"):
                 importlib.import_module(module.name)
@@ -89,8 +89,8 @@ class ErrorTests(SynchronousTestCase):
             if kind.__module__.startswith("zlayer_consensus."):
                 self.assertIn(kind.code, known, f"{kind} belongs in zlayer_consensus/errors.py")
 
-    def test_parameters_are_attributes(self) -> None:
-        """So that an error which travels can be made anew at another node."""
+    def test_constructor_parameters_of_errors_are_attributes(self) -> None:
+        """An error that is sent to another node is reconstructed there from its attributes."""
         samples = {
             "bool": True,
             "bytes": b"x",
@@ -105,26 +105,26 @@ class ErrorTests(SynchronousTestCase):
             error = kind(*(samples.get(each.annotation) for each in parameters))
             self.assertLessEqual({each.name for each in parameters}, error.attributes().keys(), kind)
 
-    def test_504_is_for_unknown_outcomes_alone(self) -> None:
+    def test_only_outcome_unknown_has_status_504(self) -> None:
         self.assertEqual(["outcome_unknown"], [kind.code for kind in error_classes() if kind.http_status == 504])
 
-    def test_a_refused_repetition_speaks_of_itself_alone(self) -> None:
-        """What an earlier attempt did is for the caller to find out."""
+    def test_session_errors_are_definite_failures(self) -> None:
+        """They describe only the refused retry. The caller has to find out what an earlier attempt did."""
         for kind in (SessionExpired, SessionSequenceStale, SessionSequenceReused):
             self.assertFalse(kind.may_have_happened, kind)
 
-    def test_a_refused_request_has_not_happened(self) -> None:
+    def test_peer_refusals_are_definite_failures(self) -> None:
         for kind in error_classes():
             if issubclass(kind, PeerRefused):
                 self.assertFalse(kind.may_have_happened, kind)
 
 
 class DocumentationTests(SynchronousTestCase):
-    def test_errors(self) -> None:
+    def test_table_of_errors_is_up_to_date(self) -> None:
         text = PAGE.read_text(encoding="utf-8")
         self.assertTrue(text.endswith(table()), "docs/errors.rst is out of date: run python -m tests.test_errors")
 
-    def test_statuses_of_the_client_interface(self) -> None:
+    def test_http_api_page_gives_the_correct_status_for_each_error(self) -> None:
         text = (DOCS / "http-api.rst").read_text(encoding="utf-8")
         known = {kind.code: kind.http_status for kind in error_classes()}
         rows = re.findall(r"   \* - ([0-9, ]+)\n     - (``.*)\n", text)
@@ -134,7 +134,7 @@ class DocumentationTests(SynchronousTestCase):
                 if code in known:
                     self.assertIn(str(known[code]), statuses.split(", "), code)
 
-    def test_exit_codes(self) -> None:
+    def test_troubleshooting_page_lists_every_exit_code(self) -> None:
         text = " ".join((DOCS / "troubleshooting.rst").read_text(encoding="utf-8").split())
         for code in ExitCode:
             self.assertIn(f"* - {int(code)} - {code.meaning[0].upper()}{code.meaning[1:]}. - ", text)

@@ -1,4 +1,4 @@
-"""The fragments of Python in the documentation use the interface as it is."""
+"""The Python fragments in the documentation match the real API."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ OBJECTS = {"node": ConsensusNode, "client": ConsensusClient, "core": RaftCore}
 
 
 def read_counter(files: Any) -> int:
-    """Return the number that :func:`count_up` has written last."""
-    files.sync_dir("/")  # the process that wrote it may have died before
+    """Return the last number that :func:`count_up` wrote."""
+    files.sync_dir("/")  # the process that wrote it may have died before syncing
     return int(files.read("/count", 0, 9)) if files.exists("/count") else 0
 
 
 def count_up(files: Any) -> int:
-    """Count, on a disk that may fail at any moment; for the page about crashes."""
+    """Increment a counter on a disk that may fail at any moment. The page about crashes uses this."""
     number = read_counter(files) + 1
     if files.exists("/new"):
         files.remove("/new")
@@ -48,7 +48,9 @@ def count_up(files: Any) -> int:
 
 
 class Anything:
-    """Whatever a fragment does not explain: it has every attribute, and can be called and awaited."""
+    """
+    A stand-in for anything that a fragment does not define. It has every attribute, and can be called and awaited.
+    """
 
     def __init__(self, *_: object, **__: object) -> None:
         pass
@@ -78,7 +80,7 @@ class Anything:
 
 
 class Names(dict[str, Any]):
-    """The names that a fragment finds. Those of the interface check how they are called."""
+    """The namespace of a fragment. Public names resolve to mocks that check the signatures of calls."""
 
     def __missing__(self, name: str) -> Any:
         if hasattr(builtins, name):
@@ -114,9 +116,10 @@ def public(name: str) -> Any:
 
 
 def fragments() -> Iterator[tuple[str, int, CodeType]]:
-    """Yield the blocks of Python that are no examples, since these begin with a docstring and run elsewhere.
+    """
+    Yield the page, line and code of each Python fragment.
 
-    Each comes with its page and line.
+    Blocks that start with a docstring are complete examples, which other tests run.
     """
     for page in sorted(DOCS.rglob("*.rst")):
         text = page.read_text(encoding="utf-8")
@@ -141,7 +144,7 @@ KNOWN = {
 
 
 class FragmentsTests(SynchronousTestCase):
-    def test_each_runs(self) -> None:
+    def test_every_fragment_runs_against_the_public_signatures(self) -> None:
         """A fragment may use what the ones before it on the same page have defined."""
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))
         for page, line, code in fragments():

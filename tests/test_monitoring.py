@@ -83,7 +83,7 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     ),
     "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),
 }  # fmt: skip
-"""By alert: series with a value every 15 seconds, a minute at which it is silent, and one at which it fires."""
+"""For each alert: input series with a value every 15 seconds, a minute when it is silent, and one when it fires."""
 
 
 def series(name: str) -> str:
@@ -95,8 +95,7 @@ class AlertRuleTests(SynchronousTestCase):
     rules = (DEPLOY / "alerts.yml").read_text(encoding="utf-8")
 
     @pytest.mark.slow
-    def test_timing(self) -> None:
-        """Each alert waits as long as it should, and then fires."""
+    def test_each_alert_fires_only_after_its_waiting_period(self) -> None:
         self.assertEqual(re.findall(r"- alert: (\w+)", self.rules), list(CASES))
         tests = [
             {
@@ -121,12 +120,12 @@ class AlertRuleTests(SynchronousTestCase):
         self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
 
     if MISSING:
-        test_timing.skip = MISSING  # type: ignore[attr-defined]
+        test_each_alert_fires_only_after_its_waiting_period.skip = MISSING  # type: ignore[attr-defined]
 
 
 class DashboardTests(SynchronousTestCase):
-    def test_grafana_knows_every_field(self) -> None:
-        """Grafana ignores what it does not know: a misspelt field would be lost without a word."""
+    def test_dashboard_uses_only_fields_that_grafana_knows(self) -> None:
+        """Grafana silently ignores unknown fields, so a misspelled one would go unnoticed."""
         register_default_plugins()
         dashboard = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
         known = json.loads(JSONEncoder().encode(Dashboard.from_json(dashboard)))
@@ -145,7 +144,7 @@ class DashboardTests(SynchronousTestCase):
 
 @pytest.mark.slow
 class PrometheusTests(ProcessesTestCase):
-    """A cluster as the documentation sets it up: with TLS, and with Prometheus as a client that has no rights."""
+    """Runs a cluster as the documentation describes: with TLS, and with Prometheus as a client without permissions."""
 
     if MISSING:
         skip = MISSING
@@ -195,19 +194,19 @@ class PrometheusTests(ProcessesTestCase):
         self.addCleanup(prometheus.wait)
         self.addCleanup(prometheus.kill)
 
-    def ask(self, path: str) -> Any:
-        """Ask Prometheus, and return the data of its answer."""
-        with urlopen(self.url + path, timeout=PATIENCE) as answer:
-            return json.load(answer)["data"]
+    def get(self, path: str) -> Any:
+        """Send a request to Prometheus's API, and return the data in the response."""
+        with urlopen(self.url + path, timeout=PATIENCE) as response:
+            return json.load(response)["data"]
 
     def query(self, expression: str) -> list[Any]:
-        found: list[Any] = self.ask("/query?query=" + quote(expression))["result"]
+        found: list[Any] = self.get("/query?query=" + quote(expression))["result"]
         return found
 
     def firing(self) -> set[str]:
-        return {each["labels"]["alertname"] for each in self.ask("/alerts")["alerts"] if each["state"] == "firing"}
+        return {each["labels"]["alertname"] for each in self.get("/alerts")["alerts"] if each["state"] == "firing"}
 
-    def until(self, what: str, condition: Callable[[], object]) -> None:
+    def wait_until(self, what: str, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + PATIENCE
         while True:
             with contextlib.suppress(URLError):  # Prometheus has just been started
@@ -216,8 +215,8 @@ class PrometheusTests(ProcessesTestCase):
             self.assertLess(time.monotonic(), deadline, what)
             time.sleep(0.1)
 
-    def use(self) -> None:
-        """Write, read, and do something wrong."""
+    def send_requests(self) -> None:
+        """Send a write, a read and an invalid request to the cluster."""
         url = f"https://{self.cluster.nodes[1].client_address}/v1/kv/"
         headers = {"Authorization": "Bearer " + "t" * 32}
         for method, key in (("PUT", "key"), ("GET", "key"), ("GET", "")):
@@ -228,9 +227,8 @@ class PrometheusTests(ProcessesTestCase):
             ):
                 pass
 
-    def test_dashboard_and_alerts(self) -> None:
-        """Prometheus answers every query of the dashboard, and notices when the cluster breaks."""
-        self.until("all members are ready", lambda: self.query("sum(zconsensus_ready) == 3"))
+    def test_dashboard_queries_return_data_and_alerts_fire_when_members_are_killed(self) -> None:
+        self.wait_until("all members are ready", lambda: self.query("sum(zconsensus_ready) == 3"))
         dashboard = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
         empty = {
             target["expr"].replace("$job", "zconsensus").replace("$__rate_interval", "1m")
@@ -239,15 +237,15 @@ class PrometheusTests(ProcessesTestCase):
         }
         self.assertTrue(empty)
 
-        def all_answered() -> bool:
-            self.use()
+        def all_have_results() -> bool:
+            self.send_requests()
             empty.difference_update([each for each in empty if self.query(each)])
             return not empty
 
-        self.until(f"these queries have a result: {empty}", all_answered)
+        self.wait_until(f"these queries have a result: {empty}", all_have_results)
         down = {"ZconsensusMemberDown", "ZconsensusNoLeader", "ZconsensusNoQuorum"}
-        self.until("the alerts are silent", lambda: not self.firing() & down)
+        self.wait_until("the alerts are silent", lambda: not self.firing() & down)
         self.cluster.kill(1)
-        self.until("a member is missing", lambda: self.firing() & down == {"ZconsensusMemberDown"})
+        self.wait_until("a member is missing", lambda: self.firing() & down == {"ZconsensusMemberDown"})
         self.cluster.kill(2)
-        self.until("the quorum is lost", lambda: self.firing() >= down)
+        self.wait_until("the quorum is lost", lambda: self.firing() >= down)

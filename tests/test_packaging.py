@@ -1,4 +1,4 @@
-"""The shape of the project: what twistd needs to find the plugin, and the rules for files that no tool checks."""
+"""Tests for the project's layout: twistd's plugin discovery, and rules that no linter checks."""
 
 import ast
 import importlib
@@ -17,7 +17,7 @@ PACKAGE = ROOT / "zlayer_consensus"
 PLUGINS = ROOT / "twisted" / "plugins"
 PLUGIN = PLUGINS / "zlayer_consensus_plugin.py"
 
-# Printed on one line of its own, whatever else a module may print when it is imported.
+# Prints a line of its own, in case a module prints something when it is imported.
 REPORT_REACTOR_MODULES = """
 import sys
 print("loaded:", *sorted({"klein", "twisted.internet.reactor"} & set(sys.modules)))
@@ -65,12 +65,12 @@ class PluginTests(SynchronousTestCase):
         """Twisted silently skips a plugin directory that has an ``__init__.py``, or whose parent has one."""
         self.assertEqual(list((ROOT / "twisted").rglob("__init__.py")), [])
 
-    def test_plugin_directory_holds_the_plugin_alone(self) -> None:
+    def test_plugin_directory_contains_only_the_plugin(self) -> None:
         found = [path.name for path in PLUGINS.glob("*.py")]
         self.assertEqual(found, [PLUGIN.name])
 
-    def test_plugin_is_one_service_maker_and_nothing_else(self) -> None:
-        """An import of anything of ours would run in every ``twistd`` of the environment."""
+    def test_plugin_module_only_defines_a_service_maker(self) -> None:
+        """Every ``twistd`` in the environment imports the plugin, so it must not import this package."""
         docstring, imported, assigned = ast.parse(PLUGIN.read_text(encoding="utf-8")).body
         self.assertIsInstance(docstring, ast.Expr)
         self.assertEqual(ast.unparse(imported), "from twisted.application.service import ServiceMaker")
@@ -80,13 +80,13 @@ class PluginTests(SynchronousTestCase):
         self.assertEqual(arguments[1], "zlayer_consensus.daemon.service")
         self.assertEqual(arguments[3], "zconsensus")
 
-    def test_plugin_leaves_the_reactor_to_twistd(self) -> None:
-        """With a reactor in place, ``twistd --reactor`` fails; and an import of Klein installs one."""
+    def test_importing_the_plugin_does_not_install_a_reactor(self) -> None:
+        """``twistd --reactor`` fails if a reactor is already installed, and importing Klein installs one."""
         printed = run_python("import twisted.plugins.zlayer_consensus_plugin" + REPORT_REACTOR_MODULES)
         self.assertEqual(printed.strip(), "loaded:")
 
-    def test_package_leaves_the_reactor_to_the_application(self) -> None:
-        """An application that embeds a node may install the reactor of its choice after it imported us."""
+    def test_importing_the_package_does_not_install_a_reactor(self) -> None:
+        """An application that embeds a node can still choose its reactor after importing the package."""
         self.assertEqual(run_python("from zlayer_consensus import *" + REPORT_REACTOR_MODULES).strip(), "loaded:")
 
     def test_twistd_finds_the_plugin(self) -> None:
@@ -99,8 +99,8 @@ class PluginTests(SynchronousTestCase):
 
 
 class LoadingTests(SynchronousTestCase):
-    def test_commands_for_keys_do_not_load_the_node(self) -> None:
-        """Scripts call them often, and to import a node takes longer than most requests."""
+    def test_key_value_commands_do_not_import_the_node(self) -> None:
+        """Scripts run these commands often, and importing the node takes longer than most requests."""
         printed = run_python(
             "import sys\n"
             "from zlayer_consensus.cli import program\n"
@@ -112,8 +112,8 @@ class LoadingTests(SynchronousTestCase):
         light = {"cli", "client", "errors", "kv", "status", "tls", "types", "web"}  # of kv, not the state machine
         self.assertEqual({name for name in loaded if name[0] != "_"} - light, set())
 
-    def test_no_command_loads_what_only_a_running_node_needs(self) -> None:
-        """Not even those that read a configuration file, a log or a backup."""
+    def test_no_command_imports_modules_that_only_a_running_node_needs(self) -> None:
+        """This includes the commands that read a configuration file, a log or a backup."""
         printed = run_python(
             "import sys\n"
             "from importlib import import_module\n"
@@ -123,20 +123,20 @@ class LoadingTests(SynchronousTestCase):
             "import zlayer_consensus.daemon.config._parser\n"
             "print(*sys.modules)\n"
         )
-        rooms = ("daemon.api", "network", "node._node", "node._parts", "raft._core", "storage.log._store")
+        node_only = ("daemon.api", "network", "node._node", "node._parts", "raft._core", "storage.log._store")
         loaded = set(printed.split())
-        self.assertEqual([room for room in rooms if f"zlayer_consensus.{room}" in loaded], [])
+        self.assertEqual([name for name in node_only if f"zlayer_consensus.{name}" in loaded], [])
 
 
-class TidyTests(SynchronousTestCase):
-    def test_nothing_installs_the_project_by_its_name(self) -> None:
-        """It is on no package index, so anybody could register that name."""
+class ConventionTests(SynchronousTestCase):
+    def test_documentation_never_installs_the_project_from_a_package_index(self) -> None:
+        """The project is not on a package index, so anybody could register its name there."""
         by_name = re.compile(r"\binstall\b[^\n`]* [\"']?zlayer[-_]consensus(?![-\w]| in /srv)")
         for path in [ROOT / "README.md", *DOCS.rglob("*.rst"), *DOCS.glob("deploy/*"), *PACKAGE.rglob("*.py")]:
             self.assertNotRegex(path.read_text(encoding="utf-8"), by_name, path.name)
 
-    def test_public_things_have_docstrings(self) -> None:
-        """Private modules included: what is public in them is re-exported by their package."""
+    def test_public_modules_classes_and_functions_have_docstrings(self) -> None:
+        """Private modules are included, because their packages re-export their public names."""
         missing = []
         for path, tree in modules(PACKAGE).items():
             if not ast.get_docstring(tree):
@@ -148,7 +148,7 @@ class TidyTests(SynchronousTestCase):
                     missing.append(f"{path}:{node.lineno} {node.name}")
         self.assertEqual(missing, [])
 
-    def test_packages_say_what_is_public(self) -> None:
+    def test_packages_list_their_exports_in_all(self) -> None:
         """Every package that exports something lists it in ``__all__``, and everything listed is there."""
         wrong = []
         for path, tree in modules(PACKAGE).items():
@@ -165,11 +165,11 @@ class TidyTests(SynchronousTestCase):
         self.assertEqual(wrong, [])
 
 
-class RoomTests(SynchronousTestCase):
-    """What one room may know of others, where the import contract in ``pyproject.toml`` does not reach."""
+class PackageBoundaryTests(SynchronousTestCase):
+    """Rules for the subpackages that the import contracts in ``pyproject.toml`` cannot express."""
 
-    def test_periodic_tasks_survive_exceptions(self) -> None:
-        """An exception ends a ``LoopingCall`` in silence: use ``ConsensusNode.repeat``. These handle theirs."""
+    def test_looping_call_is_used_only_in_modules_that_handle_its_errors(self) -> None:
+        """An exception silently stops a ``LoopingCall``. Other modules should use ``ConsensusNode.repeat``."""
         found = {
             path.removeprefix(f"{PACKAGE.name}/")
             for path, tree in modules(PACKAGE).items()
@@ -179,8 +179,8 @@ class RoomTests(SynchronousTestCase):
         commands = {f"cli/cluster/{name}.py" for name in ("_keys", "_lock", "_member")}
         self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", *commands}, set())
 
-    def test_key_value_application_uses_public_names_alone(self) -> None:
-        hidden = [f"{PACKAGE.name}.{room}" for room in ("raft", "network")]
+    def test_key_value_store_imports_only_public_names(self) -> None:
+        hidden = [f"{PACKAGE.name}.{name}" for name in ("raft", "network")]
         found = [
             f"{path}:{line} {name}"
             for path, tree in modules(PACKAGE / "kv").items()

@@ -1,4 +1,4 @@
-"""The product and the Makefile work without what Linux has and macOS lacks. Nothing here runs on macOS itself."""
+"""The product and the Makefile work without Linux features that macOS lacks. These tests do not need macOS."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class ProductTests(ProcessesTestCase):
             command, cwd=directory, env=WITHOUT_LINUX, capture_output=True, text=True, timeout=PATIENCE, check=False
         )
 
-    def test_linux_is_hidden(self) -> None:
+    def test_environment_hides_linux_only_features(self) -> None:
         for program in ("import os; os.fdatasync", "import select; select.epoll", "open('/proc/self/stat')"):
             self.assertRegex(self.python("-c", program).stderr, "AttributeError|FileNotFoundError")
 
-    async def test_node_and_commands(self) -> None:
+    async def test_node_and_commands_work_without_linux_only_features(self) -> None:
         cluster = self.new_cluster(environment=WITHOUT_LINUX)
         cluster.start(1)
         await cluster.wait_ready(timeout=PATIENCE)
@@ -57,10 +57,10 @@ class ProductTests(ProcessesTestCase):
 
 
 class MakefileTests(SynchronousTestCase):
-    def test_needs_only_posix_tools(self) -> None:
+    def test_makefile_needs_only_posix_tools(self) -> None:
         """Python and its tools are replaced by programs that do nothing, and no other program is on PATH."""
-        place = Path(self.mktemp()).resolve()
-        tools, environment = place / "tools", place / "venv"
+        directory = Path(self.mktemp()).resolve()
+        tools, environment = directory / "tools", directory / "venv"
         tools.mkdir(parents=True)
         (environment / "bin").mkdir(parents=True)
         for name in ("make", "sed", "expand", "touch", "echo"):
@@ -72,7 +72,7 @@ class MakefileTests(SynchronousTestCase):
         done = subprocess.run(command, cwd=ROOT, env={"PATH": str(tools)}, capture_output=True, text=True, check=False)
         self.assertEqual((done.returncode, done.stderr), (0, ""))
 
-    def test_needs_nothing_newer_than_the_make_of_macos(self) -> None:
-        """That is GNU Make 3.81."""
+    def test_makefile_uses_no_features_newer_than_gnu_make_3_81(self) -> None:
+        """That is the version that macOS ships."""
         newer = r"(?m)--output-sync|--trace|\.ONESHELL|\.SHELLFLAGS|\$\((file|let|intcmp) |^\w+ *(!|::)=|&:"
         self.assertNotRegex((ROOT / "Makefile").read_text(encoding="utf-8"), newer)

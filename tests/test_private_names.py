@@ -10,7 +10,7 @@ class RuleTests(SynchronousTestCase):
     def found(self, source: str) -> list[str]:
         return [name for _, name in private_names(source, {"HTTPChannel": HTTPChannel})]
 
-    def test_every_way_to_use_one(self) -> None:
+    def test_every_kind_of_use_of_a_private_name_is_found(self) -> None:
         for source, name in (
             ("transport._aggregator.flush()", "_aggregator"),
             ("getattr(transport, '_tempDataBuffer', True)", "_tempDataBuffer"),
@@ -26,6 +26,6 @@ class RuleTests(SynchronousTestCase):
         ):
             self.assertEqual(self.found(source), [name])
 
-    def test_our_own_names(self) -> None:
+    def test_private_names_defined_by_the_project_are_allowed(self) -> None:
         self.assertEqual(self.found("class Ours:\n def same(self, other): return self._buffer == other._buffer"), [])
         self.assertEqual(self.found("class Ours(HTTPChannel):\n def _count_bytes(self): pass"), [])

@@ -1,4 +1,6 @@
-"""Descriptions of declared types: which changes are compatible, and which values an older version can decode."""
+"""
+Tests for shapes, which describe declared types: which changes are compatible, and what an older version can decode.
+"""
 
 from __future__ import annotations
 
@@ -52,30 +54,30 @@ class NamedTree:
 
 
 class ShapeTests(SynchronousTestCase):
-    def test_it_is_plain_data(self) -> None:
+    def test_shape_survives_a_round_trip_through_cbor(self) -> None:
         for kind in (Any, bytes, Put | Delete, *(kind for kind, _ in KINDS_AND_VALUES)):
             shape = codec(kind).shape
             again = _cbor.loads(_cbor.dumps(shape))
             self.assertEqual(again, shape)
             self.assertEqual(changes(again, shape, "request"), [])
 
-    def test_an_enum_is_described_once(self) -> None:
+    def test_enum_used_several_times_appears_once_in_the_shape(self) -> None:
         color = members(A=1, B=2)
         kinds = [node[0] for node in codec(record(a=color, b=list[color], c=color | None)).shape]  # type: ignore[valid-type]
         self.assertEqual(kinds.count("enum"), 1)
 
-    def test_the_value_of_an_enum_keeps_the_order_of_its_keys(self) -> None:
+    def test_enum_with_a_dict_value_is_compatible_with_its_own_shape(self) -> None:
         color = members(A={"b": 1, "a": 2})
         self.assertEqual(codec(color).find_incompatibility(color.A, codec(color).shape), "")
 
-    def test_it_is_the_same_in_another_process(self) -> None:
+    def test_shape_is_the_same_in_another_process(self) -> None:
         program = "from tests.test_shapes import *; print(every_shape())"
         environment = {**os.environ, "PYTHONHASHSEED": "4711"}
         root = Path(__file__).parent.parent
         output = subprocess.check_output([sys.executable, "-c", program], env=environment, cwd=root, text=True)
         self.assertEqual(output.strip(), every_shape())
 
-    def test_what_does_not_change_the_encoding_does_not_change_it(self) -> None:
+    def test_changes_that_keep_the_encoding_keep_the_shape(self) -> None:
         for old, new in (
             (record(a=int, b=str), record(b=str, a=int)),
             (Hit | Reset | None, None | Reset | Hit),
@@ -89,7 +91,7 @@ class ShapeTests(SynchronousTestCase):
         one, other = (codec(kind).encode(kind(a=1, b="")) for kind in (old, new))
         self.assertEqual(one, other)
 
-    def test_a_state_has_one_without_a_tag(self) -> None:
+    def test_name_of_the_state_class_is_not_part_of_the_state_shape(self) -> None:
         old, new = (FunctionStateMachine(kind([]), lambda state, command: None) for kind in (Tree, NamedTree))
         self.assertEqual(changes(old.state_shape, new.state_shape, "state"), [Change("state.name is new", True)])
 
@@ -110,13 +112,13 @@ class CompatibleTests(SynchronousTestCase):
         self.assertEqual(after.find_incompatibility(too_new, after.shape), "")
         self.assertRaises(ConversionError, before.decode, after.encode(too_new))
 
-    def test_a_field_with_a_constant_default(self) -> None:
+    def test_adding_a_field_with_a_constant_default_is_compatible(self) -> None:
         for field, used in (((int, 1), 2), ((list[int], factory(list)), [1]), ((Job | None, None), Job(id=1))):
             new = record(key=str, cost=field)
             values = Hit(key="k"), new(key="k")
             self.check(Hit, new, "request.Hit.cost is new", values, new(key="k", cost=used), "request.cost")
 
-    def test_a_field_deep_inside(self) -> None:
+    def test_adding_a_field_to_a_deeply_nested_class_is_compatible(self) -> None:
         job = record("Job", id=int, tries=(int, 0))
         self.check(
             dict[str, tuple[int, list[Job]]],  # type: ignore[valid-type]
@@ -127,25 +129,25 @@ class CompatibleTests(SynchronousTestCase):
             "request['a'][1][1].tries",
         )
 
-    def test_a_field_of_a_class_that_is_a_default(self) -> None:
+    def test_adding_a_field_to_the_class_of_a_default_value_is_compatible(self) -> None:
         job = record("Job", id=int, tries=(int, 0))
         old, new = record(x=(Job, Job(id=1))), record(x=(job, job(id=1)))
         self.check(old, new, "request.Hit.x.tries is new", (old(), new()), new(x=job(id=1, tries=1)), "request.x.tries")
 
-    def test_a_field_of_a_recursive_class(self) -> None:
+    def test_adding_a_field_to_a_recursive_class_is_compatible(self) -> None:
         values = [Tree([Tree([])])], [NamedTree([NamedTree([])])]
         too_new = [NamedTree([NamedTree([], "x")])]
         self.check(
             list[Tree], list[NamedTree], "request[...].name is new", values, too_new, "request[0].children[0].name"
         )
 
-    def test_a_single_class_becomes_a_union(self) -> None:
+    def test_widening_a_class_to_a_union_is_compatible(self) -> None:
         hit = Hit(key="k")
         self.check(Hit, Hit | Reset, "request can now be Reset", (hit, hit), Reset(), "request (Reset)")
         self.check(Hit | None, Hit | Reset | None, "request can now be Reset", (hit, hit), Reset(), "request (Reset)")
         self.check(Hit, Hit | None, "request can now be None", (hit, hit), None, "request (None)")
 
-    def test_a_union_in_a_field_grows(self) -> None:
+    def test_adding_a_type_to_a_union_field_is_compatible(self) -> None:
         for before, after, name, value, too_new in (
             (int, int | str, "str", 1, "x"),
             (float | None, float | Reset | None, "Reset", 1, Reset()),
@@ -156,26 +158,26 @@ class CompatibleTests(SynchronousTestCase):
             sentence = f"request.Hit.x can now be {name}"
             self.check(old, new, sentence, (old(x=value), new(x=value)), new(x=too_new), f"request.x ({name})")
 
-    def test_a_key_becomes_a_union(self) -> None:
+    def test_widening_a_dict_key_to_a_union_is_compatible(self) -> None:
         values = {"a": 1}, {"a": 1}
         self.check(
             dict[str, int], dict[str | int, int], "request[key] can now be int", values, {1: 1}, "request[1] (int)"
         )
 
-    def test_a_member_of_an_enum_flag_or_literal(self) -> None:
+    def test_adding_a_member_to_an_enum_flag_or_literal_is_compatible(self) -> None:
         old, new = members(RED="r"), members(RED="r", BLUE="b")
         self.check(old, new, "request can now be BLUE", (old.RED, new.RED), new.BLUE, "request ('b')")
         old, new = members(enum.Flag, A=1, B=2), members(enum.Flag, A=1, B=2, C=4)
         self.check(old, new, "request can now be C", (old(3), new(3)), new(5), "request (5)")
         self.check(Literal[1], Literal[1, True], "request can now be True", (1, 1), True, "request (True)")
 
-    def test_every_value_fits_its_own_shape(self) -> None:
+    def test_every_value_is_compatible_with_the_shape_of_its_own_type(self) -> None:
         for kind, value in [*KINDS_AND_VALUES, (Any, {1: (2,)}), (bytes, b"\xff")]:
             self.assertEqual(codec(kind).find_incompatibility(value, codec(kind).shape), "", kind)
 
 
 class IncompatibleTests(SynchronousTestCase):
-    def test_each_is_named(self) -> None:
+    def test_each_incompatible_change_is_reported_with_its_path(self) -> None:
         for old, new, sentence in (
             (record(a=int, b=(int, 0)), record(a=int), "request.Hit.b was removed"),
             (record(a=int), record(a=float), "request.Hit.a has changed its type from int to float"),
@@ -208,17 +210,17 @@ class IncompatibleTests(SynchronousTestCase):
         ):
             self.assertEqual(between(old, new), [Change(sentence, False)])
 
-    def test_a_renamed_member_of_a_union(self) -> None:
+    def test_renaming_a_class_in_a_union_is_incompatible(self) -> None:
         self.assertEqual(
             between(Hit | Reset, Hit | record("Clear")),
             [Change("request can now be Clear", True), Change("request can no longer be Reset", False)],
         )
 
-    def test_a_member_inserted_among_automatic_values(self) -> None:
+    def test_inserting_an_enum_member_among_automatic_values_is_incompatible(self) -> None:
         old, new = members(A=enum.auto(), C=enum.auto()), members(A=enum.auto(), B=enum.auto(), C=enum.auto())
         self.assertIn(Change("request has another value for C", False), between(old, new))
 
-    def test_values_do_not_fit(self) -> None:
+    def test_value_of_another_type_is_reported_as_incompatible(self) -> None:
         self.assertEqual(codec(Any).find_incompatibility(1, codec(bytes).shape), "request")
         self.assertEqual(codec(bytes).find_incompatibility(b"", codec(Any).shape), "request")
         new = record(key=int)

@@ -1,4 +1,4 @@
-"""Application values to bytes and back: exactly, or not at all."""
+"""Tests for encoding application values: a value is either decoded exactly as it was, or rejected."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ class Stamped:
     when: datetime.datetime
 
 
-class Ours:
-    """What no codec knows."""
+class Unsupported:
+    """A class that no codec supports."""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Ours)
+        return isinstance(other, Unsupported)
 
     def __hash__(self) -> int:
         return 1
@@ -60,13 +60,13 @@ class Chain:
 
 
 @attrs.frozen
-class Strange:
-    what: Ours
+class HasUnsupported:
+    what: Unsupported
 
 
 @attrs.frozen
 class Outer:
-    inner: list[Strange]
+    inner: list[HasUnsupported]
 
 
 @attrs.frozen
@@ -107,33 +107,33 @@ plain_values = st.recursive(
 class PlainTests(SynchronousTestCase):
     @settings(max_examples=200)
     @given(plain_values)
-    def test_every_plain_value_comes_back(self, value: Any) -> None:
+    def test_plain_values_round_trip(self, value: Any) -> None:
         types = declare_raft_types()
         again = types.decode_request(types.encode_request(value))
         self.assertEqual((again, repr(type(again))), (value, repr(type(value))))
 
-    def test_bytes_stay_bytes(self) -> None:
+    def test_bytes_are_not_converted_to_text(self) -> None:
         types = declare_raft_types()
         value = {"key": b"\x00\xff", b"raw": [b"", "text"]}
         self.assertEqual(types.decode_response(types.encode_response(value)), value)
 
-    def test_too_many_values(self) -> None:
-        """An empty list takes one byte in a message and 56 in memory. What is encoded can always be decoded."""
-        most: list[list[int]] = [[]] * 65_535
+    def test_value_with_more_than_65536_items_is_rejected(self) -> None:
+        """An empty list takes one byte in a message but 56 in memory. Encoding and decoding have the same limit."""
+        largest: list[list[int]] = [[]] * 65_535
         for types in (declare_raft_types(), declare_raft_types(list[list[int]], list[list[int]])):
-            self.assertEqual(types.decode_request(types.encode_request(most)), most)
-            self.assertEqual(types.decode_response(types.encode_response(most)), most)
-            self.assertEqual(types.own_response(most), most)
+            self.assertEqual(types.decode_request(types.encode_request(largest)), largest)
+            self.assertEqual(types.decode_response(types.encode_response(largest)), largest)
+            self.assertEqual(types.own_response(largest), largest)
             for convert in (types.encode_request, types.encode_response, types.own_response):
                 with self.assertRaisesRegex(ConversionError, "more than 65536 items"):
-                    convert([*most, []])
+                    convert([*largest, []])
             for decode in (types.decode_request, types.decode_response):
                 with self.assertRaisesRegex(ConversionError, "more than 65536 items"):
                     decode(b"\x9a\x00\x10\x00\x00" + b"\x80" * (1 << 20))
         with self.assertRaisesRegex(ConversionError, "more than 65536 items"):
             declare_raft_types().own_response({str(key): [key] for key in range(22_000)})
 
-    def test_further_types_come_back_with_their_behaviour(self) -> None:
+    def test_standard_library_types_round_trip_with_their_behavior(self) -> None:
         types = declare_raft_types()
         hour = datetime.timezone(datetime.timedelta(hours=1))
         queue = deque([1, 2, 3], 3)
@@ -163,8 +163,7 @@ class PlainTests(SynchronousTestCase):
         self.assertEqual(list(again), [2, 3, 4])
         self.assertEqual(types.decode_request(types.encode_request(Counter("a")))["b"], 0)
 
-    def test_sets_have_one_encoding(self) -> None:
-        """Whatever is in them."""
+    def test_set_of_datetimes_has_the_same_encoding_in_any_insertion_order(self) -> None:
         types = declare_raft_types()
         one, other = set[Any](), set[Any]()
         moments = [datetime.datetime(2024, 1, day) for day in range(1, 30)]
@@ -174,15 +173,15 @@ class PlainTests(SynchronousTestCase):
             other.add(moment)
         self.assertEqual(types.encode_request(one), types.encode_request(other))
 
-    def test_what_does_not_come_back_is_refused_with_its_place(self) -> None:
+    def test_unsupported_value_is_rejected_with_its_path(self) -> None:
         types = declare_raft_types()
         deep: list[Any] = []
         for _ in range(MAX_DEPTH):
             deep = [deep]
-        for value, place in (
-            ({"a": [1, {Ours()}]}, "request['a'][1]: a value of type Ours"),
-            ({"a": {1: Ours()}}, "request['a'][1]"),
-            ({Ours(): 1}, "request[a Ours]"),
+        for value, path in (
+            ({"a": [1, {Unsupported()}]}, "request['a'][1]: a value of type Unsupported"),
+            ({"a": {1: Unsupported()}}, "request['a'][1]"),
+            ({Unsupported(): 1}, "request[a Unsupported]"),
             (defaultdict(int), "request: a value of type defaultdict"),
             ({"o": OrderedDict()}, "request['o']: a value of type OrderedDict"),
             (datetime.datetime(2024, 1, 1, tzinfo=zoneinfo.ZoneInfo("UTC")), "a fixed offset from UTC"),
@@ -195,10 +194,10 @@ class PlainTests(SynchronousTestCase):
             (deep, "[0][0]"),
         ):
             error = self.assertRaises(ConversionError, types.encode_request, value)
-            self.assertIn(place, str(error))
+            self.assertIn(path, str(error))
             self.assertEqual(error.what, "request")
 
-    def test_deepest_value_comes_back(self) -> None:
+    def test_value_at_the_maximum_depth_round_trips(self) -> None:
         types = declare_raft_types()
         deep: list[Any] = []
         for _ in range(MAX_DEPTH - 1):
@@ -230,7 +229,7 @@ class PlainTests(SynchronousTestCase):
             self.assertIn("nested deeper than 40", str(error))
         self.assertTrue(list(FunctionStateMachine(nested(24, nested(40, 1)), lambda state, command: None).snapshot()))
 
-    def test_garbage_is_refused(self) -> None:
+    def test_invalid_data_is_rejected_when_decoding(self) -> None:
         types = declare_raft_types()
         for data in (b"", b"\xff", b"\x01\x01", b"\xc1\x01", b"\xa1\x01\x02"):
             self.assertRaises(ConversionError, types.decode_request, data)
@@ -252,21 +251,20 @@ class PlainTests(SynchronousTestCase):
 
 
 class BytesTests(SynchronousTestCase):
-    def test_passed_through(self) -> None:
-        """No CBOR between a request of bytes and the log."""
+    def test_bytes_requests_are_passed_through_without_encoding(self) -> None:
         types = declare_raft_types(request=bytes)
         value = b"\xff not CBOR"
         self.assertIs(types.encode_request(value), value)
         self.assertIs(types.decode_request(value), value)
 
-    def test_only_bytes(self) -> None:
+    def test_bytes_request_type_rejects_other_values(self) -> None:
         types = declare_raft_types(request=bytes)
         for value in ("text", bytearray(b"x"), None, 5):
             self.assertRaises(ConversionError, types.encode_request, value)
 
 
 class ClassTests(SynchronousTestCase):
-    def test_values_come_back(self) -> None:
+    def test_instances_of_declared_classes_round_trip(self) -> None:
         types = typed()
         for value in (
             Put(b"k", b"v", ("x", "y"), {3: "three", 1: "one"}),
@@ -285,8 +283,8 @@ class ClassTests(SynchronousTestCase):
         again = types.decode_request(types.encode_request(Delete(b"", extra={"z": 1, "a": 2})))
         self.assertEqual(list(again.extra), ["z", "a"])
 
-    def test_sets_have_one_encoding(self) -> None:
-        """The encoding does not depend on the order in which a set grew (J-92)."""
+    def test_set_has_the_same_encoding_in_any_insertion_order(self) -> None:
+        """Replicas must produce identical bytes for equal values (J-92)."""
         types = declare_raft_types(request=set[int])
         one, other = set[int](), set[int]()
         for number in (0, 8):
@@ -296,11 +294,11 @@ class ClassTests(SynchronousTestCase):
         self.assertNotEqual(list(one), list(other), "choose numbers whose hashes collide")
         self.assertEqual(types.encode_request(one), types.encode_request(other))
 
-    def test_what_does_not_come_back_is_refused_with_its_field(self) -> None:
-        """An entry that cannot be decoded would stop every node: it is refused where it is proposed (H-81)."""
+    def test_field_of_the_wrong_type_is_rejected_with_its_path(self) -> None:
+        """An entry that cannot be decoded would stop every node, so it is rejected when it is proposed (H-81)."""
         types = typed()
         wrong: Any
-        for wrong, place in (
+        for wrong, path in (
             (Put("text", b""), "request.key"),  # type: ignore[arg-type]
             (Put(b"", b"", ["list"]), "request.tags"),  # type: ignore[arg-type]
             (Put(b"", b"", (), {"x": "y"}), "request.by_id"),  # type: ignore[dict-item]
@@ -319,12 +317,12 @@ class ClassTests(SynchronousTestCase):
             (None, "request"),
         ):
             error = self.assertRaises(ConversionError, types.encode_request, wrong)
-            self.assertIn(place, str(error), repr(wrong))
+            self.assertIn(path, str(error), repr(wrong))
 
-    def test_decoding_coerces_nothing(self) -> None:
-        """Wrong types, missing fields, unknown fields and unknown classes are errors, and say where."""
+    def test_decoding_rejects_mismatched_data_instead_of_coercing_it(self) -> None:
+        """Wrong types, missing or unknown fields and unknown classes raise errors that name the field."""
         types = typed()
-        for plain, place in (
+        for plain, path in (
             ({"Put": {"key": "text", "value": b""}}, "request.key"),
             ({"Put": {"key": b""}}, "'value'"),
             ({"Put": {"key": b"", "value": b"", "newer": 1}}, "'newer'"),
@@ -341,19 +339,18 @@ class ClassTests(SynchronousTestCase):
             (None, "request"),
         ):
             error = self.assertRaises(ConversionError, types.decode_request, _cbor.dumps(plain))
-            self.assertIn(place, str(error))
+            self.assertIn(path, str(error))
 
-    def test_a_new_field_with_a_default_reads_old_entries(self) -> None:
-        """How a type may grow: entries in the log were written without the field."""
+    def test_old_entries_decode_after_a_field_with_a_default_is_added(self) -> None:
         old: Any = declare_raft_types(request=attrs.make_class("Job", {"name": attrs.field(type=str)}))
         fields = {"name": attrs.field(type=str), "priority": attrs.field(type=int, default=3)}
         new: Any = declare_raft_types(request=attrs.make_class("Job", fields))
         data = old.encode_request(old.request("backup"))
         self.assertEqual(new.decode_request(data), new.request("backup", 3))
 
-    def test_unknown_types_are_refused_when_declared(self) -> None:
-        for kind, place in (
-            (Outer, "Outer.inner.what: Ours has no conversion: use an attrs class or a dataclass"),
+    def test_unsupported_types_are_rejected_when_declared(self) -> None:
+        for kind, path in (
+            (Outer, "Outer.inner.what: Unsupported has no conversion: use an attrs class or a dataclass"),
             (object, "object"),
             (dataclasses.make_dataclass("Table", [("x", int)], bases=(dict,)), "its items would be lost"),
             (OrderedDict[str, int], "OrderedDict"),
@@ -365,24 +362,24 @@ class ClassTests(SynchronousTestCase):
             ),
             (list[int] | int, "list[int]"),
             (Put | list[Delete], "list["),
-            (dict[str, Strange], "what"),
+            (dict[str, HasUnsupported], "what"),
             (defaultdict, "its factory would be lost"),
             (list[defaultdict[str, int]], "its factory would be lost"),
             (Tallies, "Tallies.by_name: collections.defaultdict[str, int]"),
         ):
             error = self.assertRaises(TypeError, declare_raft_types, kind)
-            self.assertIn(place, str(error))
+            self.assertIn(path, str(error))
 
-    def test_hooks_for_further_types(self) -> None:
+    def test_converter_hooks_add_support_for_other_types(self) -> None:
         def configure(converter: cattrs.Converter) -> None:
-            converter.register_structure_hook(Ours, lambda v, _: Ours())
-            converter.register_unstructure_hook(Ours, lambda v: "ours")
+            converter.register_structure_hook(Unsupported, lambda v, _: Unsupported())
+            converter.register_unstructure_hook(Unsupported, lambda v: "ours")
 
         types = declare_raft_types(request=Outer, configure=configure)
-        value = Outer([Strange(Ours())])
+        value = Outer([HasUnsupported(Unsupported())])
         self.assertEqual(types.decode_request(types.encode_request(value)), value)
 
-    def test_a_lossy_hook_is_caught(self) -> None:
+    def test_hook_that_loses_information_is_detected_when_encoding(self) -> None:
         def configure(converter: cattrs.Converter) -> None:
             converter.register_structure_hook(datetime.datetime, lambda v, _: datetime.datetime.fromtimestamp(v))
             converter.register_unstructure_hook(datetime.datetime, lambda v: int(v.timestamp()))
@@ -392,7 +389,7 @@ class ClassTests(SynchronousTestCase):
         error = self.assertRaises(ConversionError, types.encode_request, value)
         self.assertIn("request.when", str(error))
 
-    def test_further_types_in_classes(self) -> None:
+    def test_standard_library_types_round_trip_as_fields(self) -> None:
         types = declare_raft_types(request=Shop)
         stamps = [Stamped(datetime.datetime(2024, 2, day, tzinfo=datetime.UTC)) for day in (1, 2)]
         shop = Shop(deque(stamps, 2), Counter(pear=2, apple=1), {uuid.UUID(int=1): Decimal("1.10")})
@@ -402,8 +399,8 @@ class ClassTests(SynchronousTestCase):
         shop.queue = list(shop.queue)  # type: ignore[assignment]
         self.assertIn("request.queue", str(self.assertRaises(ConversionError, types.encode_request, shop)))
 
-    def test_a_lossy_zone_is_caught(self) -> None:
-        """Equal moments in two zones are not the same value."""
+    def test_hook_that_changes_the_time_zone_is_detected_when_encoding(self) -> None:
+        """Datetimes in different time zones compare equal, but are not the same value."""
 
         def configure(converter: cattrs.Converter) -> None:
             converter.register_unstructure_hook(datetime.datetime, lambda v: v.astimezone(datetime.UTC))
@@ -413,17 +410,17 @@ class ClassTests(SynchronousTestCase):
         self.assertRaises(ConversionError, types.encode_request, Stamped(datetime.datetime(2024, 1, 1, tzinfo=zone)))
 
 
-def come_back(kind: Any, value: Any) -> Any:
+def round_trip(kind: Any, value: Any) -> Any:
     types = declare_raft_types(response=kind)
     return types.decode_response(types.encode_response(value))
 
 
 class ExactTypeTests(SynchronousTestCase):
-    def test_each_kind_of_type_comes_back(self) -> None:
+    def test_every_supported_kind_of_type_round_trips(self) -> None:
         for kind, value in KINDS_AND_VALUES:
-            self.assertEqual(repr(come_back(kind, value)), repr(value))
+            self.assertEqual(repr(round_trip(kind, value)), repr(value))
 
-    def test_whatever_is_accepted_comes_back(self) -> None:
+    def test_field_value_is_either_rejected_or_round_trips_exactly(self) -> None:
         """Every value is tried with every type, in a field."""
         for kind, _ in KINDS_AND_VALUES:
             cls = holder(kind)
@@ -436,7 +433,7 @@ class ExactTypeTests(SynchronousTestCase):
                 else:
                     self.assertEqual(repr(types.decode_response(data).x), repr(value), kind)
 
-    def test_any_data_is_decoded_or_refused(self) -> None:
+    def test_data_encoded_for_another_type_is_either_rejected_or_decodes_to_a_valid_value(self) -> None:
         encoded = [declare_raft_types(holder(kind)) for kind, _ in KINDS_AND_VALUES]
         data = [
             each.encode_request(cast(Any, each.request)(value))
@@ -451,19 +448,19 @@ class ExactTypeTests(SynchronousTestCase):
                 else:
                     types.encode_request(value)
 
-    def test_a_value_in_itself_is_refused(self) -> None:
+    def test_value_that_contains_itself_is_rejected(self) -> None:
         value = Delete(b"")
         value.more.append(value)
         self.assertIn("in itself", str(self.assertRaises(ConversionError, typed().encode_request, value)))
 
-    def test_the_deepest_value_comes_back(self) -> None:
+    def test_recursive_class_round_trips_up_to_the_maximum_depth(self) -> None:
         chain = Chain(1 << 70)
         for _ in range(MAX_DEPTH - 1):
             chain = Chain(0, chain)
-        self.assertEqual(come_back(Chain, chain), chain)
-        self.assertRaises(ConversionError, come_back, Chain, Chain(0, chain))
+        self.assertEqual(round_trip(Chain, chain), chain)
+        self.assertRaises(ConversionError, round_trip, Chain, Chain(0, chain))
 
-    def test_ordinary_classes_are_not_decoded_when_they_are_encoded(self) -> None:
+    def test_encoding_an_ordinary_class_does_not_decode_it_again(self) -> None:
         for kind, value in ((Put, Put(b"", b"")), (Delete, Delete(b"")), (Point, Point(1)), (Private, Private(1))):
             types = declare_raft_types(kind)
             with mock.patch.object(_cbor, "loads", side_effect=AssertionError):
@@ -471,14 +468,14 @@ class ExactTypeTests(SynchronousTestCase):
 
 
 class ConstructorTests(SynchronousTestCase):
-    """A constructor that does more than to store its arguments runs again at every node."""
+    """A constructor runs again on every node, so a value that it would not reproduce must be rejected."""
 
-    def assert_checked(self, kind: Any, good: Any, bad: Any, place: str = "response.x") -> None:
-        self.assertEqual(come_back(kind, good), good)
-        self.assertIn(place, str(self.assertRaises(ConversionError, come_back, kind, bad)))
+    def assert_checked(self, kind: Any, good: Any, bad: Any, path: str = "response.x") -> None:
+        self.assertEqual(round_trip(kind, good), good)
+        self.assertIn(path, str(self.assertRaises(ConversionError, round_trip, kind, bad)))
         self.assertRaises(ConversionError, declare_raft_types(response=kind).own_response, bad)
 
-    def test_post_init(self) -> None:
+    def test_value_changed_by_post_init_is_rejected(self) -> None:
         @dataclasses.dataclass
         class Doubled:
             x: int
@@ -489,7 +486,7 @@ class ConstructorTests(SynchronousTestCase):
         self.assert_checked(Doubled, Doubled(0), Doubled(1))
         self.assert_checked(dict[str, Doubled], {}, {"a": Doubled(1)}, "response['a'].x")
 
-    def test_own_init(self) -> None:
+    def test_value_changed_by_a_custom_init_is_rejected(self) -> None:
         @dataclasses.dataclass
         class Doubled:
             x: int
@@ -499,7 +496,7 @@ class ConstructorTests(SynchronousTestCase):
 
         self.assert_checked(Doubled, Doubled(0), Doubled(1))
 
-    def test_own_setattr(self) -> None:
+    def test_value_changed_by_a_custom_setattr_is_rejected(self) -> None:
         @dataclasses.dataclass
         class Doubled:
             x: int
@@ -509,27 +506,27 @@ class ConstructorTests(SynchronousTestCase):
 
         self.assert_checked(Doubled, Doubled(0), Doubled(1))
 
-    def test_converter(self) -> None:
+    def test_value_changed_by_an_attrs_converter_is_rejected(self) -> None:
         kind: Any = attrs.make_class("Doubled", {"x": attrs.field(type=int, default=0, converter=lambda x: 2 * x)})
         self.assert_checked(kind, kind(), kind(1))
 
-    def test_default_that_is_converted(self) -> None:
+    def test_default_that_needs_conversion_round_trips(self) -> None:
         kind: Any = attrs.make_class("Count", {"x": attrs.field(type=int, default="3", converter=int)})
-        self.assertEqual(come_back(kind, kind()).x, 3)
+        self.assertEqual(round_trip(kind, kind()).x, 3)
 
-    def test_validator(self) -> None:
+    def test_value_that_fails_its_validator_is_rejected(self) -> None:
         kind: Any = attrs.make_class("Positive", {"x": attrs.field(type=int, validator=attrs.validators.gt(0))})
         changed = kind(1)
         changed.x = -1
         self.assert_checked(kind, kind(1), changed, "'x' must be > 0")
 
-    def test_field_that_the_constructor_does_not_take(self) -> None:
+    def test_changed_field_that_is_not_a_constructor_parameter_is_rejected(self) -> None:
         kind = holder(int, init=False, default=0)
         changed = kind()
         changed.x = 1
         self.assert_checked(kind, kind(), changed)
 
-    def test_attribute_that_is_no_field(self) -> None:
+    def test_changed_attribute_that_is_not_a_field_is_rejected(self) -> None:
         @dataclasses.dataclass
         class Unannotated:
             n: int
@@ -553,7 +550,7 @@ class ConstructorTests(SynchronousTestCase):
             changed.x = 1
             self.assert_checked(kind, kind(0), changed)
 
-    def test_a_cached_property_may_be_lost(self) -> None:
+    def test_cached_property_does_not_prevent_encoding(self) -> None:
         @dataclasses.dataclass
         class Cached:
             n: int
@@ -563,13 +560,13 @@ class ConstructorTests(SynchronousTestCase):
                 return 2 * self.n
 
         value = Cached(1)
-        self.assertEqual((value.double, come_back(Cached, value).double), (2, 2))
+        self.assertEqual((value.double, round_trip(Cached, value).double), (2, 2))
 
-    def test_argument_that_is_no_field(self) -> None:
+    def test_class_with_a_required_init_var_is_rejected(self) -> None:
         kind = holder(dataclasses.InitVar[int])
-        self.assertIn("'x'", str(self.assertRaises(ConversionError, come_back, kind, kind(1))))
+        self.assertIn("'x'", str(self.assertRaises(ConversionError, round_trip, kind, kind(1))))
 
-    def test_hooks_can_use_the_converter(self) -> None:
+    def test_hooks_can_call_the_converter_for_nested_values(self) -> None:
         def configure(converter: cattrs.Converter) -> None:
             converter.register_unstructure_hook(PurePosixPath, lambda path: converter.unstructure(Done(1, str(path))))
             converter.register_structure_hook(
@@ -583,20 +580,20 @@ class ConstructorTests(SynchronousTestCase):
 
 class DefaultTests(SynchronousTestCase):
     def written(self, kind: Any, value: Any) -> bool:
-        """Return whether the field of a :func:`holder` is encoded; it must come back in either case."""
+        """Assert that the value round-trips in a :func:`holder`, and return whether its field was encoded."""
         types = declare_raft_types(kind)
         data = types.encode_request(kind(value))
         self.assertEqual(repr(types.decode_request(data).x), repr(value))
         return "x" in _cbor.loads(data)["Holder"]
 
-    def test_only_exactly_the_default_is_left_out(self) -> None:
+    def test_field_is_omitted_only_if_it_is_exactly_the_default(self) -> None:
         values = [0, False, 0.0, -0.0, None, "", b"", (), (0,), (False,), Decimal("0"), Decimal("0.0"), math.nan]
         for default in values:
             kind = holder(Any, default=default)
             for value in values:
-                self.assertEqual(self.written(kind, come_back(Any, value)), value is not default, (default, value))
+                self.assertEqual(self.written(kind, round_trip(Any, value)), value is not default, (default, value))
 
-    def test_empty_containers_from_a_factory_are_left_out(self) -> None:
+    def test_empty_container_from_a_default_factory_is_omitted(self) -> None:
         for kind, factory, other in (
             (list[int], list, [0]),
             (dict[int, int] | None, dict, None),
@@ -606,9 +603,9 @@ class DefaultTests(SynchronousTestCase):
         ):
             cls = holder(kind, default_factory=factory)
             self.assertEqual((self.written(cls, factory()), self.written(cls, other)), (False, True))
-            self.assertIsNot(come_back(cls, cls()).x, come_back(cls, cls()).x)
+            self.assertIsNot(round_trip(cls, cls()).x, round_trip(cls, cls()).x)
 
-    def test_other_factories_are_neither_called_nor_relied_on(self) -> None:
+    def test_other_default_factories_are_never_used_to_fill_in_a_field(self) -> None:
         kind = holder(int, default_factory=mock.Mock(side_effect=AssertionError))
         self.assertTrue(self.written(kind, 0))
         missing = _cbor.dumps({"Holder": {}})
@@ -617,7 +614,7 @@ class DefaultTests(SynchronousTestCase):
         )
         self.assertTrue(self.written(holder(list[int], default_factory=lambda: [1]), [1]))
 
-    def test_a_factory_that_was_empty_only_at_first(self) -> None:
+    def test_omitted_field_decodes_as_empty_even_if_its_factory_changes_later(self) -> None:
         registry: list[int] = []
         kind = holder(list[int], default_factory=lambda: list(registry))
         types = declare_raft_types(kind)
@@ -627,17 +624,17 @@ class DefaultTests(SynchronousTestCase):
     def test_a_default_of_the_wrong_type_is_refused_when_it_is_used(self) -> None:
         kind = holder(int, default=None)
         self.assertTrue(self.written(kind, 1))
-        self.assertIn("response.x", str(self.assertRaises(ConversionError, come_back, kind, kind())))
+        self.assertIn("response.x", str(self.assertRaises(ConversionError, round_trip, kind, kind())))
 
-    def test_an_instance_as_default(self) -> None:
+    def test_field_equal_to_a_default_instance_is_omitted(self) -> None:
         kind = holder(Done, default=Done(1))
         self.assertEqual((self.written(kind, Done(1)), self.written(kind, Done(1, "k"))), (False, True))
 
 
-class OwnTests(SynchronousTestCase):
-    """What a caller is handed is what decoding the encoded value gives."""
+class OwnResponseTests(SynchronousTestCase):
+    """``own_response`` returns the same value as encoding and then decoding would."""
 
-    def test_it_is_equal_and_nobody_elses(self) -> None:
+    def test_mutable_response_is_returned_as_an_equal_copy(self) -> None:
         for kind, value in (
             (Any, {"z": [1, (2,)], "a": {"b": []}}),
             (dict[str, list[int]], {"z": [1], "a": []}),
@@ -654,7 +651,7 @@ class OwnTests(SynchronousTestCase):
         declare_raft_types().own_response(original)["jobs"][0]["name"] = "b"
         self.assertEqual(original, {"jobs": [{"name": "a"}]})
 
-    def test_what_nobody_can_change_is_handed_over_as_it_is(self) -> None:
+    def test_immutable_response_is_returned_without_copying(self) -> None:
         kind: Any
         for kind, value in (
             (Any, "text"),
@@ -666,7 +663,7 @@ class OwnTests(SynchronousTestCase):
         ):
             self.assertIs(declare_raft_types(response=kind).own_response(value), value)
 
-    def test_wrong_values_are_refused_as_they_are_when_encoded(self) -> None:
+    def test_invalid_response_raises_the_same_error_as_encoding_it(self) -> None:
         wrong: Any
         for kind, wrong in (
             (Any, object()),

@@ -1,12 +1,12 @@
-"""An application's types reach its callers, as mypy sees them."""
+"""mypy checks that an application's declared types reach the code that calls it."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import assert_type
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.baskets import TYPES, Add, Basket, Clear, change
 from zlayer_consensus import (
     Application,
     Applied,
@@ -21,29 +21,6 @@ from zlayer_consensus import (
 )
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.storage import FunctionStateMachine
-
-
-@dataclass
-class Basket:
-    items: list[str] = field(default_factory=list)
-
-
-@dataclass(frozen=True)
-class Add:
-    item: str
-
-
-@dataclass(frozen=True)
-class Clear:
-    pass
-
-
-def change(basket: Basket, command: Add | Clear, context: ApplyContext) -> int:
-    basket.items = [*basket.items, command.item] if isinstance(command, Add) else []
-    return len(basket.items)
-
-
-TYPES = declare_raft_types(request=Add | Clear, response=int)
 
 
 async def use(node: ConsensusNode[Add | Clear, int, Basket]) -> None:
@@ -87,7 +64,7 @@ def define() -> None:
 
 
 class RecipeTests(SynchronousTestCase):
-    def test_each_node_has_a_state_of_its_own(self) -> None:
+    def test_each_state_machine_gets_its_own_copy_of_the_initial_state(self) -> None:
         initial = Basket(["tea"])
         application = Application(initial, change, types=TYPES)
         one, other = application.make_machine(), application.make_machine()

@@ -29,7 +29,7 @@ _Response = HTTPResponse | GrpcConnection
 
 
 class _Server:
-    """A client of one server. The leases whose ids the server has chosen have other ids outside of this class."""
+    """A client of one server. It translates lease ids chosen by the server into ids common to both servers."""
 
     def __init__(self, address: tuple[str, int], grpc: bool) -> None:
         self._address = address
@@ -53,7 +53,7 @@ class _Server:
         return connection.getresponse()
 
     def parse(self, text: bytes) -> Fields:
-        """Return a message without what may differ. Of an error in JSON, only the code is left."""
+        """Parse a message and normalize the fields that may differ. An error is reduced to its code."""
         message: Fields = json.loads(_renamed(text.decode(), self._common_ids))
         if "error" in message:
             return {"error": message["code"] if "code" in message else message["error"]["grpc_code"]}
@@ -105,9 +105,10 @@ class Comparison:
             server.close()
 
     def run(self, count: int) -> Iterator[str]:
-        """Send so many random requests, and yield a description of each difference.
+        """
+        Send ``count`` random requests, and yield a description of each difference.
 
-        The run ends early if the revisions of the stores differ, because then all further responses do.
+        The run ends early if the revisions of the stores differ, because all further responses would then differ.
         """
         for path, fields in first_requests():
             self._step(path, fields)
@@ -240,7 +241,7 @@ class Comparison:
 
 
 def _first_difference(where: str, expected: Any, found: Any) -> tuple[str, Any, Any]:
-    """Return the innermost place at which two values differ, and what they have there."""
+    """Return the path of the innermost difference between two values, and the two values at that path."""
     if isinstance(expected, dict) and isinstance(found, dict) and expected.keys() == found.keys():
         name = next(name for name in expected if expected[name] != found[name])
         return _first_difference(f"{where}.{name}", expected[name], found[name])
@@ -253,7 +254,7 @@ def _first_difference(where: str, expected: Any, found: Any) -> tuple[str, Any, 
 
 @contextmanager
 def comparison(directory: str, seed: int, *, grpc: bool = False) -> Iterator[Comparison]:
-    """Start one etcd and one node, with their data in a directory, and end them afterwards."""
+    """Start one etcd and one node with their data in ``directory``, and stop them afterwards."""
     with ZLayer(os.path.join(directory, "ours"), 1) as ours:
         ours.wait_ready()  # otherwise etcd may pick the same ports
         with Etcd(os.path.join(directory, "etcd"), 1) as etcd:

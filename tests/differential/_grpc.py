@@ -33,7 +33,7 @@ _METHODS: Final = {
 
 
 class GrpcConnection:
-    """Has one call at a time. Its methods are those of ``HTTPConnection`` and of the response."""
+    """Runs one call at a time. It has the methods of ``HTTPConnection`` and of its response."""
 
     _rpc: Rpc
 
@@ -74,7 +74,7 @@ class GrpcConnection:
         while (end := 5 + int.from_bytes(self._data[1:5])) > len(self._data):
             if b"grpc-status" in self._headers:
                 code = self._headers[b"grpc-status"].decode()
-                # Go's client knows errors by their text. A transaction can be invalid in several ways at once.
+                # Go's client identifies errors by their text. A transaction can be invalid in several ways at once.
                 if (self._rpc.name, code) != ("Txn", "3"):
                     code += f": {unquote(self._headers[b'grpc-message'])}"
                 return json.dumps({"error": "", "code": code}).encode()

@@ -19,7 +19,7 @@ __all__ = ["Fields", "Requests", "first_requests"]
 
 Fields = dict[str, Any]
 
-# No more than twelve: etcd sorts so few by insertion, which leaves keys that tie in the same order as ours.
+# At most twelve keys: etcd uses insertion sort for so few, which leaves ties in the same order as ours.
 _KEYS: Final = (b"\0", b"a", b"a\0", b"a/", b"a/1", b"a/2", b"a0", b"a\xff", b"b", b"b/\xfb\xf0", b"\xff", b"\xff\xff")
 _VALUES: Final = (b"", b"\0", b"1", b"10", b"2", b"\xff\xfe", b"x" * 300)
 _LEASES: Final = (1, 2, 3, 1 << 40)
@@ -119,18 +119,18 @@ class Requests:
 
     def malformed_body(self, fields: Fields) -> str:
         """Return the JSON of a request with one mistake."""
-        places = list(_places(fields))
-        if not places or self._chance(0.1):
+        positions = list(_field_positions(fields))
+        if not positions or self._chance(0.1):
             return self.random.choice(
                 ("{", "[]", "5", '"a"', "key=a", '{"key":}', json.dumps(self._write(fields))[:-1])
             )
-        holder, name = self.random.choice(places)
-        right = holder[name]
-        holder[name] = (self.random.choice(_MISTAKES[type(right)]),)
+        holder, name = self.random.choice(positions)
+        original = holder[name]
+        holder[name] = (self.random.choice(_MISTAKES[type(original)]),)
         try:
             return self.body(fields)
         finally:
-            holder[name] = right
+            holder[name] = original
 
     def _write(self, value: object) -> object:
         match value:
@@ -201,7 +201,7 @@ class Requests:
         fields = self._keys(0.25) | self._flags("serializable", "keys_only", "count_only", probability=0.15)
         if self._takes("revision", 0.7):
             revision = self._any_revision()
-            fields["revision"] = max(0, revision) if in_txn else revision  # etcd takes -1 for compacted there
+            fields["revision"] = max(0, revision) if in_txn else revision  # etcd treats -1 as compacted there
         elif self._chance(0.3):
             fields["revision"] = self._kept_revision()
         for name in _BOUNDS:
@@ -290,7 +290,7 @@ class Requests:
         return {"request_range": self._range(in_txn=True)}
 
     def _conflict(self, key: bytes) -> Fields:
-        """Return an operation that changes a key once more. etcd overlooks open and nested deletions."""
+        """Return an operation that changes a key a second time. etcd misses open-ended and nested deletions."""
         put = {"request_put": {"key": key}}
         return self.random.choice(
             (
@@ -336,15 +336,15 @@ def first_requests() -> Iterator[tuple[str, Fields]]:
     yield "kv/compaction", {"revision": 13}
 
 
-def _places(value: object) -> Iterator[tuple[Fields, str]]:
-    """Iterate over the fields at any depth: each as the object that has it, and its name."""
+def _field_positions(value: object) -> Iterator[tuple[Fields, str]]:
+    """Yield each field at any depth, as the dictionary that contains it and its name."""
     if isinstance(value, dict):
         for name, each in value.items():
             yield value, name
-            yield from _places(each)
+            yield from _field_positions(each)
     elif isinstance(value, list):
         for each in value:
-            yield from _places(each)
+            yield from _field_positions(each)
 
 
 def _camel_case(name: str) -> str:

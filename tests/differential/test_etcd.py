@@ -12,10 +12,10 @@ from ._comparison import comparison
 
 @pytest.mark.slow
 class DifferentialTests(SynchronousTestCase):
-    def test_random_requests_in_json_get_the_responses_of_etcd(self) -> None:
+    def test_random_json_requests_get_the_same_responses_as_from_etcd(self) -> None:
         self.compare(grpc=False)
 
-    def test_random_requests_in_grpc_get_the_responses_of_etcd(self) -> None:
+    def test_random_grpc_requests_get_the_same_responses_as_from_etcd(self) -> None:
         self.compare(grpc=True)
 
     def compare(self, grpc: bool) -> None:

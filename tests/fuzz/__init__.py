@@ -1,1 +1,1 @@
-"""Every decoder against bytes that it did not expect. ``python -m tests.fuzz`` searches for long with atheris."""
+"""Fuzz tests for every decoder. ``python -m tests.fuzz`` runs a longer search with atheris."""

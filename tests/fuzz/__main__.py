@@ -1,7 +1,8 @@
-"""``python -m tests.fuzz [NAME ...] [--seconds N] [--seed N]``: search for input that a decoder cannot take.
+"""
+``python -m tests.fuzz [NAME ...] [--seconds N] [--seed N]``: search for input that breaks a decoder.
 
-atheris changes valid input at random, and keeps what reaches new code. Without ``--seconds``, the search is short, and
-the same for the same seed. An input that fails is printed, so that it can become a test.
+atheris mutates valid input at random, and keeps inputs that reach new code. Without ``--seconds``, the search is short
+and depends only on the seed. A failing input is printed, so that it can be turned into a test.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .targets import Target
 
-_LONGEST = 30
+_INPUT_TIMEOUT = 30
 """Seconds that one input may take. Even on a busy machine it takes a few ms."""
-_MOST_MEMORY = 1024
+_MEMORY_LIMIT = 1024
 """MiB that the process may use."""
 
 
@@ -37,12 +38,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=1, help="for other random changes (default: 1)")
     options = parser.parse_args(arguments)
     try:
-        # By its name, because it has no types, and no wheels for most platforms.
+        # Imported by name, because it has no type stubs, and no wheels for most platforms.
         atheris: Any = importlib.import_module("atheris")
     except ImportError:
         print("Skipped: atheris is not installed. setup.cfg says on which platforms it is available.")
         return 0
-    # It names every module on standard error.
+    # atheris lists every instrumented module on standard error.
     with redirect_stderr(StringIO()), atheris.instrument_imports(["zlayer_consensus"], ["zlayer_consensus.testing"]):
         from .targets import TARGETS
     unknown = sorted(set(options.names) - set(TARGETS))
@@ -66,7 +67,7 @@ def _check(target: Target, found: Path, data: bytes) -> None:
 
 
 def _search(atheris: Any, name: str, target: Target, settings: list[str]) -> bool:
-    """Search in a process of its own, because libFuzzer ends it. Return whether an input was found."""
+    """Search in a child process, because libFuzzer exits when it is done. Return whether an input was found."""
     directory = Path(tempfile.mkdtemp())
     try:
         corpus, output, found = (directory / each for each in ("corpus", "output", "found"))
@@ -74,7 +75,7 @@ def _search(atheris: Any, name: str, target: Target, settings: list[str]) -> boo
         found.mkdir()
         for number, seed in enumerate(target.seeds()):
             (corpus / str(number)).write_bytes(seed)
-        settings += [f"-artifact_prefix={found}/", f"-timeout={_LONGEST}", f"-rss_limit_mb={_MOST_MEMORY}"]
+        settings += [f"-artifact_prefix={found}/", f"-timeout={_INPUT_TIMEOUT}", f"-rss_limit_mb={_MEMORY_LIMIT}"]
         sys.stdout.flush()
         child = os.fork()
         if child == 0:
@@ -91,11 +92,11 @@ def _search(atheris: Any, name: str, target: Target, settings: list[str]) -> boo
                 sys.stderr.flush()
                 os._exit(1)
         _, status = os.waitpid(child, 0)
-        told = output.read_text(errors="replace").strip()
+        printed = output.read_text(errors="replace").strip()
         if status == 0:
-            print(f"{name:<16} {told.splitlines()[-1]}", flush=True)
+            print(f"{name:<16} {printed.splitlines()[-1]}", flush=True)
             return False
-        print(f"{name}: FAILED\n{told[-4000:]}")
+        print(f"{name}: FAILED\n{printed[-4000:]}")
         for path in found.iterdir():
             kind = path.name.partition("-")[0]
             print(f"\nThe input ({kind}), for a test:\nTARGETS[{name!r}].check({path.read_bytes()!r})", flush=True)

@@ -1,4 +1,4 @@
-"""HTTP/2 and gRPC's framing, with methods that only send back what they get."""
+"""A fuzz target for HTTP/2 and gRPC framing, with methods that echo their input."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ _METHODS = {b"/E": Method(_echo, "kv/put"), b"/C": Method(_chat, "watch", endles
 
 
 def serve_http2(data: bytes) -> None:
-    """Frames after the preface cause no error in the log, and leave no slot, memory or timer behind."""
+    """Check that frames after the preface log no error, and leak no slot, memory or timer."""
     clock, wire, host = Clock(), StringTransport(), _Host()
     site = limited_site(Resource(), limits=SiteLimits(connections=_SLOTS, memory=200_000), reactor=clock)
     GrpcServer(site, host, _METHODS)
@@ -81,7 +81,7 @@ def serve_http2(data: bytes) -> None:
 
 
 def http2_seeds() -> list[bytes]:
-    """Return ever longer conversations, with frames of each type."""
+    """Return conversations of increasing length that cover each type of frame."""
     client = H2Connection()
     client.initiate_connection()
     steps: list[Callable[[], object]] = [

@@ -1,4 +1,4 @@
-"""Logs whose segments are damaged but have correct checksums, as only a bug or an attacker writes them."""
+"""A fuzz target for log segments that are damaged but have correct checksums, as a bug or an attacker could write."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _disk() -> SimulatedFileSystem:
 
 
 def segment_seeds() -> list[bytes]:
-    """Each segment, after its number."""
+    """Return the contents of each segment, prefixed with its number."""
     disk = _disk()
     return [bytes([number]) + disk.peek(path, 0, SMALL).rstrip(b"\0") for number, path in enumerate(segments(disk))]
 

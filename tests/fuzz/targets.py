@@ -1,7 +1,8 @@
-"""The decoders, each with valid input and with what must hold for any bytes.
+"""
+The fuzz targets: for each decoder, valid inputs and a check that must hold for any bytes.
 
-A check raises an exception only if the decoder has a bug: it raised an error that it does not declare, or it accepted
-something that it does not encode in the same way. Where a format has checksums, the check corrects them first.
+A check raises an exception only if the decoder has a bug: it raised an undeclared error, or it accepted something that
+does not encode back to the same value. If a format has checksums, the check corrects them first.
 """
 
 from __future__ import annotations
@@ -135,7 +136,7 @@ class Target:
     runs: int = 10_000
 
 
-# Messages of peers: the first byte chooses the RPC.
+# Messages between peers: the first byte selects the RPC.
 
 _RPCS = sorted(REQUESTS)
 _STATUSES = (200, 400, 410, 412, 421, 426, 429, 503)
@@ -153,7 +154,7 @@ def _requests() -> list[bytes]:
     return [bytes([at]) + encode_request(ENVELOPE, REQUESTS[name], 1)[1] for at, name in enumerate(_RPCS)]
 
 
-def _answer(data: bytes) -> None:
+def _response(data: bytes) -> None:
     """The second byte chooses the status."""
     rpc, status, body = data[:1] or b"\0", data[1:2] or b"\0", data[2:]
     with suppress(ConsensusError):
@@ -161,17 +162,17 @@ def _answer(data: bytes) -> None:
         decode_response(name, code, body, address="a:1", envelope=ENVELOPE, rpc=1)
 
 
-def _answers() -> list[bytes]:
+def _responses() -> list[bytes]:
     found = [bytes([at, 0]) + encode_reply(ENVELOPE, REPLIES[name], 1)[1] for at, name in enumerate(_RPCS)]
     errors = (InvalidMessage("no"), NotLeader(2, "a:1", "b:1"))
     return found + [bytes([0, 1]) + encode_error(error)[1] for error in errors]
 
 
 def _stream(data: bytes) -> None:
-    """Both ends of a stream take anything, and a frame is the same in any pieces."""
+    """Both ends of a stream handle any input, and frames are parsed the same however the input is split."""
     for limits in (stream.request_frame_limits(request_limits()), stream.reply_limits()):
-        whole, pieces = stream.FrameReader(limits, lambda *_: True), stream.FrameReader(limits, lambda *_: True)
-        assert _frames(whole, [data]) == _frames(pieces, [data[at : at + 7] for at in range(0, len(data), 7)])
+        whole, chunks = stream.FrameReader(limits, lambda *_: True), stream.FrameReader(limits, lambda *_: True)
+        assert _frames(whole, [data]) == _frames(chunks, [data[at : at + 7] for at in range(0, len(data), 7)])
     client = ClientStream(
         "a:1", ENVELOPE, 1, seconds=float, ping_timeout=1.0, idle_timeout=1.0, due=id, ended=id, died=id
     )
@@ -186,11 +187,11 @@ def _stream(data: bytes) -> None:
         end.connectionLost(Failure(ConnectionDone()))
 
 
-def _frames(reader: stream.FrameReader, pieces: list[bytes]) -> list[Any]:
+def _frames(reader: stream.FrameReader, chunks: list[bytes]) -> list[Any]:
     found: list[Any] = []
     try:
-        for piece in pieces:
-            reader.feed(piece)
+        for chunk in chunks:
+            reader.feed(chunk)
             found += iter(reader.next, None)
     except stream.BadFrame as error:
         found.append((error.status, error.rpc, error.number))
@@ -216,15 +217,15 @@ def _streams() -> list[bytes]:
 
 
 def _forwarded_error(data: bytes) -> None:
-    """The code ends with the first line."""
+    """The first line is the error code, and the rest is the payload."""
     code, _, payload = data.partition(b"\n")
     assert isinstance(decode_forwarded_error(code.decode("latin-1"), payload), ConsensusError)
 
 
 def _forwarded_errors() -> list[bytes]:
     errors = (NotLeader(2, "a:1", "b:1"), DomainError("reason", "text", {"key": [1, b"x"]}))
-    told = [encode_forwarded_error(error) for error in errors]
-    return [code.encode() + b"\n" + payload for code, payload in told]
+    encoded = [encode_forwarded_error(error) for error in errors]
+    return [code.encode() + b"\n" + payload for code, payload in encoded]
 
 
 # HTTP at both listeners
@@ -249,7 +250,7 @@ def _http(listener: str, serve: Callable[[LimitedSite, Clock], None]) -> Callabl
 
     def check(data: bytes) -> None:
         site = client_site(config, clock, 10, TimeBudget(clock))
-        if listener == "peer":  # as raft_site, which would take longer to make its resource than a request takes
+        if listener == "peer":  # like raft_site, but without building a new resource for each input
             site = limited_site(Resource(), limits=SiteLimits(body_rate=0), reactor=clock)
         serve(site, clock)
         wire = StringTransport()
@@ -310,7 +311,7 @@ _ETCD_BODIES = [
 
 
 def _etcd_body(data: bytes) -> None:
-    """Each parser accepts a body or refuses it, and the store can encode whatever it accepts as a command."""
+    """Each parser accepts or rejects a body, and the store can encode every command that is accepted."""
     for kind in (requests.RangeRequest, *get_args(requests.CommandRequest)):
         with suppress(errors.RequestRefused, errors.DomainError):
             command = etcd_json.decode(kind, data).translate()
@@ -329,7 +330,7 @@ def _etcd_messages() -> list[bytes]:
 
 
 def _etcd_message(data: bytes) -> None:
-    """The same for the messages of gRPC."""
+    """Each parser accepts or rejects a gRPC message, and the store can encode every command that is accepted."""
     for rpc in RPCS.values():
         with suppress(GrpcError, errors.RequestRefused, errors.DomainError):
             request = _protobuf.decode(rpc.request, data)
@@ -450,7 +451,7 @@ def _manifests() -> list[bytes]:
 
 
 def _part(data: bytes) -> None:
-    """A part of a snapshot, in pieces."""
+    """Read a part of a snapshot in chunks of 100 bytes."""
     reader = FrameReader(len(data))
     with suppress(ValueError):
         chunks = [chunk for at in range(0, len(data), 100) for chunk in reader.feed(data[at : at + 100])]
@@ -462,7 +463,7 @@ _CHUNK = struct.Struct("<H")
 
 
 def _chunks(data: bytes) -> Iterator[bytes]:
-    """The chunks of a snapshot of the state, each after its length."""
+    """Split the input into snapshot chunks, each of which is prefixed with its length."""
     at = 0
     while at + _CHUNK.size <= len(data):
         [size] = _CHUNK.unpack_from(data, at)
@@ -614,7 +615,7 @@ def _configs() -> list[bytes]:
 
 
 TARGETS = {
-    "answer": Target(_answer, _answers, 2),
+    "response": Target(_response, _responses, 2),
     "backup": Target(_backup, lambda: [real_snapshot().file(), back_up_directory(Directory(1, (1, 4)).disk, "/log")]),
     "calls": Target(_calls, _batches, 0, runs=2000),
     "client-http": Target(_http("client", _serve_clients), _client_requests, runs=2000),
@@ -637,7 +638,7 @@ TARGETS = {
     "record": Target(_record, _records),
     "request": Target(
         _request,
-        lambda: [bytes([at]) + encode_request(ENVELOPE, REQUESTS[each], 1)[1] for at, each in enumerate(_RPCS)],
+        _requests,
         1,
     ),
     "sessions": Target(_sessions, _session_tables),

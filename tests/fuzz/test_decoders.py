@@ -1,4 +1,4 @@
-"""Every decoder raises only the errors that it declares, and encodes again what it accepted (A-37)."""
+"""Every decoder raises only the errors that it declares, and can re-encode what it accepts (A-37)."""
 
 from __future__ import annotations
 
@@ -14,35 +14,37 @@ from twisted.trial.unittest import SynchronousTestCase
 from .targets import TARGETS, Target
 
 _NUMBERS = st.sampled_from([0, 1, -1, 1 << 31, (1 << 62) - 1, 1 << 62, (1 << 63) - 1, 1 << 63, (1 << 64) - 1])
-_PIECES = st.binary(max_size=8) | st.sampled_from([bytes(8), b"\xff" * 8, b"\xff" * 4, b"\r\n", b"%", b'"', b"\xbb"])
+_INSERTIONS = st.binary(max_size=8) | st.sampled_from(
+    [bytes(8), b"\xff" * 8, b"\xff" * 4, b"\r\n", b"%", b'"', b"\xbb"]
+)
 _VALUES: list[Any] = [None, True, 0.5, "", "text\n", b"", b"bytes", [], [1], {}, {"key": 1}, [[1, b"x"]] * 3]
 
 
 @st.composite
 def damaged(draw: st.DrawFn, seeds: list[bytes]) -> bytes:
-    """Valid input in which some pieces are replaced, added or missing."""
+    """Generate valid input in which some bytes are replaced, added or removed."""
     data = draw(st.sampled_from(seeds))
     for _ in range(draw(st.integers(1, 3))):
         at = draw(st.integers(0, len(data)))
-        data = data[:at] + draw(_PIECES) + data[at + draw(st.integers(0, 9)) :]
+        data = data[:at] + draw(_INSERTIONS) + data[at + draw(st.integers(0, 9)) :]
     return data
 
 
 @st.composite
-def other_values(draw: st.DrawFn, seeds: list[bytes], cbor_at: int) -> bytes:
-    """Valid CBOR in which one value, at any depth, is another."""
+def with_replaced_value(draw: st.DrawFn, seeds: list[bytes], cbor_at: int) -> bytes:
+    """Generate valid CBOR in which one value, at any depth, is replaced."""
     data = draw(st.sampled_from(seeds))
     item = [cbor2.loads(data[cbor_at:])]
-    container, key = draw(st.sampled_from(list(_places(item))))
+    container, key = draw(st.sampled_from(list(_positions(item))))
     container[key] = draw(st.sampled_from(_VALUES) | _NUMBERS)
     return data[:cbor_at] + cbor2.dumps(item[0], canonical=True)
 
 
-def _places(container: Any) -> Iterator[tuple[Any, Any]]:
+def _positions(container: Any) -> Iterator[tuple[Any, Any]]:
     for key in container if isinstance(container, dict) else range(len(container)):
         yield container, key
         if isinstance(container[key], dict | list):
-            yield from _places(container[key])
+            yield from _positions(container[key])
 
 
 class DecoderTests(SynchronousTestCase):
@@ -54,20 +56,20 @@ class DecoderTests(SynchronousTestCase):
 
         check()
 
-    def test_no_input(self) -> None:
+    def test_decoders_handle_empty_input(self) -> None:
         for name, target in TARGETS.items():
             with self.subTest(name):
                 target.check(b"")
 
     @pytest.mark.slow
-    def test_damaged_input(self) -> None:
+    def test_decoders_handle_randomly_damaged_input(self) -> None:
         for name, target in TARGETS.items():
             with self.subTest(name):
                 self.search(target, damaged(target.seeds()))
 
-    def test_other_values(self) -> None:
+    def test_decoders_handle_cbor_with_one_value_replaced(self) -> None:
         for name, target in TARGETS.items():
             if target.cbor_at is not None:
                 with self.subTest(name):
                     seeds = [seed for seed in target.seeds() if len(seed) > target.cbor_at]
-                    self.search(target, other_values(seeds, target.cbor_at))
+                    self.search(target, with_replaced_value(seeds, target.cbor_at))

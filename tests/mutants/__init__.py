@@ -1,5 +1,5 @@
-"""Bugs that are put into copies of the shipped code, one at a time, to see that the simulator finds each of them.
+"""
+Bugs that are injected into copies of the product, one at a time, to check that the simulator finds each one.
 
-``patches/`` holds one patch per bug. ``python -m tests.mutants`` runs them all; see "Mutants" in
-docs/development.rst.
+``patches/`` holds one patch per bug. ``python -m tests.mutants`` runs them all; see "Mutants" in docs/development.rst.
 """

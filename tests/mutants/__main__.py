@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from ._patch import BadPatch, Mutant, load_all
-from ._runner import Result, RunFailed, end_all, run
+from ._runner import Result, RunFailed, kill_all, run
 
 _NOT_CAUGHT, _USAGE = 1, 2
 
@@ -20,7 +20,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=_positive, default=500, help="seeds for each (default: 500)")
     parser.add_argument("--jobs", type=_positive, default=1, help="processes (default: 1)")
     parser.add_argument("--timeout", type=_positive, default=3600, help="seconds for each (default: 3600)")
-    parser.add_argument("--list", action="store_true", help="only show what there is")
+    parser.add_argument("--list", action="store_true", help="list the mutants without running them")
     options = parser.parse_args(arguments)
     try:
         mutants = load_all()
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run_all(mutants: list[Mutant], options: argparse.Namespace) -> tuple[list[Result], int]:
-    """Run them, as many at once as there are jobs: so each takes its seeds in order, and finds the lowest."""
+    """Run the mutants in parallel, so that each can try its seeds in order and find the lowest that fails."""
     inner = max(1, options.jobs // len(mutants))
     results: list[Result] = []
     failures = 0
@@ -64,7 +64,7 @@ def _run_all(mutants: list[Mutant], options: argparse.Namespace) -> tuple[list[R
                     print(_describe(result), flush=True)
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
-            end_all()
+            kill_all()
             raise
     return results, failures
 

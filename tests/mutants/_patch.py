@@ -1,9 +1,11 @@
-"""A mutant on disk: a header of three comments, and a unified diff of one line, two where a second check stands behind.
+"""
+The file format of a mutant: three header comments and a unified diff.
 
-A fourth comment, ``scenario``, may name the scenario to simulate, if the default one cannot show the bug.
+The diff changes one line, or two if a second check would hide the bug. A fourth comment, ``scenario``, may name the
+scenario to simulate if the default one cannot show the bug.
 
-A hunk is found by its text, which must stand in the file exactly once, and not by its line number: code that moves
-needs no new patch, and code that changes makes the patch fail with a clear error.
+A hunk is located by its text, which must occur exactly once in the file, and not by its line number. So moving code
+needs no new patch, and changing it makes the patch fail with a clear error.
 """
 
 from __future__ import annotations
@@ -63,17 +65,18 @@ class Mutant:
                     raise BadPatch(f"{self.name}: {hunk.path} cannot be read: {error.strerror}") from error
             times = sources[hunk.path].count(hunk.old)
             if times != 1:
-                where = "does not stand" if times == 0 else f"stands {times} times"
-                raise BadPatch(f"{self.name}: what is to be replaced {where} in {hunk.path}:\n{hunk.old}")
+                where = "does not occur" if times == 0 else f"occurs {times} times"
+                raise BadPatch(f"{self.name}: the text to replace {where} in {hunk.path}:\n{hunk.old}")
             sources[hunk.path] = sources[hunk.path].replace(hunk.old, hunk.new)
         for name, source in sources.items():
             (root / name).write_text(source, encoding="utf-8")
 
 
 def load(path: Path) -> Mutant:
-    """Read a patch.
+    """
+    Read a patch.
 
-    :raises BadPatch: if it is none, with file and reason.
+    :raises BadPatch: if the file is not a valid patch.
     """
     lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
     header: dict[str, str] = {}
@@ -91,7 +94,7 @@ def load(path: Path) -> Mutant:
     hazards = tuple(header["hazards"].split(", "))
     wrong = [each for each in hazards if not _ID.fullmatch(each)]
     if wrong:
-        raise BadPatch(f"{path.name}: {', '.join(wrong)} is no id of a hazard")
+        raise BadPatch(f"{path.name}: {', '.join(wrong)} is not a hazard id")
     hunks = tuple(_hunks(path.name, lines))
     if not hunks:
         raise BadPatch(f"{path.name}: there is no hunk")
@@ -121,7 +124,7 @@ def _hunks(name: str, lines: list[str]) -> list[Hunk]:
         elif body is not None and line[:1] in (" ", "-", "+"):
             body.append(line)
         else:
-            raise BadPatch(f"{name}: {line!r} has no place in a unified diff")
+            raise BadPatch(f"{name}: {line!r} is not valid in a unified diff")
     end()
     return hunks
 

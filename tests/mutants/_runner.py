@@ -1,4 +1,5 @@
-"""Runs the simulator over a copy of the package that has a bug in it, and judges what came out.
+"""
+Runs the simulator on a mutated copy of the package, and evaluates the result.
 
 A mutant counts as caught only if the same seed passes without the bug.
 """
@@ -18,7 +19,7 @@ from pathlib import Path
 
 from ._patch import Mutant
 
-__all__ = ["Result", "RunFailed", "end_all", "run"]
+__all__ = ["Result", "RunFailed", "kill_all", "run"]
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PACKAGE = "zlayer_consensus"
@@ -29,19 +30,20 @@ _PASSED, _VACUOUS = 0, 13
 _FAILED_SEED = re.compile(r"^seed (\d+): (safety|liveness|crash): (.+?)(?:: (.*))?$", re.MULTILINE)
 _TAIL = 2000
 _processes: set[subprocess.Popen[str]] = set()
-"""The simulators that run. They have process groups of their own, so that an interrupt does not reach them."""
+"""The running simulators. Each has its own process group, so an interrupt does not reach them."""
 
 
 class RunFailed(Exception):
-    """The simulator could not be run, or said something that nobody understands. No verdict on the mutant."""
+    """The simulator could not be run, or its output could not be parsed. There is no verdict on the mutant."""
 
 
 @dataclass(frozen=True)
 class Result:
-    """What became of one mutant.
+    """
+    The result for one mutant.
 
-    ``verdict`` is ``safety``, ``liveness`` or ``crash`` if it was caught; else ``survived``, ``vacuous``, ``hung``, or
-    ``not its doing`` if the seed that failed fails without the bug as well.
+    ``verdict`` is ``safety``, ``liveness`` or ``crash`` if it was caught. Otherwise it is ``survived``, ``vacuous``,
+    ``hung``, or ``unrelated`` if the failing seed also fails without the bug.
     """
 
     mutant: Mutant
@@ -60,7 +62,7 @@ class Result:
 
 
 def run(mutant: Mutant, *, last: int, jobs: int, timeout: float) -> Result:
-    """Look for a mutant, until a seed fails or there are no more.
+    """Simulate a mutant until a seed fails or all seeds have run.
 
     :param last: the last seed; the first is 1.
     :param jobs: processes of the simulator. With one, the seed that is found is the lowest that fails.
@@ -68,14 +70,14 @@ def run(mutant: Mutant, *, last: int, jobs: int, timeout: float) -> Result:
     :raises BadPatch: if the patch does not fit the code.
     :raises RunFailed: if there is no verdict.
     """
-    begin = time.monotonic()
+    started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
         copy = _mutated(mutant, Path(directory))
         _check_imported(copy, mutant)
         scenario = ["--scenario", mutant.scenario] if mutant.scenario else []
         options = ["--seeds", f"1..{last}", "--first", "--no-shrink", "--jobs", str(jobs), *scenario]
         code, output = _simulate(copy, options, timeout)
-        seconds = time.monotonic() - begin
+        seconds = time.monotonic() - started
         if code is None:
             return Result(mutant, "hung", seconds, last)
         if code in (_PASSED, _VACUOUS):
@@ -86,14 +88,14 @@ def run(mutant: Mutant, *, last: int, jobs: int, timeout: float) -> Result:
             raise RunFailed(f"{mutant.name}: the simulator ended with {code}:\n{output[-_TAIL:]}")
         seed, verdict = int(found[1]), found[2]
         if not _passes(ROOT, seed, scenario, timeout):
-            verdict = "not its doing"
+            verdict = "unrelated"
         return Result(mutant, verdict, seconds, last, seed, found[3])
 
 
 def _mutated(mutant: Mutant, target: Path) -> Path:
     """Copy what a run needs, and apply a mutant to it.
 
-    The compiled files of the modules that it changes are left behind: they could be taken for those of the new source.
+    The compiled files of the modules that it changes are not copied, because Python could mistake them for up to date.
     """
     ignore = shutil.ignore_patterns("dropin.cache", *{f"{Path(path).stem}.*.pyc" for path in mutant.paths})
     shutil.copytree(ROOT / PACKAGE, target / PACKAGE, ignore=ignore)
@@ -109,7 +111,7 @@ def _environment(copy: Path) -> dict[str, str]:
 
 
 def _check_imported(copy: Path, mutant: Mutant) -> None:
-    """See that the copy is what a run imports, and not the package that is installed.
+    """Check that a run imports the copy, and not the installed package.
 
     :raises RunFailed: if it is not.
     """
@@ -161,7 +163,7 @@ def _kill(process: subprocess.Popen[str]) -> None:
         os.killpg(process.pid, signal.SIGKILL)
 
 
-def end_all() -> None:
+def kill_all() -> None:
     """Kill every simulator that this process has started; their runs fail."""
     for process in list(_processes):
         _kill(process)

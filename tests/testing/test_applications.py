@@ -1,4 +1,4 @@
-"""Applications under the simulator: right ones pass, and each kind of wrong one is caught and explained."""
+"""Tests for simulating applications: correct ones pass, and each kind of bug is detected and explained."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
+from tests.testing._totals import RandomTotals, Totals, add, everything
 from zlayer_consensus import Application
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Delete, Put, encode
@@ -40,34 +40,8 @@ from zlayer_consensus.testing.simulation._replica import Replica
 from .. import ROOT
 
 
-@implementer(IStateMachine)
-class Totals:
-    """Adds numbers up, by name and in all."""
-
-    def __init__(self) -> None:
-        self.totals: dict[str, int] = {}
-        self.sum = 0
-
-    def apply(self, command: list[Any], context: ApplyContext) -> Any:
-        name, number = command
-        if number % 17 == 0:
-            raise DomainError("unlucky", f"{number} divides by 17")
-        self.totals[name] = self.totals.get(name, 0) + number
-        self.sum += number
-        return [self.totals[name], self.sum]
-
-    def snapshot(self, version: int = 1) -> Iterator[bytes]:
-        return iter([json.dumps([self.totals, self.sum]).encode()])
-
-    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        self.load(json.loads(b"".join([chunk async for chunk in chunks])))
-
-    def load(self, state: list[Any]) -> None:
-        self.totals, self.sum = state
-
-
 class RaisingTotals(Totals):
-    """Raises what is no domain error, and promises that nothing has changed then."""
+    """Raises an exception other than DomainError, and declares that the state is unchanged when it does."""
 
     exceptions_are_results = True
 
@@ -78,7 +52,7 @@ class RaisingTotals(Totals):
 
 
 class HalfDoneTotals(RaisingTotals):
-    """Does not keep that promise."""
+    """Changes its state before it raises, although it declares that it does not."""
 
     def apply(self, command: list[Any], context: ApplyContext) -> Any:
         self.totals.setdefault(command[0], 0)
@@ -92,20 +66,13 @@ class UnsavableTotals(Totals):
         return result
 
 
-class RandomTotals(Totals):
-    random = Random(1)
-
-    def apply(self, command: list[Any], context: ApplyContext) -> Any:
-        return [*super().apply(command, context), self.random.random()]
-
-
 class TimedTotals(Totals):
     def apply(self, command: list[Any], context: ApplyContext) -> Any:
         return [*super().apply(command, context), time.perf_counter_ns()]
 
 
-class AddressedTotals(Totals):
-    """Sorts by where the objects lie in memory."""
+class AddressDependentTotals(Totals):
+    """Returns results that depend on the memory addresses of objects."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -122,14 +89,14 @@ class ForgetfulTotals(Totals):
 
 
 class SecretlyForgetfulTotals(ForgetfulTotals):
-    """Forgets what no result shows."""
+    """Loses the sum when it is restored, and never returns the sum in a result."""
 
     def apply(self, command: list[Any], context: ApplyContext) -> Any:
         return super().apply(command, context)[0]
 
 
-class LateTotals(Totals):
-    """Looks at the state only when the snapshot is taken away, piece by piece."""
+class LazySnapshotTotals(Totals):
+    """Reads its state while the snapshot is being consumed, instead of when it is requested."""
 
     def snapshot(self, version: int = 1) -> Iterator[bytes]:
         yield b"["
@@ -139,8 +106,8 @@ class LateTotals(Totals):
         yield b"]"
 
 
-class HastyTotals(Totals):
-    """Gives up its state when a snapshot is announced."""
+class EagerlyClearingTotals(Totals):
+    """Clears its state before the whole snapshot has been received."""
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
         self.load([{}, 0])
@@ -148,7 +115,7 @@ class HastyTotals(Totals):
 
 
 class RefusingTotals(Totals):
-    """Tells with its refusals what it counts, and forgets that in a snapshot."""
+    """Includes a counter in its errors, but does not save that counter in snapshots."""
 
     refused = 0
 
@@ -164,13 +131,13 @@ class ObjectInRefusalTotals(Totals):
         raise DomainError("no", details={"sum": Total(1)})
 
 
-class LeavingTotals(Totals):
+class ExitingTotals(Totals):
     def apply(self, command: list[Any], context: ApplyContext) -> Any:
         sys.exit()
 
 
 class Total:
-    """One that Python compares by its address."""
+    """A value without __eq__, which Python compares by identity."""
 
     def __init__(self, value: int) -> None:
         self.value = value
@@ -183,7 +150,7 @@ def total_of_a(machine: Totals) -> int:
 
 
 class WaitingTotals(Totals):
-    """Waits for ever, and would wait again when it is cut off."""
+    """Has a coroutine that waits forever, and waits again in its finally block."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -196,30 +163,22 @@ class WaitingTotals(Totals):
             await Deferred()
 
 
-class DyingTotals(Totals):
-    """Raises where nobody can catch it."""
+class RaisingInDelTotals(Totals):
+    """Raises in __del__, where the exception cannot be caught."""
 
     def __del__(self) -> None:
         raise ZeroDivisionError("in the end")
 
 
-def add(random: Random, client: int) -> list[Any]:
-    return [random.choice("abc"), 17 * random.randint(1, 9) if random.random() < 0.1 else random.getrandbits(40)]
-
-
-def everything(machine: Totals) -> tuple[dict[str, int], int]:
-    return dict(machine.totals), machine.sum
-
-
 @pytest.mark.slow
 class ApplicationTests(SynchronousTestCase):
     SEEDS = (4, 18, 28)
-    """Short runs, in which nodes are killed, and are sent snapshots."""
+    """Seeds of short runs in which nodes are killed and receive snapshots."""
 
     def failure(self, machine: type[Totals], **clients: Any) -> SimulationFailed:
-        whole = Scenario(Application(machine), commands=add, **clients)
+        scenario = Scenario(Application(machine), commands=add, **clients)
         failed: SimulationFailed = self.assertRaises(
-            SimulationFailed, simulate, whole, seeds=(*self.SEEDS, *range(5, 12)), shrink_seconds=0.0
+            SimulationFailed, simulate, scenario, seeds=(*self.SEEDS, *range(5, 12)), shrink_seconds=0.0
         )
         return failed
 
@@ -228,120 +187,120 @@ class ApplicationTests(SynchronousTestCase):
         assert outcome is not None
         return outcome.invariant
 
-    def test_a_right_one_passes(self) -> None:
+    def test_correct_application_passes(self) -> None:
         report = simulate(Scenario(Application(Totals), commands=add, read=everything), seeds=self.SEEDS)
         self.assertEqual(report.verdicts["passed"] + report.verdicts["vacuous"], len(self.SEEDS))
         self.assertGreaterEqual(report.verdicts["passed"], 2)
 
-    def test_what_differs_between_replicas_is_caught(self) -> None:
-        """H-80: random numbers, a clock of its own, the order of objects in memory."""
-        for machine in (RandomTotals, TimedTotals, AddressedTotals):
+    def test_nondeterministic_results_are_detected(self) -> None:
+        """Results must not depend on random numbers, the local clock or memory addresses (H-80)."""
+        for machine in (RandomTotals, TimedTotals, AddressDependentTotals):
             with self.subTest(machine.__name__):
                 self.assertEqual(self.invariant(machine), "determinism")
 
-    def test_the_command_is_named(self) -> None:
+    def test_determinism_failure_names_the_command(self) -> None:
         outcome = self.failure(RandomTotals).outcome
         assert outcome is not None
         self.assertRegex(outcome.text, r"entry \d+, \['[abc]', \d+\]: the result is .* at node \d, but .* at node \d")
 
-    def test_an_application_that_changes_its_state_and_raises_is_caught(self) -> None:
-        """It has promised not to; one that keeps that promise passes."""
+    def test_changing_the_state_before_raising_is_detected(self) -> None:
+        """With exceptions_are_results, an application passes only if an exception leaves its state unchanged."""
         self.assertEqual(self.invariant(HalfDoneTotals), "exceptions are results")
         report = simulate(Scenario(Application(RaisingTotals), commands=add, read=everything), seeds=self.SEEDS)
         self.assertGreaterEqual(report.verdicts["passed"], 2)
 
-    def test_a_state_that_cannot_be_saved_is_caught(self) -> None:
+    def test_state_that_cannot_be_saved_is_detected(self) -> None:
         failed = self.failure(UnsavableTotals)
         self.assertIn("the state cannot be saved: Object of type set is not JSON serializable", str(failed))
 
-    def test_a_wrong_snapshot_is_caught(self) -> None:
-        """It forgets something, shows later changes, or costs the old state before the new one is there."""
+    def test_incorrect_snapshot_or_restore_is_detected(self) -> None:
+        """These machines omit part of the state, include later changes, or clear the state too early."""
         for machine, read in (
             (ForgetfulTotals, None),
             (SecretlyForgetfulTotals, everything),
-            (LateTotals, None),
-            (HastyTotals, everything),
+            (LazySnapshotTotals, None),
+            (EagerlyClearingTotals, everything),
             (RefusingTotals, None),
         ):
             with self.subTest(machine.__name__):
                 self.assertIn(self.invariant(machine, read=read), ("determinism", "reads", "snapshot"))
 
-    def test_what_is_read_may_be_the_state_itself(self) -> None:
-        whole = Scenario(Application(Totals), commands=add, read=lambda machine: [machine.totals])
-        self.assertEqual(simulate(whole, seeds=self.SEEDS).failures, [])
+    def test_read_may_return_part_of_the_state_without_copying_it(self) -> None:
+        scenario = Scenario(Application(Totals), commands=add, read=lambda machine: [machine.totals])
+        self.assertEqual(simulate(scenario, seeds=self.SEEDS).failures, [])
 
-    def test_what_a_refusal_cannot_tell_is_named(self) -> None:
+    def test_failure_names_error_details_that_cannot_be_encoded(self) -> None:
         failed = str(self.failure(ObjectInRefusalTotals))
         self.assertIn("which cannot be sent: ", failed)
         self.assertIn("refusal[2]['sum']: a value of type Total", failed)
 
-    def test_a_read_may_refuse(self) -> None:
-        whole = Scenario(Application(Totals), commands=add, read=total_of_a)
-        self.assertEqual(simulate(whole, seeds=self.SEEDS).failures, [])
+    def test_read_may_raise_a_domain_error(self) -> None:
+        scenario = Scenario(Application(Totals), commands=add, read=total_of_a)
+        self.assertEqual(simulate(scenario, seeds=self.SEEDS).failures, [])
 
-    def test_what_cannot_be_compared_is_no_fault_of_the_machine(self) -> None:
+    def test_read_result_without_eq_fails_with_advice_to_return_plain_values(self) -> None:
         failed = self.failure(Totals, read=lambda machine: [Total(machine.sum)])
         self.assertIn("return plain values, or objects that have __eq__", str(failed))
 
-    def test_a_machine_that_ends_the_process_is_a_crash(self) -> None:
-        outcome = self.failure(LeavingTotals).outcome
+    def test_sys_exit_in_apply_is_reported_as_a_crash(self) -> None:
+        outcome = self.failure(ExitingTotals).outcome
         assert outcome is not None
         self.assertEqual(outcome.verdict, "crash")
 
-    def test_what_waits_in_a_process_that_dies_is_cut_off_in_silence(self) -> None:
-        told: list[Any] = []
-        self.patch(sys, "unraisablehook", told.append)
+    def test_coroutines_of_a_killed_node_are_closed_without_unraisable_exceptions(self) -> None:
+        unraisable: list[Any] = []
+        self.patch(sys, "unraisablehook", unraisable.append)
         simulate(Scenario(Application(WaitingTotals), commands=add), seeds=self.SEEDS)
-        self.assertEqual(told, [])
+        self.assertEqual(unraisable, [])
 
-    def test_what_is_raised_where_nobody_can_catch_it_is_a_crash(self) -> None:
-        outcome = self.failure(DyingTotals).outcome
+    def test_unraisable_exception_is_reported_as_a_crash(self) -> None:
+        outcome = self.failure(RaisingInDelTotals).outcome
         assert outcome is not None
         self.assertEqual((outcome.verdict, outcome.invariant), ("crash", "unhandled"))
         self.assertIn("ZeroDivisionError: in the end", outcome.details)
 
-    def test_the_failure_explains_itself(self) -> None:
+    def test_failure_shows_seed_and_trace_and_saves_a_plan_that_reproduces_it(self) -> None:
         path = Path(self.mktemp())
-        whole = Scenario(Application(HalfDoneTotals), commands=add)
+        scenario = Scenario(Application(HalfDoneTotals), commands=add)
         failed = self.assertRaises(
-            SimulationFailed, simulate, whole, seeds=self.SEEDS, shrink_seconds=2.0, save_plan=path
+            SimulationFailed, simulate, scenario, seeds=self.SEEDS, shrink_seconds=2.0, save_plan=path
         )
         assert failed.outcome is not None
         for part in (str(failed.outcome), "plan of seed", "The end of its trace", f"seeds=[{failed.outcome.seed}]"):
             self.assertIn(part, str(failed))
         plan = load_plan(path.read_text(encoding="utf-8"))
         self.assertEqual(plan, failed.plan)
-        again = self.assertRaises(SimulationFailed, simulate, whole, plan=str(path), shrink_seconds=0.0)
+        again = self.assertRaises(SimulationFailed, simulate, scenario, plan=str(path), shrink_seconds=0.0)
         assert again.outcome is not None
         self.assertEqual(again.outcome.invariant, failed.outcome.invariant)
 
-    def test_where_nothing_happens_nothing_is_proved(self) -> None:
-        """Vacuous runs are no success."""
+    def test_simulation_without_any_writes_fails(self) -> None:
+        """Runs in which too little happened prove nothing, so they must not count as a success."""
         idle = Scenario(Application(Totals), commands=lambda *_: Query(everything))
         failed = self.assertRaises(SimulationFailed, simulate, idle, seeds=range(1, 4))
         self.assertIn("too little happened", str(failed))
 
-    def test_nothing_at_all_is_no_success_either(self) -> None:
+    def test_empty_list_of_seeds_is_rejected(self) -> None:
         self.assertRaises(ValueError, simulate, seeds=iter(()))
 
-    def test_a_file_without_a_plan_is_named(self) -> None:
+    def test_invalid_plan_file_is_named_in_the_error(self) -> None:
         path = Path(self.mktemp())
         path.write_text("{}", encoding="utf-8")
         self.assertIn(str(path), str(self.assertRaises(PlanFileError, simulate, plan=path)))
 
-    def test_clients_need_commands(self) -> None:
+    def test_simulate_requires_commands(self) -> None:
         self.assertIn("commands is needed", str(self.assertRaises(TypeError, simulate, Application(Totals))))
 
-    def test_a_machine_is_no_application(self) -> None:
+    def test_simulate_rejects_a_state_machine_instead_of_an_application(self) -> None:
         error = self.assertRaises(TypeError, simulate, Totals, commands=add)
         self.assertIn("must be a zlayer_consensus.Application", str(error))
 
-    def test_a_scenario_has_its_own_clients(self) -> None:
+    def test_simulate_rejects_client_arguments_together_with_a_scenario(self) -> None:
         self.assertRaises(TypeError, simulate, Scenario(Application(Totals), commands=add), read=everything)
 
 
 class LedgerTests(SynchronousTestCase):
-    """What is told to clients, against what was done."""
+    """The ledger compares the responses that clients received with the commands that were applied."""
 
     def setUp(self) -> None:
         self.checker = Checker()
@@ -355,10 +314,10 @@ class LedgerTests(SynchronousTestCase):
     def check(self, reached: int) -> None:
         self.ledger.check(reached, self.scenario.actions(Plan.draw(1), lambda: 1))
 
-    def raw(self, *command: Any) -> bytes:
+    def encoded(self, *command: Any) -> bytes:
         return self.scenario.new.types.encode_request(list(command))
 
-    def do(self, index: int, *command: Any, machine: Any = None) -> Any:
+    def apply_at(self, index: int, *command: Any, machine: Any = None) -> Any:
         return (machine or self.machine).apply(list(command), ApplyContext(index, 1, 1))
 
     def assert_violated(self, invariant: str, function: Any, *arguments: Any) -> None:
@@ -366,92 +325,96 @@ class LedgerTests(SynchronousTestCase):
         self.assertEqual(violation.invariant, invariant)
         self.assertIs(self.checker.violation, violation)
 
-    def test_machine_is_one(self) -> None:
+    def test_watched_machine_provides_the_state_machine_interface(self) -> None:
         self.assertTrue(verifyObject(IStateMachine, self.machine))
 
-    def test_what_is_true_passes(self) -> None:
-        self.ledger.proposed(self.raw("a", 5))
-        result = self.do(3, "a", 5)
-        self.assertEqual(self.ledger.acknowledged(self.raw("a", 5), 2, 3, result), 3)
+    def test_correct_write_and_read_are_accepted(self) -> None:
+        self.ledger.proposed(self.encoded("a", 5))
+        result = self.apply_at(3, "a", 5)
+        self.assertEqual(self.ledger.acknowledged(self.encoded("a", 5), 2, 3, result), 3)
         self.ledger.has_read(3, 3, everything, ({"a": 5}, 5))
         self.check(3)
 
-    def test_a_command_from_nowhere(self) -> None:
-        self.assert_violated("nothing from nowhere", self.do, 3, "a", 5)
+    def test_applying_a_command_that_was_never_proposed_is_a_violation(self) -> None:
+        self.assert_violated("nothing from nowhere", self.apply_at, 3, "a", 5)
 
-    def test_a_command_that_is_done_twice(self) -> None:
-        """J-42, J-43."""
-        self.ledger.proposed(self.raw("a", 5))
-        self.do(3, "a", 5)
-        self.assert_violated("exactly once", self.do, 4, "a", 5)
+    def test_applying_a_command_twice_is_a_violation(self) -> None:
+        """A command that was proposed once must take effect at most once (J-42, J-43)."""
+        self.ledger.proposed(self.encoded("a", 5))
+        self.apply_at(3, "a", 5)
+        self.assert_violated("exactly once", self.apply_at, 4, "a", 5)
 
-    def test_a_command_that_is_refused_and_done(self) -> None:
-        """J-44: before or after the refusal."""
-        self.ledger.proposed(self.raw("a", 5))
-        self.ledger.refused(self.raw("a", 5))
-        self.assert_violated("definite failures", self.do, 3, "a", 5)
+    def test_applying_a_command_after_refusing_it_is_a_violation(self) -> None:
+        """A definite failure promises the client that the command never takes effect (J-44)."""
+        self.ledger.proposed(self.encoded("a", 5))
+        self.ledger.refused(self.encoded("a", 5))
+        self.assert_violated("definite failures", self.apply_at, 3, "a", 5)
 
-    def test_a_command_that_is_done_and_refused(self) -> None:
-        self.ledger.proposed(self.raw("a", 5))
-        self.do(3, "a", 5)
-        self.assert_violated("definite failures", self.ledger.refused, self.raw("a", 5))
+    def test_refusing_a_command_after_applying_it_is_a_violation(self) -> None:
+        self.ledger.proposed(self.encoded("a", 5))
+        self.apply_at(3, "a", 5)
+        self.assert_violated("definite failures", self.ledger.refused, self.encoded("a", 5))
 
-    def test_the_answer_of_another_command(self) -> None:
-        """J-41."""
+    def test_responding_with_the_result_of_another_command_is_a_violation(self) -> None:
+        """Each client must receive the index and result of its own command (J-41)."""
         for number in (5, 6):
-            self.ledger.proposed(self.raw("a", number))
-        self.do(3, "a", 5)
-        self.do(4, "a", 6)
-        self.assert_violated("answers", self.ledger.acknowledged, self.raw("a", 5), 0, 4, [11, 11])
+            self.ledger.proposed(self.encoded("a", number))
+        self.apply_at(3, "a", 5)
+        self.apply_at(4, "a", 6)
+        self.assert_violated("answers", self.ledger.acknowledged, self.encoded("a", 5), 0, 4, [11, 11])
 
-    def test_an_answer_that_is_not_true(self) -> None:
-        self.ledger.proposed(self.raw("a", 5))
-        self.do(3, "a", 5)
-        self.assert_violated("answers", self.ledger.acknowledged, self.raw("a", 5), 0, 3, [6, 6])
+    def test_responding_with_a_wrong_result_is_a_violation(self) -> None:
+        self.ledger.proposed(self.encoded("a", 5))
+        self.apply_at(3, "a", 5)
+        self.assert_violated("answers", self.ledger.acknowledged, self.encoded("a", 5), 0, 3, [6, 6])
 
-    def test_a_domain_error_is_an_answer(self) -> None:
-        self.ledger.proposed(self.raw("a", 17))
-        error = self.assertRaises(DomainError, self.do, 3, "a", 17)
-        self.assertEqual(self.ledger.acknowledged(self.raw("a", 17), 0, None, error), 3)
-        self.assert_violated("answers", self.ledger.acknowledged, self.raw("a", 17), 0, None, DomainError("other"))
+    def test_domain_error_in_a_response_must_match_the_one_raised_by_apply(self) -> None:
+        self.ledger.proposed(self.encoded("a", 17))
+        error = self.assertRaises(DomainError, self.apply_at, 3, "a", 17)
+        self.assertEqual(self.ledger.acknowledged(self.encoded("a", 17), 0, None, error), 3)
+        self.assert_violated("answers", self.ledger.acknowledged, self.encoded("a", 17), 0, None, DomainError("other"))
 
-    def test_a_command_before_what_was_known(self) -> None:
-        self.ledger.proposed(self.raw("a", 5))
-        result = self.do(3, "a", 5)
-        self.assert_violated("real time", self.ledger.acknowledged, self.raw("a", 5), 3, 3, result)
+    def test_command_ordered_before_an_earlier_acknowledgement_is_a_violation(self) -> None:
+        self.ledger.proposed(self.encoded("a", 5))
+        result = self.apply_at(3, "a", 5)
+        self.assert_violated("real time", self.ledger.acknowledged, self.encoded("a", 5), 3, 3, result)
 
-    def test_a_stale_read(self) -> None:
+    def test_stale_read_is_a_violation(self) -> None:
         self.assert_violated("real time", self.ledger.has_read, 3, 2, everything, ({}, 0))
 
-    def test_a_read_of_what_never_was(self) -> None:
+    def test_reading_a_state_that_never_existed_is_a_violation(self) -> None:
         self.ledger.has_read(0, 2, everything, ({"a": 1}, 1))
         self.assert_violated("reads", self.check, 2)
 
-    def test_what_was_acknowledged_is_gone(self) -> None:
+    def test_losing_an_acknowledged_index_is_a_violation(self) -> None:
         self.ledger.has_read(0, 5, everything, ({}, 0))
         self.assert_violated("acknowledged is durable", self.check, 4)
 
-    def test_replicas_with_different_results(self) -> None:
-        """H-80."""
-        self.ledger.proposed(self.raw("a", 5))
-        self.do(3, "a", 5)
+    def test_different_results_on_two_replicas_are_a_violation(self) -> None:
+        """Every replica must compute the same result for the same entry (H-80)."""
+        self.ledger.proposed(self.encoded("a", 5))
+        self.apply_at(3, "a", 5)
         other = Totals()
         other.sum = 1
-        self.assert_violated("determinism", lambda: self.do(3, "a", 5, machine=self.watched(other, 2)))
+        self.assert_violated("determinism", lambda: self.apply_at(3, "a", 5, machine=self.watched(other, 2)))
 
-    def test_a_replica_that_skips_a_command(self) -> None:
+    def test_replica_that_skips_a_command_is_a_violation(self) -> None:
         for index in (3, 4):
-            self.ledger.proposed(self.raw("a", index))
-            self.do(index, "a", index)
-        self.assert_violated("state machine safety", lambda: self.do(4, "a", 4, machine=self.watched(Totals(), 2)))
+            self.ledger.proposed(self.encoded("a", index))
+            self.apply_at(index, "a", index)
+        self.assert_violated(
+            "state machine safety", lambda: self.apply_at(4, "a", 4, machine=self.watched(Totals(), 2))
+        )
 
-    def test_replicas_with_different_commands(self) -> None:
-        self.ledger.proposed(self.raw("a", 5))
-        self.do(3, "a", 5)
-        self.assert_violated("state machine safety", lambda: self.do(3, "b", 5, machine=self.watched(Totals(), 2)))
+    def test_different_commands_at_one_index_are_a_violation(self) -> None:
+        self.ledger.proposed(self.encoded("a", 5))
+        self.apply_at(3, "a", 5)
+        self.assert_violated(
+            "state machine safety", lambda: self.apply_at(3, "b", 5, machine=self.watched(Totals(), 2))
+        )
 
-    def test_proposals_that_overtake_each_other(self) -> None:
-        """H-88: at one node they keep their order, at two they have none."""
+    def test_reordering_proposals_of_one_node_is_a_violation(self) -> None:
+        """Proposals made at the same node keep their order; those made at different nodes need not (H-88)."""
         self.ledger.replies += [("one", 1, 10, "a"), ("two", 2, 8, "b"), ("one", 3, 11, "c")]
         self.check(0)
         self.ledger.replies.append(("one", 4, 9, "d"))
@@ -459,9 +422,9 @@ class LedgerTests(SynchronousTestCase):
 
 
 class StoreTests(SynchronousTestCase):
-    """The store with which the simulator runs by default."""
+    """Tests for the key-value store that the simulator runs by default."""
 
-    def test_append_and_tag(self) -> None:
+    def test_store_applies_append_and_tagged_commands(self) -> None:
         machine = store.AppendingStore()
         commands = [
             store.encode_append(b"k", b"1"),
@@ -477,7 +440,7 @@ class StoreTests(SynchronousTestCase):
         self.assertEqual((found.value, found.version), (b"123", 3))
         self.assertIsNone(machine.get(b"j"))
 
-    def test_clients_do_everything_and_no_command_twice(self) -> None:
+    def test_clients_use_every_kind_of_action_and_never_repeat_a_command(self) -> None:
         actions, random = store.key_value_store().actions(Plan.draw(1).evolve(faults=()), lambda: 1), Random(1)
         made = [actions(random, client) for client in (1, 2) for _ in range(400)]
         requests = [action.request for action in made if isinstance(action, Propose)]
@@ -487,20 +450,19 @@ class StoreTests(SynchronousTestCase):
 
 
 FIXTURE_TEST = """
-from tests.testing.test_applications import RandomTotals, Totals, add, everything
+from tests.testing._totals import RandomTotals, Totals, add, everything
 from zlayer_consensus import Application
 
-def test_right(consensus_simulation):
+def test_correct(consensus_simulation):
     consensus_simulation(Application(Totals), commands=add, read=everything, seeds=[12])
 
-def test_wrong(consensus_simulation):
+def test_nondeterministic(consensus_simulation):
     consensus_simulation(Application(RandomTotals), commands=add, seeds=[12], shrink_seconds=1)
 """
 
 
 class FixtureTests(SynchronousTestCase):
-    def test_fixture(self) -> None:
-        """The right machine passes; the wrong one fails with all that is needed to find out why."""
+    def test_pytest_fixture_passes_a_correct_application_and_explains_a_failure(self) -> None:
         path = Path(self.mktemp()).with_suffix(".py").absolute()
         path.write_text(FIXTURE_TEST, encoding="utf-8")
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

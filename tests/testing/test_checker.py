@@ -1,4 +1,4 @@
-"""What must be true of all nodes together: that the checker sees where it is not, and where a run proves nothing."""
+"""Tests for the simulator's checker: it detects violated invariants, and runs that prove nothing."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def entry(index: int, term: int, payload: bytes = b"x") -> Entry:
 
 
 class DurabilityTests(SynchronousTestCase):
-    """H-01, J-21, J-22: what a reply promises is on the disk when it leaves."""
+    """Whatever a reply acknowledges must be on disk before the reply is sent (H-01, J-21, J-22)."""
 
     def setUp(self) -> None:
         self.checker = Checker()
@@ -45,18 +45,18 @@ class DurabilityTests(SynchronousTestCase):
         if durable:
             self.checker.durable(2, write)
 
-    def told(self, message: Any, asked: Any) -> str:
+    def violated_by(self, message: Any, request: Any) -> str:
         try:
-            self.checker.message("reply", 1, 2, message, asked)
+            self.checker.message("reply", 1, 2, message, request)
         except Violation as violation:
             return violation.invariant
         return ""
 
     def appended(self, term: int, match: int, *entries: Entry) -> str:
         reply = AppendReply(term, 1, 1, True, match, NO_LOG, match)
-        return self.told(reply, AppendRequest(term, 1, 1, NO_LOG, entries, 0))
+        return self.violated_by(reply, AppendRequest(term, 1, 1, NO_LOG, entries, 0))
 
-    def test_an_acknowledged_entry_is_the_one_that_was_sent(self) -> None:
+    def test_acknowledged_entry_must_be_durable_and_match_the_request(self) -> None:
         self.write(entries=(entry(1, 1), entry(2, 1)), hard_state=HardState(2, 0, 0))
         self.assertEqual(self.appended(2, 2, entry(1, 1), entry(2, 1)), "")
         self.assertEqual(self.appended(2, 2, entry(1, 1), entry(2, 2)), "persist before send")
@@ -64,21 +64,21 @@ class DurabilityTests(SynchronousTestCase):
         self.write(durable=False, truncate_after=1, entries=(entry(2, 2),))
         self.assertEqual(self.appended(2, 2, entry(2, 2)), "persist before send")
 
-    def test_the_term_of_what_is_acknowledged_is_durable(self) -> None:
+    def test_term_of_an_acknowledgement_must_be_durable(self) -> None:
         self.write(entries=(entry(1, 1),), hard_state=HardState(1, 0, 0))
         self.assertEqual(self.appended(2, 1, entry(1, 1)), "persist before send")
-        # A late reply to a former leader says nothing of what a newer one has made of the log since.
+        # A late reply to a former leader is not checked against a log that a newer leader has since changed.
         self.write(truncate_after=0, entries=(entry(1, 3),), hard_state=HardState(3, 0, 0))
         self.assertEqual(self.appended(2, 1, entry(1, 1)), "")
 
-    def test_a_snapshot_that_is_installed_is_durable(self) -> None:
-        asked = SnapshotChunk(1, LogId(1, 10), b"", b"", 0, 0, b"", True)
-        self.assertEqual(self.told(SnapshotChunkReply(1, "installed"), asked), "persist before send")
-        self.assertEqual(self.told(SnapshotChunkReply(1, "busy"), asked), "")
+    def test_snapshot_must_be_durable_before_it_is_reported_as_installed(self) -> None:
+        request = SnapshotChunk(1, LogId(1, 10), b"", b"", 0, 0, b"", True)
+        self.assertEqual(self.violated_by(SnapshotChunkReply(1, "installed"), request), "persist before send")
+        self.assertEqual(self.violated_by(SnapshotChunkReply(1, "busy"), request), "")
         self.write(reset=LogId(1, 10))
-        self.assertEqual(self.told(SnapshotChunkReply(1, "installed"), asked), "")
+        self.assertEqual(self.violated_by(SnapshotChunkReply(1, "installed"), request), "")
 
-    def test_a_commit_never_runs_ahead_of_the_log_and_never_falls(self) -> None:
+    def test_stored_commit_index_must_not_exceed_the_log_or_decrease(self) -> None:
         mirror = Mirror()
         write = LogWrite(entries=(entry(1, 1),), hard_state=HardState(1, 0, 2))
         mirror.written(write)
@@ -92,7 +92,7 @@ class DurabilityTests(SynchronousTestCase):
 
 
 class VacuousTests(SynchronousTestCase):
-    """A run in which nothing goes wrong proves nothing of what happens when something does."""
+    """A run without faults proves nothing about fault tolerance."""
 
     def run_with(self, *faults: Fault) -> Outcome:
         plan = Plan.draw(7)
@@ -100,7 +100,7 @@ class VacuousTests(SynchronousTestCase):
         return run_plan(plan.evolve(faults=faults, knobs=knobs))
 
     @pytest.mark.slow
-    def test_a_run_without_harm(self) -> None:
+    def test_run_without_a_harmful_fault_is_vacuous(self) -> None:
         outcome = self.run_with(Fault(0.1, "snapshot", 1))
         self.assertEqual(outcome.verdict, "vacuous")
         self.assertIn("nothing went wrong", outcome.text)
@@ -109,7 +109,7 @@ class VacuousTests(SynchronousTestCase):
 
 
 @pytest.mark.slow
-class RotTests(SynchronousTestCase):
+class BitRotTests(SynchronousTestCase):
     def test_node_with_a_damaged_last_record_refuses_to_start(self) -> None:
         """The cluster goes on without it, and loses nothing (S-02)."""
         plan = Plan.draw(8)
@@ -133,17 +133,17 @@ class UpgradeTests(SynchronousTestCase):
         self.assertGreater(outcome.counts["failed: command_too_new"], 0)
         self.assertGreater(outcome.counts["ok new put"], 0)
 
-    def test_a_node_that_accepts_new_commands_too_early_is_found(self) -> None:
+    def test_accepting_new_commands_before_all_nodes_are_upgraded_is_detected(self) -> None:
         self.patch(ApplicationVersion, "check_command", lambda *_: None)
         outcome = self.run_with(seed=4)
         self.assertEqual((outcome.verdict, outcome.invariant), ("safety", "versions"), str(outcome))
 
 
-class OperatorsWorldTests(SynchronousTestCase):
-    """Faults that operators know, and the literature does not."""
+class OperationalFaultTests(SynchronousTestCase):
+    """Tests for simulated faults that occur in operation but are outside the Raft paper's failure model."""
 
-    def test_an_apply_that_raises_stops_its_node_only(self) -> None:
-        """H-81."""
+    def test_exception_in_apply_stops_only_that_node(self) -> None:
+        """The rest of the cluster keeps running when apply fails on one node (H-81)."""
         plan = Plan.draw(7)
         faults = tuple(Fault(plan.knobs.duration * at, "failing apply", 1) for at in (0.2, 0.5))
         outcome = run_plan(plan.evolve(faults=faults))
@@ -151,7 +151,7 @@ class OperatorsWorldTests(SynchronousTestCase):
         self.assertGreaterEqual(outcome.counts["stop apply_failed"], 1)
 
     def test_members_that_lose_their_disks_are_replaced(self) -> None:
-        """H-29, J-11: without a vote that was forgotten."""
+        """A member that has forgotten its vote must not vote again under the same identity (H-29, J-11)."""
         plan = Plan.draw(7)
         config = attrs.evolve(plan.knobs.config, replace_lost=True)
         plan = plan.evolve(faults=(Fault(0.2 * plan.knobs.duration, "lost disk", 2),))
@@ -159,7 +159,7 @@ class OperatorsWorldTests(SynchronousTestCase):
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertEqual((outcome.counts["lost disk"], outcome.counts["lost disk replaced"]), (1, 1))
 
-    def test_each_trial_takes_place_and_passes(self) -> None:
+    def test_every_kind_of_trial_runs_and_passes(self) -> None:
         plan = Plan.draw(7)
         config = ConsensusConfig(_loop_probe_interval_ms=0)
         for trial in TRIALS:
@@ -171,7 +171,7 @@ class OperatorsWorldTests(SynchronousTestCase):
             for event in ("false alarms", "fast failover") if trial == "failover" else (trial,):
                 self.assertEqual(outcome.counts.get(f"trial: {event}"), 1, event)
 
-    def test_names_addresses_and_crowds(self) -> None:
+    def test_cluster_survives_dns_hangs_reused_addresses_overload_and_resets(self) -> None:
         plan = Plan.draw(7)
         kinds = ("hanging name", "taken address", "overload", "reset connections")
         faults = tuple(Fault(plan.knobs.duration * (0.2 + at / 7), kind, 1) for at, kind in enumerate(kinds))

@@ -1,4 +1,4 @@
-"""The cluster in which users test their applications."""
+"""Tests for the in-memory cluster in which users test their applications."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zlayer_consensus.testing import Cluster
 
 from .. import DOCS
 from ..kits.alarms import next_alarm, ring, set_alarm
-from ..test_typing import TYPES, Add, Basket, change
+from ..kits.baskets import TYPES, Add, Basket, change
 
 
 def add(state: dict[str, int], step: int) -> int:
@@ -51,15 +51,15 @@ class ClientTests(ClusterTestCase):
             self.assertEqual({cluster.read(count, at=node_id) for node_id in ids}, {size})
             self.assertRaises(DomainError, cluster.propose, -1)
 
-    def test_it_has_the_types_of_the_application(self) -> None:
-        """The ignored errors are checked by mypy."""
+    def test_cluster_has_the_static_types_of_the_application(self) -> None:
+        """mypy checks the assert_type calls, and that the type: ignore comment is needed."""
         with Cluster(Application(Basket(), change, types=TYPES)) as cluster:
             self.assertEqual(assert_type(cluster.propose(Add("tea")), int), 1)
             self.assertEqual(assert_type(cluster.read(lambda basket: basket.items), list[str]), ["tea"])
             with self.assertRaises(ConsensusError):
                 cluster.propose("nonsense")  # type: ignore[arg-type]
 
-    def test_it_waits_for_a_coroutine(self) -> None:
+    def test_wait_returns_the_result_of_a_coroutine(self) -> None:
         cluster = self.cluster()
 
         async def twice(node: ConsensusNode) -> list[int]:
@@ -67,7 +67,7 @@ class ClientTests(ClusterTestCase):
 
         self.assertEqual(cluster.wait(twice(cluster.node(2))), [1, 2])
 
-    def test_waiting_in_vain_ends(self) -> None:
+    def test_waiting_for_something_that_never_happens_times_out(self) -> None:
         cluster = self.cluster()
         self.assertRaises(TimeoutError, cluster.wait, Deferred(), 1)
         self.assertRaises(TimeoutError, cluster.wait_until, lambda: False, 1)
@@ -76,7 +76,7 @@ class ClientTests(ClusterTestCase):
         error = self.assertRaises(TimeoutError, cluster.propose, 1)
         self.assertEqual(str(error), "no node leads a majority after 60 s; the running nodes are [2] | [3]")
 
-    def test_the_seed_decides_the_run(self) -> None:
+    def test_same_seed_gives_the_same_run(self) -> None:
         def run(seed: int) -> tuple[int, float]:
             cluster = self.cluster(seed=seed)
             return cluster.leader(), cluster.clock.seconds()
@@ -84,7 +84,7 @@ class ClientTests(ClusterTestCase):
         self.assertEqual(run(1), run(1))
         self.assertNotEqual(run(1), run(2))
 
-    def test_bad_arguments_are_named(self) -> None:
+    def test_invalid_arguments_raise_errors_that_explain_the_problem(self) -> None:
         cluster = self.cluster()
         cluster.crash(2)
         calls: list[tuple[Any, str]] = [
@@ -103,7 +103,7 @@ class ClientTests(ClusterTestCase):
 
 
 class TimeTests(ClusterTestCase):
-    def test_a_timer_fires_when_its_time_has_passed(self) -> None:
+    def test_timer_fires_when_it_is_due(self) -> None:
         cluster = self.cluster(ALARMS)
         cluster.propose(["tea", 10_000])
         cluster.advance(9.9)
@@ -111,7 +111,7 @@ class TimeTests(ClusterTestCase):
         cluster.advance(0.2)
         self.assertEqual(cluster.read(list), [])
 
-    def test_a_year_can_be_skipped_and_outlives_the_leader(self) -> None:
+    def test_skipped_time_fires_timers_and_survives_a_leader_crash(self) -> None:
         year = 365 * 86_400
         cluster = self.cluster(ALARMS)
         cluster.propose(["sooner", 1000 * year])
@@ -124,7 +124,7 @@ class TimeTests(ClusterTestCase):
         cluster.advance(70)
         self.assertEqual(cluster.read(list), [])
 
-    def test_the_wall_clock_is_skipped_too(self) -> None:
+    def test_skip_also_advances_the_wall_clock(self) -> None:
         def now(_state: list[int], _command: None, context: ApplyContext) -> int:
             return context.time_ms
 
@@ -135,7 +135,7 @@ class TimeTests(ClusterTestCase):
 
 
 class FaultTests(ClusterTestCase):
-    def test_the_leader_is_never_one_that_is_cut_off(self) -> None:
+    def test_leader_method_ignores_a_leader_that_is_partitioned_off(self) -> None:
         cluster = self.cluster()
         old = cluster.leader()
         cluster.partition([old])
@@ -149,7 +149,7 @@ class FaultTests(ClusterTestCase):
         cluster.heal()
         self.assertEqual((cluster.leader(), cluster.read(count, at=old)), (new, 1))
 
-    def test_a_partition_replaces_the_one_before(self) -> None:
+    def test_new_partition_replaces_the_previous_one(self) -> None:
         cluster = self.cluster()
         cluster.partition([1], [2], [3])
         cluster.partition([3])
@@ -167,7 +167,7 @@ class FaultTests(ClusterTestCase):
         cluster.leader()
         self.assertEqual([cluster.read(count, at=node_id) for node_id in (1, 2, 3)], [2, 2, 2])
 
-    def test_a_crash_ends_the_waiting_calls(self) -> None:
+    def test_crash_fails_pending_proposals_with_outcome_unknown(self) -> None:
         cluster = self.cluster()
         leader = cluster.node()
         cluster.partition([leader.node_id])
@@ -176,7 +176,7 @@ class FaultTests(ClusterTestCase):
         cluster.crash(leader.node_id)
         self.failureResultOf(waiting, OutcomeUnknown)
 
-    def test_a_removed_node_is_no_error(self) -> None:
+    def test_cluster_keeps_working_after_a_node_is_removed(self) -> None:
         cluster = self.cluster()
         old = cluster.leader()
         cluster.wait(cluster.node().remove_voter(old))
@@ -184,7 +184,7 @@ class FaultTests(ClusterTestCase):
         self.assertEqual(cluster.propose(100), 1)
         self.assertRaises(ValueError, cluster.node, old)
 
-    def test_a_node_stays_down_if_its_application_does_not_fit(self) -> None:
+    def test_restart_with_an_incompatible_application_fails_and_leaves_the_node_down(self) -> None:
         old, new = (runpy.run_path(str(DOCS / "examples" / f"limiter_{number}.py")) for number in (1, 2))
         cluster = self.cluster(new["limiter"])
         cluster.advance(1)
@@ -196,7 +196,7 @@ class FaultTests(ClusterTestCase):
 
 
 class BackgroundTests(ClusterTestCase):
-    def test_main_and_the_work_of_the_leader_live_as_long_as_their_node(self) -> None:
+    def test_main_and_while_leader_run_until_their_node_stops(self) -> None:
         running: set[tuple[str, int]] = set()
 
         async def run(name: str, node: ConsensusNode, *_: object) -> None:
@@ -230,15 +230,15 @@ class BackgroundTests(ClusterTestCase):
         cluster.advance(35)
         self.assertEqual(cluster.read(count), 3)
         cluster.close()
-        clock.advance(1)  # messages that are on their way
+        clock.advance(1)  # deliver the messages in transit
         self.assertEqual(clock.getDelayedCalls(), [])
 
-    def test_an_exception_in_apply_is_raised_itself(self) -> None:
+    def test_exception_in_apply_is_raised_to_the_test(self) -> None:
         self.assertRaises(ZeroDivisionError, self.cluster().propose, 0)
         self.flushLoggedErrors(ZeroDivisionError)
 
-    def test_an_exception_in_background_work_is_raised(self) -> None:
-        """A node only logs some of these, which pytest would not notice."""
+    def test_exception_in_background_work_is_raised_to_the_test(self) -> None:
+        """A real node only logs some of these exceptions, and pytest would not notice that."""
 
         async def fail(node: ConsensusNode, *_: object) -> None:
             await node.wait_until(count)
@@ -262,7 +262,7 @@ class NewStateTests(SynchronousTestCase):
                     cluster.propose(command)
         return [str(each.message) for each in caught if each.category is UserWarning]
 
-    def test_an_apply_that_returns_a_new_state_is_pointed_out(self) -> None:
+    def test_apply_that_returns_a_new_state_causes_a_warning(self) -> None:
         for state, apply in (
             ({"count": 0}, lambda state, step: {"count": state["count"] + step}),
             ({}, lambda state, key: ({**state, key: True}, "added")),
@@ -271,7 +271,7 @@ class NewStateTests(SynchronousTestCase):
             [warning] = self.warnings(state, apply, 1, 2)
             self.assertIn("apply must change its first argument in place", warning)
 
-    def test_results_of_the_type_of_the_state_are_fine(self) -> None:
+    def test_result_with_the_same_type_as_the_state_causes_no_warning(self) -> None:
         def toggle(state: dict[str, bool], key: str) -> dict[str, bool]:
             if key:
                 state[key] = True

@@ -1,4 +1,4 @@
-"""The simulator plays the store's leases, watches and locks. ``make mutants`` has more bugs for it to find."""
+"""Tests for simulating the store's leases, watches and locks. ``make mutants`` injects more bugs."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ class RunTests(SynchronousTestCase):
         self.assertGreater(outcome.counts["store: Grant"], 0)
         self.assertEqual(run_plan(plan), outcome)
 
-    def test_a_key_that_outlives_its_lease_is_found(self) -> None:
+    def test_key_that_outlives_its_lease_is_detected(self) -> None:
         self.patch(Leases, "keys", lambda *_: [])
         self.assertEqual(run_plan(with_faults()).invariant, "leases")
 
-    def test_a_watch_that_is_not_woken_is_found(self) -> None:
+    def test_watch_that_misses_a_change_is_detected(self) -> None:
         self.patch(History, "keys_since", lambda *_: [])
         self.assertEqual(run_plan(with_faults()).invariant, "watches")
 
-    def test_a_holder_that_relies_on_its_lease_for_too_long_is_found(self) -> None:
+    def test_lock_holder_that_relies_on_an_expired_lease_is_detected(self) -> None:
         self.patch(_lease, "_TRUSTED", 1.5)
         self.assertEqual(run_plan(with_faults()).invariant, "locks")

@@ -1,4 +1,4 @@
-"""Counterexamples are small, true, and readable."""
+"""Tests that the linearizability checker's counterexamples are small, correct and readable."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.linearizability import StringRegister, brute_force, generate, proves, setting
-from tests.testing.test_linearizability import INFINITY, distort, without_index
+from tests.testing._histories import INFINITY, KINDS, distort, without_index
 from zlayer_consensus.kv import PutResult
 from zlayer_consensus.testing.linearizability import (
     CasRegister,
@@ -24,11 +24,9 @@ from zlayer_consensus.testing.linearizability import (
 from zlayer_consensus.testing.linearizability._closure import Closure, settle_unknown
 from zlayer_consensus.testing.linearizability._minimize import _after, _until
 
-KINDS = ("register", "string", "versioned")
-
 
 def starting_state(kind: str, state: Any) -> Any:
-    """Return the model's state as trying all orders takes it, which knows no hidden revisions."""
+    """Convert a model's state to the form that the brute-force checker uses, which has no unknown revisions."""
     if kind == "register":
         return state[0]
     if kind == "versioned":
@@ -38,7 +36,7 @@ def starting_state(kind: str, state: Any) -> Any:
 
 
 class SoundnessTests(SynchronousTestCase):
-    """What the minimizer does to a linearizable history leaves it linearizable, so no failure is made."""
+    """Minimizing a linearizable history keeps it linearizable, so the minimizer cannot invent a failure."""
 
     def histories(self, kind: str, rounds: int = 150) -> Any:
         for seed in range(rounds):
@@ -47,7 +45,7 @@ class SoundnessTests(SynchronousTestCase):
             history = generate(rng, do, choose, operations=7, processes=3, lost=rng.choice([0.0, 0.15]))
             yield f"seed {seed}", rng, without_index(history.operations()), model
 
-    def test_closed_parts_of_good_histories_are_good(self) -> None:
+    def test_closed_subsets_of_linearizable_histories_are_linearizable(self) -> None:
         for kind in KINDS:
             smaller = 0
             for seed, rng, operations, model in self.histories(kind):
@@ -59,7 +57,7 @@ class SoundnessTests(SynchronousTestCase):
                     self.assertTrue(brute_force(part, kind), f"{kind} {seed} {part}")
             self.assertGreater(smaller, 100)
 
-    def test_beginnings_of_good_histories_are_good(self) -> None:
+    def test_prefixes_of_linearizable_histories_are_linearizable(self) -> None:
         for kind in KINDS:
             for seed, _, operations, model in self.histories(kind):
                 for each in operations:
@@ -67,7 +65,7 @@ class SoundnessTests(SynchronousTestCase):
                         part = _until(operations, each.return_time, model)
                         self.assertTrue(brute_force(part, kind), f"{kind} {seed} {part}")
 
-    def test_later_starts_of_good_histories_are_good(self) -> None:
+    def test_suffixes_of_linearizable_histories_are_linearizable(self) -> None:
         for kind in KINDS:
             tried = 0
             for seed, _, operations, model in self.histories(kind):
@@ -97,8 +95,8 @@ class SoundnessTests(SynchronousTestCase):
             self.assertGreater(settled, 5)
             self.assertGreater(bounded, 5)
 
-    def test_a_write_that_a_read_may_have_seen_is_not_dropped(self) -> None:
-        """Without it, every read would look like a failure."""
+    def test_read_is_not_kept_without_the_write_that_it_saw(self) -> None:
+        """Without the write, the read would look like a violation."""
         write, read = Operation(1, 0, 1, "write", "x", 5), Operation(2, 2, 3, "read", "x", None, 5)
         closure = Closure([write, read], CasRegister())
         self.assertEqual(closure.largest([1]), [])
@@ -106,12 +104,12 @@ class SoundnessTests(SynchronousTestCase):
 
 
 class MinimalTests(SynchronousTestCase):
-    def spoiled(self, kind: str, size: int, rounds: int, whole: bool = False) -> Any:
-        """Yield counterexamples to spoiled histories; by the rules across keys too if the ``whole`` model is asked."""
+    def counterexamples(self, kind: str, size: int, rounds: int, across_keys: bool = False) -> Any:
+        """Yield counterexamples of corrupted histories. With ``across_keys``, also check the rules between keys."""
         for seed in range(rounds):
             rng = random.Random(f"minimal {kind} {seed}")
             do, choose, model = setting(kind)
-            if whole and kind == "versioned":
+            if across_keys and kind == "versioned":
                 model = VersionedRegister()
             operations = generate(rng, do, choose, operations=size, processes=4, keys=2, lost=0.02).operations()
             distort(rng, operations)
@@ -119,11 +117,11 @@ class MinimalTests(SynchronousTestCase):
             if verdict.counterexample is not None:
                 yield f"{kind} {seed}", operations, model, verdict.counterexample
 
-    def test_counterexamples_are_true(self) -> None:
-        """Trying all orders finds none, from the state that one operation shows."""
+    def test_counterexamples_are_confirmed_by_brute_force(self) -> None:
+        """No order of a counterexample's operations is valid from its starting state."""
         for kind in KINDS:
             small = 0
-            for name, operations, _, counterexample in self.spoiled(kind, 40, 40):
+            for name, operations, _, counterexample in self.counterexamples(kind, 40, 40):
                 whole = {id(each) for each in operations}
                 if counterexample.start is not None:
                     self.assertIn(id(counterexample.start), whole)
@@ -135,13 +133,15 @@ class MinimalTests(SynchronousTestCase):
 
     def test_counterexamples_are_small(self) -> None:
         for kind in KINDS:
-            sizes = sorted(len(each.operations) for _, _, _, each in self.spoiled(kind, 120, 25, whole=True))
+            sizes = sorted(
+                len(each.operations) for _, _, _, each in self.counterexamples(kind, 120, 25, across_keys=True)
+            )
             self.assertLess(sizes[len(sizes) // 2], 5)
             self.assertLess(sizes[-1], 15)
 
-    def test_the_longest_order_is_one(self) -> None:
+    def test_partial_order_in_a_counterexample_is_valid_and_excludes_the_stuck_operations(self) -> None:
         for kind in KINDS:
-            for name, _, model, counterexample in self.spoiled(kind, 40, 15):
+            for name, _, model, counterexample in self.counterexamples(kind, 40, 15):
                 order = counterexample.order
                 self.assertTrue(proves(order, order, model, counterexample.state), name)
                 self.assertTrue(counterexample.stuck, name)
@@ -167,7 +167,7 @@ class MinimalTests(SynchronousTestCase):
         self.assertEqual(counterexample.start.argument, 2)
         self.assertEqual((counterexample.state, counterexample.total), ((2,), 4))
 
-    def test_the_whole_key_if_asked_for(self) -> None:
+    def test_counterexample_has_all_operations_of_the_key_if_not_minimized(self) -> None:
         reads = [Operation(n, n, n + 0.5, "read", "x", None, n or None) for n in range(5)]
         counterexample = check(reads, CasRegister(), minimize=False).counterexample
         assert counterexample is not None
@@ -175,7 +175,7 @@ class MinimalTests(SynchronousTestCase):
 
 
 class TextTests(SynchronousTestCase):
-    def test_a_stale_read(self) -> None:
+    def test_stale_read_is_described_as_a_table(self) -> None:
         operations = [
             Operation("alice", 0, 1, "write", "x", 1),
             Operation("bob", 2, 3, "write", "x", 2),
@@ -193,7 +193,7 @@ class TextTests(SynchronousTestCase):
             ],
         )
 
-    def test_an_order_with_places(self) -> None:
+    def test_text_marks_the_operation_that_cannot_be_ordered(self) -> None:
         operations = [
             Operation(1, 0, 9, "append", "x", "a"),
             Operation(2, 0, 9, "append", "x", "b"),
@@ -216,14 +216,14 @@ class TextTests(SynchronousTestCase):
                 self.assertNotIn("Result(", text)
                 self.assertNotIn("KeyValue(", text)
 
-    def test_long_values_are_cut(self) -> None:
+    def test_long_values_are_abbreviated(self) -> None:
         value = b"begins" + bytes(5000) + b"ends"
         text = VersionedRegister().describe(Operation(1, 0, 9, "cas", b"k", (None, value), True))
         self.assertRegex(text, r"^cas None to b'begins.{15,40}ends' \(5010 bytes\) → done$")
 
 
 class PageReader(html.parser.HTMLParser):
-    """Collects what a page shows, and what it would fetch."""
+    """Collects the text, the CSS classes and the external references of an HTML page."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -262,8 +262,8 @@ class TimelineTests(SynchronousTestCase):
         assert counterexample is not None
         return counterexample
 
-    def test_a_page_stands_alone(self) -> None:
-        """No script, no address but the name of the SVG language: it works without a network."""
+    def test_timeline_page_is_self_contained(self) -> None:
+        """The page works offline: it has no scripts, and no URL other than the SVG namespace."""
         operations = [Operation(1, 0, 1, "write", "x", 1), Operation(2, 2, 3, "read", "x", None, 2)]
         page = timeline([("a run", self.counterexample(operations, CasRegister()))])
         reader = self.read(page)
@@ -273,7 +273,7 @@ class TimelineTests(SynchronousTestCase):
         self.assertNotIn("@import", page)
         self.assertNotIn("url(", page)
 
-    def test_what_users_wrote_is_escaped(self) -> None:
+    def test_timeline_escapes_user_supplied_text(self) -> None:
         evil = "</title><script>alert('&')</script>"
         operations = [
             Operation(evil, 0, 1, "put", evil, evil),
@@ -284,8 +284,8 @@ class TimelineTests(SynchronousTestCase):
         reader = self.read(page)
         self.assertIn(evil, reader.texts)
 
-    def test_rows_bars_and_marks(self) -> None:
-        """One row for each process, one bar for each operation; open, stuck and starting ones look different."""
+    def test_timeline_has_a_row_per_process_and_a_bar_per_operation(self) -> None:
+        """The starting operation and the operations that cannot be ordered have their own styles."""
         operations = [
             Operation(0, 0, 1, "write", "x", 0),
             Operation(1, 2, INFINITY, "write", "x", 1),
@@ -299,11 +299,11 @@ class TimelineTests(SynchronousTestCase):
         self.assertEqual(reader.classes.count("who"), len(processes))
         self.assertEqual(reader.classes.count("bar"), len(counterexample.operations) + 1)
         self.assertEqual(reader.classes.count("start"), 1)
-        # The bar, and the line of the table.
+        # Each is marked twice: its bar, and its row in the table.
         self.assertEqual(reader.classes.count("bad"), 2 * len(counterexample.stuck))
         self.assertEqual(reader.classes.count("point"), len(counterexample.order))
 
-    def test_open_operations_and_their_places(self) -> None:
+    def test_timeline_marks_unknown_outcomes_and_linearization_points(self) -> None:
         operations = [
             Operation(1, 0, INFINITY, "write", "x", 1),
             Operation(2, 1, 2, "read", "x", None, 1),
@@ -323,7 +323,7 @@ class TimelineTests(SynchronousTestCase):
         self.assertEqual((reader.classes.count("open"), reader.classes.count("point")), (1, 3))
         self.assertIn("write 1 → unknown", reader.texts)
 
-    def test_a_contradiction_across_keys(self) -> None:
+    def test_counterexample_across_keys_shows_both_keys(self) -> None:
         one = Operation(1, 0, 1, "put", "x", b"a", PutResult(9, 9, 1))
         other = Operation(2, 2, 3, "put", "y", b"b", PutResult(8, 8, 1))
         counterexample = self.counterexample([one, other], VersionedRegister())

@@ -1,4 +1,4 @@
-"""How the simulator judges elections and reads: by the messages, not by what the nodes say."""
+"""The simulator verifies elections and reads from the messages it sees, not from the state that nodes report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class EvidenceTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.evidence = Evidence()
 
-    def test_a_leader_has_the_votes_of_a_quorum_in_its_term(self) -> None:
+    def test_leader_needs_votes_from_a_quorum_in_its_term(self) -> None:
         three = configuration(1, 2, 3)
         self.evidence.voted(5, 1, 1)
         self.evidence.voted(4, 2, 1)
@@ -25,7 +25,7 @@ class EvidenceTests(SynchronousTestCase):
         self.evidence.voted(5, 2, 1)
         self.assertEqual(self.evidence.elected(5, 1, [three]), "")
 
-    def test_both_halves_of_a_joint_configuration_vote(self) -> None:
+    def test_leader_needs_a_quorum_of_both_halves_of_a_joint_configuration(self) -> None:
         joint = configuration(1, 2, 3, outgoing=(3, 4, 5))
         for voter in (1, 2, 3):
             self.evidence.voted(5, voter, 1)
@@ -33,7 +33,7 @@ class EvidenceTests(SynchronousTestCase):
         self.evidence.voted(5, 4, 1)
         self.assertEqual(self.evidence.elected(5, 1, [joint]), "")
 
-    def test_a_read_is_confirmed_by_a_round_that_began_after_it(self) -> None:
+    def test_read_is_confirmed_only_by_a_heartbeat_round_started_after_it(self) -> None:
         self.evidence.leads(5, 1, configuration(1, 2, 3))
         self.evidence.asked(5, 1, 7)
         began = self.evidence.moment
@@ -44,12 +44,12 @@ class EvidenceTests(SynchronousTestCase):
         self.evidence.answered(5, 1, 8, 2)
         self.assertTrue(self.evidence.confirms(began))
 
-    def test_a_learner_confirms_no_read(self) -> None:
+    def test_reply_from_a_learner_does_not_confirm_a_read(self) -> None:
         self.evidence.leads(5, 1, configuration(1, 2, 3))
         self.evidence.asked(5, 1, 8)
         self.evidence.answered(5, 1, 8, 4)
         self.assertFalse(self.evidence.confirms(0))
 
-    def test_a_single_voter_needs_nobody(self) -> None:
+    def test_single_voter_confirms_reads_without_replies(self) -> None:
         self.evidence.leads(5, 1, configuration(1))
         self.assertTrue(self.evidence.confirms(self.evidence.moment))

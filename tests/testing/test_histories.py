@@ -113,7 +113,7 @@ class HistoryTests(SynchronousTestCase):
         for name, text in LINEARIZABLE.items():
             self.assertIs(check(record(text), CasRegister()).outcome, Outcome.LINEARIZABLE, name)
 
-    def test_other_histories_have_a_counterexample_that_can_be_drawn(self) -> None:
+    def test_non_linearizable_histories_have_a_counterexample_that_can_be_drawn(self) -> None:
         for name, text in NOT_LINEARIZABLE.items():
             verdict = check(record(text), CasRegister())
             self.assertIs(verdict.outcome, Outcome.NOT_LINEARIZABLE, name)

@@ -1,4 +1,4 @@
-"""The verdicts of the linearizability checker, against a checker that tries every order."""
+"""Tests for the verdicts of the linearizability checker, partly by comparison with a brute-force checker."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.linearizability import StringRegister, brute_force, generate, proves, setting
+from tests.testing._histories import INFINITY, KINDS, distort, without_index
 from zlayer_consensus.kv import DeleteResult, KeyValue, PutResult, RangeResult
 from zlayer_consensus.testing.linearizability import (
     CasRegister,
@@ -26,33 +27,12 @@ from zlayer_consensus.testing.linearizability import (
 
 from .. import DOCS
 
-KINDS = ("register", "string", "versioned")
-INFINITY = float("inf")
-
-
-def without_index(operations: list[Operation]) -> list[Operation]:
-    for each in operations:
-        each.index = None
-    return operations
-
-
-def distort(rng: random.Random, operations: list[Operation]) -> None:
-    """Let one client have seen something else: what another one saw, a number off by one, or another time."""
-    completed = [each for each in operations if not each.unknown]
-    each = rng.choice(completed)
-    others = [other for other in completed if other.function == each.function]
-    if rng.random() < 0.7:
-        each.result = rng.choice(others).result
-        if isinstance(each.result, PutResult) and rng.random() < 0.5:
-            each.result = PutResult(each.result.revision + rng.choice([-1, 1]), each.result.create_revision, 1)
-    else:
-        shift = rng.choice([-4, 4])
-        each.call_time += shift
-        each.return_time += shift
-
 
 class BruteForceTests(SynchronousTestCase):
-    """H-87: also with unknown outcomes: what timed out may have happened, may happen later, or never."""
+    """
+    The checker agrees with one that tries every order. This includes operations that timed out, which may have taken
+    effect, may take effect later, or may never do so (H-87).
+    """
 
     def compare(self, kind: str, rounds: int, lost: float) -> None:
         verdicts = {True: 0, False: 0}
@@ -75,28 +55,28 @@ class BruteForceTests(SynchronousTestCase):
             self.assertIsNot(verdict.outcome, Outcome.UNKNOWN)
             verdicts[expected] += 1
             for key, order in verdict.orders.items():
-                its = [each for each in operations if each.key == key]
-                self.assertTrue(proves(order, its, model), f"seed {seed}")
+                of_key = [each for each in operations if each.key == key]
+                self.assertTrue(proves(order, of_key, model), f"seed {seed}")
         self.assertGreater(min(verdicts.values()), rounds // 10, verdicts)
 
-    def test_registers(self) -> None:
+    def test_verdicts_on_registers_match_brute_force(self) -> None:
         for lost in (0.0, 0.15):
             self.compare("register", 600, lost)
 
-    def test_strings(self) -> None:
+    def test_verdicts_on_strings_match_brute_force(self) -> None:
         for lost in (0.0, 0.15):
             self.compare("string", 400, lost)
 
-    def test_versioned_keys(self) -> None:
+    def test_verdicts_on_versioned_keys_match_brute_force(self) -> None:
         for lost in (0.0, 0.15):
             self.compare("versioned", 600, lost)
 
 
-class GoodHistoryTests(SynchronousTestCase):
-    """No false alarms, and a proof for every pass."""
+class LinearizableHistoryTests(SynchronousTestCase):
+    """Linearizable histories are accepted, and the checker returns a valid order for them."""
 
-    def test_generated_histories_pass_by_their_log(self) -> None:
-        """The witness suffices where every outcome is known."""
+    def test_generated_histories_pass_in_log_order_without_search(self) -> None:
+        """If every outcome is known, the log indexes alone give a valid order."""
         for kind in KINDS:
             for seed in range(20):
                 do, choose, model = setting(kind)
@@ -105,7 +85,7 @@ class GoodHistoryTests(SynchronousTestCase):
                 self.assertIs(verdict.outcome, Outcome.LINEARIZABLE, verdict.text())
                 self.assertEqual((len(verdict.witnessed), verdict.steps), (verdict.keys, 0))
 
-    def test_generated_histories_pass_by_search(self) -> None:
+    def test_generated_histories_without_log_indexes_pass_by_search(self) -> None:
         for kind in KINDS:
             for seed in range(20):
                 do, choose, model = setting(kind)
@@ -116,7 +96,7 @@ class GoodHistoryTests(SynchronousTestCase):
                 for key, order in verdict.orders.items():
                     self.assertTrue(proves(order, [each for each in operations if each.key == key], model))
 
-    def test_a_wrong_index_changes_no_verdict(self) -> None:
+    def test_wrong_log_indexes_do_not_change_the_verdict(self) -> None:
         do, choose, model = setting("register")
         operations = generate(random.Random(7), do, choose, operations=40, processes=4).operations()
         for each in operations:
@@ -125,7 +105,7 @@ class GoodHistoryTests(SynchronousTestCase):
         self.assertTrue(verdict.linearizable)
         self.assertEqual((verdict.witnessed, verdict.misled), ((), ("k0",)))
 
-    def test_an_unknown_write_is_put_into_the_order_of_the_log(self) -> None:
+    def test_write_with_unknown_outcome_is_inserted_into_the_log_order(self) -> None:
         history = History()
         lost = history.invoke(1, "write", "x", 5, 1)
         history.unknown(lost)
@@ -137,10 +117,10 @@ class GoodHistoryTests(SynchronousTestCase):
 
 
 class ViolationTests(SynchronousTestCase):
-    """Seeded violations in good histories: each is found, or proved to be harmless by another order."""
+    """A violation injected into a valid history is detected, unless another order explains the history."""
 
-    def judge(self, operations: list[Operation], model: Model) -> bool:
-        """Check with and without the log's witness; return whether the history is bad."""
+    def is_violation(self, operations: list[Operation], model: Model) -> bool:
+        """Check the history with and without log indexes, and return whether it is not linearizable."""
         verdict = check(operations, model)
         self.assertIsNot(verdict.outcome, Outcome.UNKNOWN)
         for key, order in verdict.orders.items():
@@ -149,25 +129,25 @@ class ViolationTests(SynchronousTestCase):
         self.assertIs(verdict.outcome, again.outcome)
         return not verdict.linearizable
 
-    def seeded(self, kind: str, spoil: Any, rounds: int = 60) -> list[bool]:
+    def check_corrupted(self, kind: str, corrupt: Any, rounds: int = 60) -> list[bool]:
         found = []
         for seed in range(rounds):
             rng = random.Random(seed)
             do, choose, model = setting(kind)
             operations = generate(rng, do, choose, operations=40, processes=3).operations()
-            if spoil(rng, operations):
-                found.append(self.judge(operations, model))
+            if corrupt(rng, operations):
+                found.append(self.is_violation(operations, model))
         self.assertGreater(len(found), rounds // 3)
         return found
 
-    def test_stale_reads(self) -> None:
-        """A read shows what an earlier one showed, after two changes that were over before it began."""
+    def test_stale_reads_are_detected(self) -> None:
+        """A read returns the result of an earlier read, although two writes completed between them."""
 
-        def spoil(rng: random.Random, operations: list[Operation]) -> bool:
+        def corrupt(rng: random.Random, operations: list[Operation]) -> bool:
             reads = [each for each in operations if each.function in ("read", "get")]
             for read in reversed(reads):
                 old = next((each for each in reads if each.return_time < read.call_time), None)
-                # Absent is what a key may be again.
+                # Skip reads of a missing key, because the key may be missing again later.
                 if old is None or old.result in (None, read.result):
                     continue
                 between = [
@@ -182,20 +162,20 @@ class ViolationTests(SynchronousTestCase):
                     return True
             return False
 
-        self.assertNotIn(False, self.seeded("string", spoil))
-        self.assertNotIn(False, self.seeded("versioned", spoil))
-        self.assertNotIn(False, self.seeded("register", spoil))
+        self.assertNotIn(False, self.check_corrupted("string", corrupt))
+        self.assertNotIn(False, self.check_corrupted("versioned", corrupt))
+        self.assertNotIn(False, self.check_corrupted("register", corrupt))
 
-    def test_lost_writes(self) -> None:
-        """J-20 and its kin: an acknowledged change is not in what is read later."""
+    def test_lost_writes_are_detected(self) -> None:
+        """An acknowledged append is missing from later reads (J-20)."""
 
-        def spoil(rng: random.Random, operations: list[Operation]) -> bool:
+        def corrupt(rng: random.Random, operations: list[Operation]) -> bool:
             for change in operations:
                 later = [
                     each for each in operations if each.function == "get" and (change.argument or "-") in each.result
                 ]
                 puts = [each for each in operations if each.function == "put"]
-                # No put can have wiped it out before it was read.
+                # Only use an append that no put can have overwritten before it was read.
                 if change.function != "append" or not any(
                     change.return_time < get.call_time
                     and all(put.return_time < change.call_time or put.call_time > get.return_time for put in puts)
@@ -207,12 +187,12 @@ class ViolationTests(SynchronousTestCase):
                 return True
             return False
 
-        self.assertNotIn(False, self.seeded("string", spoil))
+        self.assertNotIn(False, self.check_corrupted("string", corrupt))
 
-    def test_doubled_appends(self) -> None:
-        """H-82: a retry was carried out a second time."""
+    def test_duplicated_appends_are_detected(self) -> None:
+        """A retried append is executed a second time (H-82)."""
 
-        def spoil(rng: random.Random, operations: list[Operation]) -> bool:
+        def corrupt(rng: random.Random, operations: list[Operation]) -> bool:
             appends = [each for each in operations if each.function == "append"]
             for change in rng.sample(appends, len(appends)):
                 seen = [each for each in operations if each.function == "get" and change.argument in each.result]
@@ -222,30 +202,30 @@ class ViolationTests(SynchronousTestCase):
                     return True
             return False
 
-        self.assertNotIn(False, self.seeded("string", spoil))
+        self.assertNotIn(False, self.check_corrupted("string", corrupt))
 
-    def test_swaps_that_should_have_failed(self) -> None:
-        """A compare-and-swap is done although the value was another one."""
+    def test_swaps_that_should_have_failed_are_detected(self) -> None:
+        """A compare-and-swap succeeds although the value did not match."""
 
-        def spoil(rng: random.Random, operations: list[Operation]) -> bool:
+        def corrupt(rng: random.Random, operations: list[Operation]) -> bool:
             refused = [each for each in operations if each.function == "cas" and each.result is False]
             if refused:
                 rng.choice(refused).result = True
             return bool(refused)
 
-        found = self.seeded("register", spoil)
-        # The rest had another order: `judge` has seen it.
+        found = self.check_corrupted("register", corrupt)
+        # For the others there is another valid order, which `is_violation` has verified.
         self.assertGreater(sum(found), len(found) * 2 // 3)
 
 
 def versioned(*operations: tuple[float, float, str, Any, Any], key: Hashable = "x") -> list[Operation]:
     return [
-        Operation(number, call, back, function, key, argument, result)
-        for number, (call, back, function, argument, result) in enumerate(operations)
+        Operation(number, call, returned, function, key, argument, result)
+        for number, (call, returned, function, argument, result) in enumerate(operations)
     ]
 
 
-def shown(value: bytes, create: int, mod: int, version: int) -> KeyValue:
+def key_value(value: bytes, create: int, mod: int, version: int) -> KeyValue:
     return KeyValue(b"x", value, create, mod, version)
 
 
@@ -253,66 +233,66 @@ class VersionedTests(SynchronousTestCase):
     def assert_verdict(self, expected: bool, operations: list[Operation]) -> None:
         self.assertEqual(check(operations, VersionedRegister()).linearizable, expected)
 
-    def test_the_first_read_settles_the_revision_of_an_unknown_put(self) -> None:
+    def test_first_read_determines_the_revision_of_an_unknown_put(self) -> None:
         lost = (0, INFINITY, "put", b"a", None)
-        first = (1, 2, "get", None, shown(b"a", 5, 5, 1))
-        self.assert_verdict(True, versioned(lost, first, (3, 4, "get", None, shown(b"a", 5, 5, 1))))
-        self.assert_verdict(False, versioned(lost, first, (3, 4, "get", None, shown(b"a", 6, 6, 1))))
+        first = (1, 2, "get", None, key_value(b"a", 5, 5, 1))
+        self.assert_verdict(True, versioned(lost, first, (3, 4, "get", None, key_value(b"a", 5, 5, 1))))
+        self.assert_verdict(False, versioned(lost, first, (3, 4, "get", None, key_value(b"a", 6, 6, 1))))
 
-    def test_a_swap_settles_the_revision_of_an_unknown_put(self) -> None:
+    def test_successful_swap_determines_the_revision_of_an_unknown_put(self) -> None:
         lost = (0, INFINITY, "put", b"a", None)
-        read = (3, 4, "get", None, shown(b"b", 5, 9, 2))
+        read = (3, 4, "get", None, key_value(b"b", 5, 9, 2))
         for mod, expected in ((5, True), (6, False)):
             swap = (1, 2, "cas_revision", (mod, b"b"), PutResult(9, mod, 2))
             self.assert_verdict(expected, versioned(lost, swap, read))
 
-    def test_a_refused_swap_tells_what_the_revision_is_not(self) -> None:
+    def test_failed_swap_rules_out_a_revision_for_an_unknown_put(self) -> None:
         lost = (0, INFINITY, "put", b"a", None)
-        before = (1, 2, "get", None, shown(b"a", 7, 7, 1))
+        before = (1, 2, "get", None, key_value(b"a", 7, 7, 1))
         for mod, expected in ((7, False), (6, True)):
             refused = (0, 0.5, "cas_revision", (mod, b"b"), False)
             forced = versioned(lost, (-2, -1, "get", None, None), refused, before)
-            # Absent before the put: then the swap is refused anyway.
+            # The swap may come before the put, when the key is missing, and then it fails for any revision.
             self.assert_verdict(True, forced)
             late = (2.5, 2.6, "cas_revision", (mod, b"b"), False)
-            self.assert_verdict(expected, versioned(lost, late, (3, 4, "get", None, shown(b"a", 7, 7, 1)), before))
+            self.assert_verdict(expected, versioned(lost, late, (3, 4, "get", None, key_value(b"a", 7, 7, 1)), before))
 
-    def test_a_refused_swap_tells_what_an_untold_revision_is_not(self) -> None:
-        """The put is done, at a revision that no client knows until the read."""
+    def test_failed_swaps_rule_out_revisions_for_a_put_that_returned_none(self) -> None:
+        """The put has completed, but no client knows its revision until the read."""
         done = (0, 1, "put", b"a", None)
         refused = [(2 + n, 2.5 + n, "cas_revision", (mod, b"b"), False) for n, mod in enumerate((7, 1, 2))]
         for mod, expected in ((1, False), (2, False), (3, True), (6, True), (7, False), (8, True)):
-            self.assert_verdict(expected, versioned(done, *refused, (9, 10, "get", None, shown(b"a", mod, mod, 1))))
+            self.assert_verdict(expected, versioned(done, *refused, (9, 10, "get", None, key_value(b"a", mod, mod, 1))))
 
-    def test_what_a_revision_is_not_bounds_the_next(self) -> None:
+    def test_ruled_out_revision_raises_the_minimum_for_the_next_change(self) -> None:
         done, refused = (0, 1, "put", b"a", None), (2, 3, "cas_revision", (1, b"b"), False)
         for revision, expected in ((1, False), (2, False), (3, True)):
             self.assert_verdict(expected, versioned(done, refused, (4, 5, "delete", None, DeleteResult(revision, 1))))
 
-    def test_changes_between_creation_and_now_had_revisions(self) -> None:
+    def test_each_version_of_a_key_needs_its_own_revision(self) -> None:
         done = [(n, n + 0.5, "put", b"a", None) for n in range(3)]
         for create, mod, expected in ((5, 7, True), (5, 6, False), (5, 5, False), (1, 3, True)):
-            read = (9, 10, "get", None, shown(b"a", create, mod, 3))
+            read = (9, 10, "get", None, key_value(b"a", create, mod, 3))
             self.assert_verdict(expected, versioned(*done, read))
             put = (9, 10, "put", b"b", PutResult(mod + 1, create, 4))
             self.assert_verdict(expected, versioned(*done, put))
-        self.assert_verdict(False, versioned(done[0], (9, 10, "get", None, shown(b"a", 5, 6, 1))))
+        self.assert_verdict(False, versioned(done[0], (9, 10, "get", None, key_value(b"a", 5, 6, 1))))
 
-    def test_revisions_grow_within_a_key(self) -> None:
-        """Also over a deletion, of which the key itself keeps no trace."""
+    def test_revisions_of_a_key_must_increase(self) -> None:
+        """This also holds across a deletion, although the key keeps no record of it."""
         put, gone = (0, 1, "put", b"a", PutResult(4, 4, 1)), (2, 3, "delete", None, DeleteResult(6, 1))
         self.assert_verdict(True, versioned(put, gone, (4, 5, "put", b"a", PutResult(7, 7, 1))))
         self.assert_verdict(False, versioned(put, gone, (4, 5, "put", b"a", PutResult(5, 5, 1))))
 
-    def test_one_revision_belongs_to_one_change(self) -> None:
+    def test_two_changes_with_the_same_revision_are_a_violation(self) -> None:
         one = versioned((0, 9, "put", b"a", PutResult(4, 4, 1)))
         other = versioned((0, 9, "put", b"b", PutResult(4, 4, 1)), key="y")
         verdict = check(one + other, VersionedRegister())
         self.assertIs(verdict.outcome, Outcome.NOT_LINEARIZABLE)
         self.assertIn("two changes have the revision 4", verdict.text())
 
-    def test_revisions_grow_across_keys(self) -> None:
-        """What began after a reply is not older than the reply: not a change, and not a read."""
+    def test_revisions_must_increase_across_keys(self) -> None:
+        """A write or read that starts after a reply must not have an older revision than that reply."""
         first = versioned((0, 1, "put", b"a", PutResult(9, 9, 1)))
         for late, expected in (
             ((2, 3, "put", b"b", PutResult(8, 8, 1)), False),
@@ -326,28 +306,28 @@ class VersionedTests(SynchronousTestCase):
 
 
 class BudgetTests(SynchronousTestCase):
-    def hard(self) -> list[Operation]:
-        """Twelve appends at once, and then a read that only one order explains."""
+    def hard_history(self) -> list[Operation]:
+        """Return twelve concurrent appends, followed by a read that only one order explains."""
         appends = [Operation(n, 0, 1, "append", "x", f"{n};") for n in range(12)]
         result = "".join(f"{n};" for n in reversed(range(12)))
         return [*appends, Operation(99, 2, 3, "get", "x", None, result)]
 
-    def test_exhausted_is_unknown_and_no_pass(self) -> None:
+    def test_exhausted_search_budget_gives_an_unknown_verdict(self) -> None:
         for limits in ({"budget": 1000}, {"max_states": 1000}):
-            verdict = check(self.hard(), StringRegister(), **limits)  # type: ignore[arg-type]
+            verdict = check(self.hard_history(), StringRegister(), **limits)  # type: ignore[arg-type]
             self.assertIs(verdict.outcome, Outcome.UNKNOWN)
             self.assertFalse(verdict.linearizable)
             self.assertEqual(verdict.unknown, ("x",))
             self.assertIn("budget", verdict.text())
             self.assertGreater(verdict.steps, 0)
 
-    def test_a_bad_key_counts_more_than_an_unknown_one(self) -> None:
+    def test_violation_on_one_key_overrides_an_unknown_verdict_on_another(self) -> None:
         bad = [Operation(200, 0, 1, "get", "y", None, "never put")]
-        verdict = check(self.hard() + bad, StringRegister(), budget=1000)
+        verdict = check(self.hard_history() + bad, StringRegister(), budget=1000)
         self.assertIs(verdict.outcome, Outcome.NOT_LINEARIZABLE)
 
-    def test_equal_open_operations_cost_one_order(self) -> None:
-        """Sixteen equal appends without an answer: their orders are not tried one by one."""
+    def test_identical_unknown_operations_are_tried_in_only_one_order(self) -> None:
+        """Trying every order of sixteen identical appends would exceed any budget."""
         lost = [Operation(n, n, INFINITY, "append", "x", "a") for n in range(16)]
         known = [Operation(100, 20, 21, "get", "x", None, "aaa"), Operation(101, 22, 23, "get", "x", None, "aa")]
         verdict = check([*lost, *known], StringRegister(), minimize=False)
@@ -355,8 +335,8 @@ class BudgetTests(SynchronousTestCase):
         self.assertLess(verdict.steps, 500)
 
     @pytest.mark.slow
-    def test_long_histories_are_cut(self) -> None:
-        """Twenty thousand operations: where nothing is under way, the search begins anew."""
+    def test_long_history_is_checked_in_few_steps(self) -> None:
+        """The search restarts wherever no operation is in progress, so its cost grows linearly."""
         do, choose, model = setting("register")
         operations = generate(random.Random(3), do, choose, operations=20_000, processes=3).operations()
         verdict = check(without_index(operations), model)
@@ -365,20 +345,20 @@ class BudgetTests(SynchronousTestCase):
 
 
 class RecorderTests(SynchronousTestCase):
-    def test_a_process_does_one_thing_at_a_time(self) -> None:
+    def test_process_cannot_have_two_operations_in_progress(self) -> None:
         history = History()
         history.invoke(1, "write", "x", 1, 0)
         with self.assertRaisesRegex(HistoryError, "process 1 calls 'read' while"):
             history.invoke(1, "read", "x", None, 1)
 
-    def test_a_process_ends_with_an_unknown_outcome(self) -> None:
+    def test_process_cannot_continue_after_an_unknown_outcome(self) -> None:
         for function in ("write", "read"):
             history = History()
             history.unknown(history.invoke(1, function, "x", 1, 0))
             with self.assertRaisesRegex(HistoryError, "process 1 had an operation of unknown outcome"):
                 history.invoke(1, "write", "x", 2, 1)
 
-    def test_an_operation_ends_once(self) -> None:
+    def test_operation_cannot_be_completed_twice(self) -> None:
         history = History()
         handle = history.invoke(1, "write", "x", 1, 0)
         history.ok(handle, None, 1)
@@ -389,7 +369,7 @@ class RecorderTests(SynchronousTestCase):
         ):
             self.assertRaises(HistoryError, again)
 
-    def test_time_does_not_go_back(self) -> None:
+    def test_return_time_must_be_finite_and_not_before_the_call(self) -> None:
         history = History()
         handle = history.invoke(1, "write", "x", 1, 5)
         for bad in (4, INFINITY, float("nan")):
@@ -398,20 +378,20 @@ class RecorderTests(SynchronousTestCase):
         self.assertRaises(HistoryError, check, [Operation(1, 2, 1, "write", "x", 1)], CasRegister())
 
     def test_events_at_one_instant_keep_their_order(self) -> None:
-        """A read that began after the reply of a write sees it, though the clock stood still."""
+        """A read invoked after a write has returned must see it, even if both have the same timestamp."""
         history = History()
         history.ok(history.invoke(1, "write", "x", 1, 5), None, 5)
         history.ok(history.invoke(2, "read", "x", None, 5), None, 5)
         self.assertFalse(check(history, CasRegister()).linearizable)
 
-    def test_failures_and_unknown_reads_say_nothing(self) -> None:
+    def test_failed_operations_and_unfinished_reads_are_left_out_of_the_history(self) -> None:
         history = History()
         history.fail(history.invoke(1, "write", "x", 1, 0))
         history.unknown(history.invoke(2, "read", "x", None, 1))
         history.invoke(3, "read", "x", None, 2)
         self.assertEqual((history.operations(), len(history)), ([], 0))
 
-    def test_what_has_not_ended_is_unknown(self) -> None:
+    def test_unfinished_write_may_have_taken_effect(self) -> None:
         history = History()
         history.invoke(1, "write", "x", 1, 0)
         history.ok(history.invoke(2, "read", "x", None, 1), 1, 2)
@@ -419,7 +399,7 @@ class RecorderTests(SynchronousTestCase):
 
 
 class CounterModel(Model):
-    """A model of a user's own: nothing but the two things that it must define."""
+    """A user-defined model with only the two required members."""
 
     initial = 0
 
@@ -429,22 +409,22 @@ class CounterModel(Model):
         return state if state == operation.result else None
 
 
-class OwnModelTests(SynchronousTestCase):
-    def test_a_model_is_two_things(self) -> None:
+class CustomModelTests(SynchronousTestCase):
+    def test_custom_model_needs_only_initial_and_step(self) -> None:
         adds = [Operation(n, n, n + 1.5, "add", "c") for n in range(4)]
         for result, expected in ((4, True), (3, False)):
             verdict = check([*adds, Operation(9, 10, 11, "read", "c", None, result)], CounterModel())
             self.assertEqual(verdict.linearizable, expected)
 
-    def test_a_model_refuses_functions_it_does_not_know(self) -> None:
+    def test_built_in_models_reject_unknown_functions(self) -> None:
         for model in (CasRegister(), VersionedRegister()):
             with self.assertRaisesRegex(ValueError, "no function 'increment'"):
                 check([Operation(1, 0, 1, "increment", "x")], model)
 
 
 class EffortTests(SynchronousTestCase):
-    def test_a_simulated_run_takes_little_search(self) -> None:
-        """With the witness, few operations are left whose order has to be searched for."""
+    def test_history_with_log_indexes_needs_little_search(self) -> None:
+        """The log indexes order most operations, so few are left for the search."""
         for seed in range(1, 8):
             do, choose, _ = setting("versioned")
             history = generate(random.Random(seed), do, choose, operations=300, processes=8, keys=5, lost=0.02)
@@ -454,8 +434,8 @@ class EffortTests(SynchronousTestCase):
 
 
 class DocumentationTests(SynchronousTestCase):
-    def test_the_examples_do_what_the_page_says(self) -> None:
-        """Every block of Python of the page runs, one after the other; the counter is a model."""
+    def test_examples_in_the_documentation_work(self) -> None:
+        """The Python blocks of the page run in order, and the Counter that they define works as a model."""
         page = (DOCS / "linearizability.rst").read_text(encoding="utf-8")
         names: dict[str, Any] = {}
         blocks = re.findall(r"\.\. code-block:: python\n\n((?:(?: {3}.*)?\n)+)", page)

@@ -1,6 +1,6 @@
 """
-The in-memory network: what it may do to messages, and that a seed decides it all. It is under the contract of all
-transports, too.
+Tests for the in-memory network: the faults that it injects, and that they depend only on the seed. The contract tests
+for all transports cover it too.
 """
 
 from collections.abc import Callable
@@ -27,23 +27,23 @@ from zlayer_consensus.raft import (
 )
 from zlayer_consensus.testing import MemoryNetwork
 
-LIFE = RunId(1, b"l" * 8)
-ONE_TO_TWO = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, LIFE)
+RUN_ID = RunId(1, b"l" * 8)
+ONE_TO_TWO = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RUN_ID)
 
 
 @implementer(IRaftService)
 class Recorder:
-    """Answers heartbeats, and keeps the rounds that it saw."""
+    """A service that replies to heartbeats and records their round numbers."""
 
-    def __init__(self, node_id: int, answer: Callable[[HeartbeatRequest], Deferred[RpcReply]] | None = None) -> None:
+    def __init__(self, node_id: int, respond: Callable[[HeartbeatRequest], Deferred[RpcReply]] | None = None) -> None:
         self.node_id = node_id
         self.rounds: list[int] = []
         self.envelopes: list[Envelope] = []
         self.disconnections = 0
-        self._answer = answer
+        self._respond = respond
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
-        """Admit everybody."""
+        """Admit every peer."""
 
     def disconnected(self, envelope: Envelope) -> None:
         self.disconnections += 1
@@ -54,12 +54,12 @@ class Recorder:
         assert isinstance(request, HeartbeatRequest)
         self.envelopes.append(envelope)
         self.rounds.append(request.round)
-        if self._answer is not None:
-            return self._answer(request)
+        if self._respond is not None:
+            return self._respond(request)
         return succeed(HeartbeatReply(request.term, request.round, 9, 9))
 
 
-class Case(SynchronousTestCase):
+class NetworkTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.network = self.make(1)
@@ -70,7 +70,7 @@ class Case(SynchronousTestCase):
     def make(self, seed: int) -> MemoryNetwork:
         return MemoryNetwork(self.clock, Random(seed))
 
-    def beat(self, round: int = 1, timeout: float = 1.0) -> Deferred[RpcReply]:
+    def heartbeat(self, round: int = 1, timeout: float = 1.0) -> Deferred[RpcReply]:
         return self.one.call("two", ONE_TO_TWO, HeartbeatRequest(3, 0, round), timeout)
 
     def assert_lost(self, call: Deferred[RpcReply], sent: bool = True) -> PeerUnreachable:
@@ -80,11 +80,11 @@ class Case(SynchronousTestCase):
         return error  # type: ignore[no-any-return]
 
 
-class DeliveryTests(Case):
+class DeliveryTests(NetworkTestCase):
     def test_delay_is_drawn_per_message_and_direction(self) -> None:
         self.network.link("one", "two").delay = (0.25, 0.25)
         self.network.link("two", "one").delay = (0.5, 0.5)
-        call = self.beat()
+        call = self.heartbeat()
         self.clock.advance(0.25)
         self.assertEqual(self.service.rounds, [1])
         self.clock.advance(0.25)
@@ -92,17 +92,17 @@ class DeliveryTests(Case):
         self.clock.advance(0.25)
         self.successResultOf(call)
 
-    def test_it_says_until_when_what_was_sent_is_on_its_way(self) -> None:
+    def test_latest_is_the_arrival_time_of_the_last_message_in_transit(self) -> None:
         self.network.link("one", "two").delay = (0.25, 0.25)
         self.network.link("two", "one").delay = (0.5, 0.5)
         self.assertEqual(self.network.latest, 0.0)
-        first = self.beat()
+        first = self.heartbeat()
         self.clock.advance(0.1)
         self.assertEqual(self.network.latest, 0.25)
         self.clock.advance(0.2)
         self.assertAlmostEqual(self.network.latest, 0.8)
         self.network.clog("one", "two")
-        second = self.beat(timeout=5.0)
+        second = self.heartbeat(timeout=5.0)
         self.clock.advance(1.0)
         self.network.unclog("one", "two")
         self.assertAlmostEqual(self.network.latest, 1.55)
@@ -110,9 +110,9 @@ class DeliveryTests(Case):
         self.successResultOf(first)
         self.successResultOf(second)
 
-    def test_messages_overtake_each_other(self) -> None:
+    def test_random_delays_reorder_messages(self) -> None:
         self.network.default.delay = (0.0, 0.5)
-        calls = [self.beat(n) for n in range(20)]
+        calls = [self.heartbeat(n) for n in range(20)]
         self.clock.pump([0.01] * 200)
         self.assertEqual(sorted(self.service.rounds), list(range(20)))
         self.assertNotEqual(self.service.rounds, list(range(20)))
@@ -120,7 +120,7 @@ class DeliveryTests(Case):
             [self.successResultOf(call) for call in calls], [HeartbeatReply(3, n, 9, 9) for n in range(20)]
         )
 
-    def test_seed_decides_everything(self) -> None:
+    def test_same_seed_gives_the_same_deliveries_and_losses(self) -> None:
         def run(seed: int) -> list[object]:
             network, service = self.make(seed), Recorder(2)
             network.attach("two", service)
@@ -139,48 +139,48 @@ class DeliveryTests(Case):
         self.assertNotEqual(run(5), run(6))
 
 
-class FaultTests(Case):
-    def test_lost_request(self) -> None:
+class FaultTests(NetworkTestCase):
+    def test_call_times_out_if_the_request_is_lost(self) -> None:
         self.network.link("one", "two").loss = 1.0
-        call = self.beat(timeout=1.0)
+        call = self.heartbeat(timeout=1.0)
         self.clock.advance(0.9)
         self.assertNoResult(call)
         self.clock.advance(0.1)
         self.assert_lost(call)
         self.assertEqual(self.service.rounds, [])
 
-    def test_executed_but_reply_lost(self) -> None:
+    def test_request_is_executed_but_call_fails_if_the_reply_is_lost(self) -> None:
         self.network.link("one", "two").reply_loss = 1.0
-        call = self.beat()
+        call = self.heartbeat()
         self.clock.pump([0.5, 0.5])
         self.assert_lost(call)
         self.assertEqual(self.service.rounds, [1])
 
     def test_one_way_cut_loses_the_replies_of_the_other_direction(self) -> None:
         self.network.cut("two", "one")
-        call = self.beat()
+        call = self.heartbeat()
         self.clock.pump([0.5, 0.5])
         self.assert_lost(call)
         self.assertEqual(self.service.rounds, [1])
 
-    def test_partition_and_heal(self) -> None:
+    def test_partition_drops_messages_until_it_is_healed(self) -> None:
         self.network.partition(["one", "three"], ["two"])
-        calls = [self.beat(1)]
+        calls = [self.heartbeat(1)]
         self.clock.advance(1)
         self.network.heal("three")
-        calls.append(self.beat(2))
+        calls.append(self.heartbeat(2))
         self.clock.advance(1)
         self.network.heal()
-        calls.append(self.beat(3))
+        calls.append(self.heartbeat(3))
         self.clock.pump([0, 0])
         self.assert_lost(calls[0])
         self.assert_lost(calls[1])
         self.successResultOf(calls[2])
         self.assertEqual(self.service.rounds, [3])
 
-    def test_what_is_on_its_way_when_the_link_is_cut_is_lost(self) -> None:
+    def test_message_in_transit_is_lost_when_the_link_is_cut(self) -> None:
         self.network.default.delay = (0.5, 0.5)
-        call = self.beat()
+        call = self.heartbeat()
         self.clock.advance(0.25)
         self.network.cut("one", "two")
         self.clock.pump([0.25, 0.5])
@@ -189,41 +189,41 @@ class FaultTests(Case):
 
     def test_request_that_timed_out_is_still_executed(self) -> None:
         self.network.default.delay = (2.0, 2.0)
-        call = self.beat(timeout=1.0)
+        call = self.heartbeat(timeout=1.0)
         self.clock.advance(1)
         self.assert_lost(call)
         self.clock.advance(1)
         self.assertEqual(self.service.rounds, [1])
         self.clock.advance(2)
 
-    def test_duplicate_is_executed_twice_and_answered_once(self) -> None:
+    def test_duplicated_request_is_executed_twice_but_completes_the_call_once(self) -> None:
         self.network.link("one", "two").duplicate = 1.0
-        call = self.beat()
+        call = self.heartbeat()
         self.clock.pump([0, 0])
         self.successResultOf(call)
         self.assertEqual(self.service.rounds, [1, 1])
 
-    def test_reply_of_a_former_node_is_dropped(self) -> None:
-        """A new node at the same address does not answer for the old one (J-12)."""
+    def test_reply_from_a_replaced_node_is_dropped(self) -> None:
+        """Once another node has taken over the address, a late reply from the old node is not delivered (J-12)."""
         waiting: Deferred[RpcReply] = Deferred()
         self.network.attach("two", Recorder(2, lambda _: waiting))
-        call = self.beat()
+        call = self.heartbeat()
         self.clock.advance(0)
         self.network.attach("two", self.service)
         waiting.callback(HeartbeatReply(3, 1, 7, 7))
         self.clock.pump([0, 0])
         self.assert_lost(call)
 
-    def test_firewall_that_rejects(self) -> None:
+    def test_rejecting_link_fails_the_call_at_once_as_refused(self) -> None:
         self.network.link("one", "two").rejects = True
-        call = self.beat()
+        call = self.heartbeat()
         self.clock.advance(0)
         self.assertTrue(self.assert_lost(call, sent=False).refused)
         self.assertEqual(self.service.rounds, [])
 
 
-class StreamTests(Case):
-    """The real streams, over simulated connections."""
+class StreamTests(NetworkTestCase):
+    """Tests for the real stream protocol over simulated connections."""
 
     def make(self, seed: int) -> MemoryNetwork:
         return MemoryNetwork(self.clock, Random(seed), streams=True)
@@ -231,7 +231,7 @@ class StreamTests(Case):
     def setUp(self) -> None:
         super().setUp()
         self.network.attach("one", Recorder(1))
-        calls = [self.beat(0), self.append(0)]  # their replies open the streams
+        calls = [self.heartbeat(0), self.append(0)]  # their replies open the streams
         self.wait(0.01)
         for call in calls:
             self.successResultOf(call)
@@ -242,7 +242,7 @@ class StreamTests(Case):
         return self.one.call("two", ONE_TO_TWO, AppendRequest(3, 1, 0, NO_LOG, (entry,), 0), 1.0, progress)
 
     def wait(self, seconds: float) -> None:
-        """Let each delayed call happen at its own time."""
+        """Advance the clock by ``seconds``, stopping at each delayed call."""
         end = self.clock.seconds() + seconds
         while (due := min((call.getTime() for call in self.clock.getDelayedCalls()), default=end)) < end:
             self.clock.advance(due - self.clock.seconds())
@@ -250,7 +250,7 @@ class StreamTests(Case):
 
     def test_messages_keep_their_order_despite_delays_and_losses(self) -> None:
         self.network.default.delay, self.network.default.loss = (0.0, 0.5), 0.2
-        calls = [self.beat(n, timeout=30.0) for n in range(40)]
+        calls = [self.heartbeat(n, timeout=30.0) for n in range(40)]
         self.wait(30.0)
         self.assertEqual(self.service.rounds, list(range(40)))
         for call in calls:
@@ -259,20 +259,20 @@ class StreamTests(Case):
     def test_large_request_on_a_narrow_link_reports_progress_and_lets_heartbeats_pass(self) -> None:
         self.network.link("one", "two").bandwidth = 10_000
         arrived: list[int] = []
-        append, beat = self.append(30_000, arrived.append), self.beat()
+        append, heartbeat = self.append(30_000, arrived.append), self.heartbeat()
         self.wait(0.1)
-        self.successResultOf(beat)
+        self.successResultOf(heartbeat)
         self.wait(2.8)
         self.assertNoResult(append)
         self.assertGreater(arrived[-1], 25_000)
         self.wait(0.2)
         self.successResultOf(append)
 
-    def test_large_frame_that_is_lost_holds_up_its_stream_only(self) -> None:
+    def test_lost_large_frame_blocks_only_its_own_stream(self) -> None:
         self.network.link("one", "two").max_bytes = 1400
-        large, small, beat = self.append(1500), self.append(0), self.beat()
+        large, small, heartbeat = self.append(1500), self.append(0), self.heartbeat()
         self.wait(1.1)
-        self.successResultOf(beat)
+        self.successResultOf(heartbeat)
         self.assert_lost(large)
         self.assert_lost(small)
 
@@ -285,37 +285,37 @@ class StreamTests(Case):
 
     def test_reset_fails_the_calls_and_notifies_the_service_once_no_connection_is_left(self) -> None:
         self.network.default.delay = (0.1, 0.1)
-        call = self.beat()
+        call = self.heartbeat()
         self.network.sever("one", "two")
         self.wait(0.01)
         self.assert_lost(call)
         self.assertGreater(self.service.disconnections, 0)
-        call = self.beat(7)
+        call = self.heartbeat(7)
         self.wait(0.5)
         self.successResultOf(call)
         self.assertEqual(self.service.rounds, [7])
 
-    def test_silent_death_is_found_by_a_ping(self) -> None:
+    def test_silently_dropped_connection_is_detected_by_a_ping(self) -> None:
         self.network.sever("one", "two", silent=True)
-        first, second = self.beat(1, timeout=1.0), self.beat(2, timeout=30.0)
+        first, second = self.heartbeat(1, timeout=1.0), self.heartbeat(2, timeout=30.0)
         self.wait(1.1)
         self.assert_lost(first)
         self.assertEqual(self.assert_lost(second).reason, "it has stopped responding")
-        third = self.beat(3)
+        third = self.heartbeat(3)
         self.wait(0.01)
         self.successResultOf(third)
         self.assertEqual((self.service.rounds, self.service.disconnections), ([3], 0))
 
     def test_killed_caller_closes_its_connections_after_the_data_in_transit(self) -> None:
         self.network.default.delay = (0.1, 0.1)
-        call = self.beat()
+        call = self.heartbeat()
         self.network.kill("one")
         self.wait(2.0)
         self.assertNoResult(call)
         self.assertEqual(self.service.rounds, [1])
         self.assertGreater(self.service.disconnections, 0)
 
-    def test_caller_that_loses_its_power_closes_nothing(self) -> None:
+    def test_power_loss_of_the_caller_does_not_close_its_connections(self) -> None:
         self.network.kill("one", silent=True)
         self.wait(2.0)
         self.assertEqual(self.service.disconnections, 0)

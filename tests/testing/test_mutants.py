@@ -1,4 +1,4 @@
-"""The patches in ``tests/mutants/patches`` keep up with the code. ``make mutants`` simulates them."""
+"""The patches in ``tests/mutants/patches`` must still apply to the code. ``make mutants`` simulates them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of the simulator: time, executor, plans as files, and the search for smaller plans."""
+"""Tests for the simulator's components: clocks, the executor, plan files and plan shrinking."""
 
 import json
 from collections.abc import Callable
@@ -23,66 +23,66 @@ class TimelineTests(SynchronousTestCase):
         self.timeline = Timeline()
         self.seen: list[tuple[float, str]] = []
 
-    def see(self, what: str) -> None:
+    def record(self, what: str) -> None:
         self.seen.append((self.timeline.now, what))
 
-    def test_clocks_and_timers_are_those_of_a_reactor(self) -> None:
+    def test_process_clock_provides_the_reactor_time_interfaces(self) -> None:
         clock = ProcessClock(self.timeline)
         verifyObject(IReactorTime, clock)
-        verifyObject(IDelayedCall, clock.callLater(1, self.see, "a"))
+        verifyObject(IDelayedCall, clock.callLater(1, self.record, "a"))
 
-    def test_events_come_by_time_and_then_in_the_order_of_asking(self) -> None:
+    def test_events_run_in_order_of_time_and_then_of_scheduling(self) -> None:
         for delay, what in ((2, "c"), (1, "a"), (1, "b")):
-            self.timeline.later(delay, self.see, what)
+            self.timeline.later(delay, self.record, what)
         self.timeline.run(2)
         self.assertEqual(self.seen, [(1, "a"), (1, "b"), (2, "c")])
 
-    def test_what_is_due_after_the_end_waits_for_the_next_run(self) -> None:
-        self.timeline.later(3, self.see, "late")
+    def test_event_due_after_the_end_waits_for_the_next_run(self) -> None:
+        self.timeline.later(3, self.record, "late")
         self.timeline.run(2)
         self.assertEqual((self.seen, self.timeline.now), ([], 2))
         self.timeline.run(3)
         self.assertEqual(self.seen, [(3, "late")])
 
-    def test_a_run_ends_when_what_it_waits_for_holds(self) -> None:
+    def test_run_stops_when_its_condition_is_true(self) -> None:
         for second in range(1, 10):
-            self.timeline.later(second, self.see, "tick")
+            self.timeline.later(second, self.record, "tick")
         self.assertTrue(self.timeline.run(9, lambda: len(self.seen) == 3, every=0.5))
         self.assertEqual(len(self.seen), 3)
         self.assertFalse(self.timeline.run(9, lambda: False))
 
-    def test_a_timer_is_cancelled_once(self) -> None:
+    def test_cancelled_timer_does_not_fire_and_cannot_be_cancelled_again(self) -> None:
         clock = ProcessClock(self.timeline)
-        timer = clock.callLater(1, self.see, "never")
+        timer = clock.callLater(1, self.record, "never")
         timer.cancel()
         self.assertFalse(timer.active())
         self.assertRaises(AlreadyCancelled, timer.cancel)
         self.timeline.run(2)
         self.assertEqual(self.seen, [])
 
-    def test_a_timer_that_was_called_cannot_be_moved(self) -> None:
-        timer = ProcessClock(self.timeline).callLater(1, self.see, "now")
+    def test_fired_timer_cannot_be_cancelled_or_reset(self) -> None:
+        timer = ProcessClock(self.timeline).callLater(1, self.record, "now")
         self.timeline.run(1)
         self.assertRaises(AlreadyCalled, timer.cancel)
         self.assertRaises(AlreadyCalled, timer.reset, 1)
 
-    def test_a_timer_moves_in_both_directions(self) -> None:
+    def test_timer_can_be_moved_earlier_or_later(self) -> None:
         clock = ProcessClock(self.timeline)
-        clock.callLater(5, self.see, "sooner").reset(1)
-        clock.callLater(1, self.see, "later").delay(2)
+        clock.callLater(5, self.record, "sooner").reset(1)
+        clock.callLater(1, self.record, "later").delay(2)
         self.timeline.run(10)
         self.assertEqual(self.seen, [(1, "sooner"), (3, "later")])
 
-    def test_a_clock_that_drifts_calls_by_its_own_seconds(self) -> None:
+    def test_drifting_clock_fires_timers_by_its_own_time(self) -> None:
         clock = ProcessClock(self.timeline, rate=2.0, start=100.0)
-        timer = clock.callLater(4, self.see, "half")
+        timer = clock.callLater(4, self.record, "half")
         self.assertEqual(timer.getTime(), 104.0)
         self.timeline.run(3)
         self.assertEqual(self.seen, [(2.0, "half")])
         self.assertEqual(clock.seconds(), 106.0)
 
-    def test_the_shortest_wait_takes_time(self) -> None:
-        """Who waits until its clock shows something would wait for ever if that stood still."""
+    def test_tiny_positive_delay_still_advances_the_time(self) -> None:
+        """Otherwise code that waits until its clock reaches some value could loop forever."""
         self.timeline.run(16.19)
         clock = ProcessClock(self.timeline, rate=0.97)
         called: list[float] = []
@@ -92,45 +92,45 @@ class TimelineTests(SynchronousTestCase):
         self.assertEqual(called[0], 16.19)
         self.assertGreater(called[1], 16.19)
 
-    def test_a_process_that_is_paused_does_everything_afterwards_in_order(self) -> None:
+    def test_paused_process_runs_its_delayed_events_in_order_when_it_resumes(self) -> None:
         clock = ProcessClock(self.timeline)
         for delay in (1, 2, 4):
-            clock.callLater(delay, self.see, f"due {delay}")
-        self.timeline.later(1.5, clock.enter, self.see, "request")
+            clock.callLater(delay, self.record, f"due {delay}")
+        self.timeline.later(1.5, clock.enter, self.record, "request")
         clock.pause(3.0)
         clock.pause(2.0)
         self.timeline.run(5)
         self.assertEqual(self.seen, [(3, "due 1"), (3, "request"), (3, "due 2"), (4, "due 4")])
 
-    def test_a_process_that_was_paused_may_meet_requests_before_it_looks_at_the_clock(self) -> None:
+    def test_resumed_process_can_handle_requests_before_its_overdue_timers(self) -> None:
         clock = ProcessClock(self.timeline)
         for delay in (1, 2, 3.25, 4):
-            clock.callLater(delay, self.see, f"due {delay}")
-        self.timeline.later(2.5, clock.enter, self.see, "request")
+            clock.callLater(delay, self.record, f"due {delay}")
+        self.timeline.later(2.5, clock.enter, self.record, "request")
         clock.pause(3.0, timers_late=0.5)
         self.timeline.run(5)
         self.assertEqual(self.seen, [(3, "request"), (3.5, "due 1"), (3.5, "due 2"), (3.5, "due 3.25"), (4, "due 4")])
 
-    def test_nothing_happens_in_a_process_that_is_dead(self) -> None:
+    def test_dead_process_runs_no_timers_or_requests(self) -> None:
         clock = ProcessClock(self.timeline)
-        before = clock.callLater(1, self.see, "timer")
+        before = clock.callLater(1, self.record, "timer")
         clock.dead = True
-        clock.callLater(1, self.see, "another")
-        clock.enter(self.see, "request")
+        clock.callLater(1, self.record, "another")
+        clock.enter(self.record, "request")
         self.timeline.run(5)
         self.assertEqual(self.seen, [])
         self.assertFalse(before.active())
 
-    def test_each_event_of_a_process_is_told_of_when_it_is_over(self) -> None:
-        """The checker looks at a node then, after an exception too."""
+    def test_after_hook_is_called_for_events_of_a_process_only(self) -> None:
+        """The checker uses this hook to inspect a node after each of its events."""
         clock = ProcessClock(self.timeline)
-        told: list[object] = []
-        self.timeline.after = told.append
+        notified: list[object] = []
+        self.timeline.after = notified.append
         inside: list[object] = []
         clock.callLater(1, lambda: inside.append(self.timeline.current))
-        self.timeline.later(2, self.see, "the world's own")
+        self.timeline.later(2, self.record, "outside any process")
         self.timeline.run(3)
-        self.assertEqual((told, inside, self.timeline.current), ([clock], [clock], None))
+        self.assertEqual((notified, inside, self.timeline.current), ([clock], [clock], None))
         self.assertEqual(self.timeline.events, 2)
 
 
@@ -140,10 +140,10 @@ class ExecutorTests(SynchronousTestCase):
         clock = ProcessClock(timeline)
         return timeline, clock, SimulatedExecutor(clock, lambda: 1.0, lambda: late)
 
-    def test_it_is_an_executor(self) -> None:
+    def test_simulated_executor_provides_the_executor_interface(self) -> None:
         verifyObject(IExecutor, self.make(late=False)[2])
 
-    def test_calls_take_their_time_one_after_the_other(self) -> None:
+    def test_calls_run_one_at_a_time_and_take_simulated_time(self) -> None:
         for late in (False, True):
             timeline, _, executor = self.make(late=late)
             ends: list[tuple[float, str]] = []
@@ -156,7 +156,7 @@ class ExecutorTests(SynchronousTestCase):
             timeline.run(5)
             self.assertEqual(ends, [(1.0, "A"), (2.0, "B")])
 
-    def test_work_is_done_at_the_beginning_or_at_the_end_of_its_time(self) -> None:
+    def test_function_runs_at_the_start_or_the_end_of_its_duration(self) -> None:
         for late, early_work in ((False, ["work"]), (True, [])):
             timeline, _, executor = self.make(late=late)
             done: list[str] = []
@@ -165,7 +165,7 @@ class ExecutorTests(SynchronousTestCase):
             self.assertEqual(done, early_work)
             self.assertNoResult(result)
 
-    def test_a_process_that_dies_hears_nothing(self) -> None:
+    def test_pending_call_never_completes_if_the_process_dies(self) -> None:
         timeline, clock, executor = self.make(late=True)
         done: list[str] = []
         result = executor.run(done.append, "work")
@@ -174,14 +174,14 @@ class ExecutorTests(SynchronousTestCase):
         self.assertEqual(done, [])
         self.assertNoResult(result)
 
-    def test_an_exception_is_the_calls_own(self) -> None:
+    def test_exception_fails_only_the_call_that_raised_it(self) -> None:
         timeline, _, executor = self.make(late=True)
         bad, good = executor.run(int, "x"), executor.run(int, "1")
         timeline.run(5)
         self.failureResultOf(bad, ValueError)
         self.assertEqual(self.successResultOf(good), 1)
 
-    def test_it_stops_after_its_work(self) -> None:
+    def test_stop_waits_for_pending_calls(self) -> None:
         timeline, _, executor = self.make(late=True)
         self.successResultOf(executor.stop())
         result = executor.run(int, "1")
@@ -198,12 +198,12 @@ class PlanFileTests(SynchronousTestCase):
         change(data)
         return json.dumps(data)
 
-    def test_every_plan_comes_back_as_it_was(self) -> None:
+    def test_plans_survive_a_round_trip_through_a_file(self) -> None:
         for seed in range(100):
             plan = Plan.draw(seed)
             self.assertEqual(repr(load_plan(dump_plan(plan, reason="why"))), repr(plan))
 
-    def test_what_is_wrong_is_named(self) -> None:
+    def test_error_for_an_invalid_plan_names_the_field(self) -> None:
         wrong: list[tuple[str, Callable[[Any], object]]] = [
             ("(speed) @ $.knobs", lambda data: data["knobs"].update(speed=1)),
             ("missing @ $.knobs.keys", lambda data: data["knobs"].pop("keys")),
@@ -220,7 +220,7 @@ class PlanFileTests(SynchronousTestCase):
         for text in ("{", "[" * 100_000, "1" * 5000):
             self.assertIn("JSON", str(self.assertRaises(PlanFileError, load_plan, text)))
 
-    def test_a_description_names_every_fault(self) -> None:
+    def test_description_of_a_plan_lists_every_fault(self) -> None:
         plan = Plan.draw(3)
         lines = describe(plan)
         for fault in plan.faults:
@@ -233,7 +233,7 @@ class ShrinkTests(SynchronousTestCase):
         knobs = attrs.evolve(plan.knobs, loss=0.1, duplicate=0.3, clients=5, voters=5, duration=100.0)
         return Plan(1, knobs, tuple(Fault(float(at), "crash", at) for at in range(faults)))
 
-    def test_what_matters_stays_and_all_else_goes(self) -> None:
+    def test_shrinking_keeps_only_the_faults_and_settings_needed_to_fail(self) -> None:
         def fails(plan: Plan) -> bool:
             needed = {fault.seed for fault in plan.faults} >= {3, 11, 17}
             return needed and plan.knobs.duplicate > 0 and plan.knobs.voters >= 3 and plan.knobs.duration >= 20
@@ -245,7 +245,7 @@ class ShrinkTests(SynchronousTestCase):
         self.assertEqual((knobs.duplicate, knobs.voters, knobs.clients, knobs.loss), (0.3, 3, 1, 0.0))
         self.assertEqual(knobs.duration, 25.0)
 
-    def test_what_came_after_the_failure_goes_at_once(self) -> None:
+    def test_faults_after_the_failure_are_removed_in_one_step(self) -> None:
         tried: list[Plan] = []
 
         def fails(plan: Plan) -> bool:
@@ -257,17 +257,16 @@ class ShrinkTests(SynchronousTestCase):
         self.assertEqual(len(tried[0].faults), 6)
         self.assertLess(shrunk.runs, 60)
 
-    def test_it_ends_when_enough_was_tried(self) -> None:
+    def test_shrinking_stops_at_the_limit_on_runs(self) -> None:
         shrunk = shrink(self.plan(20), lambda plan: len(plan.faults) >= 2, lambda runs: runs >= 3)
         self.assertEqual((shrunk.runs, shrunk.complete), (3, False))
 
-    def test_no_run_is_made_twice_in_a_row_for_nothing(self) -> None:
-        """A plan that cannot be made smaller comes back as it is."""
+    def test_plan_that_cannot_be_shrunk_is_returned_unchanged(self) -> None:
         plan = self.plan(2)
         shrunk = shrink(plan, lambda tried: tried == plan, lambda runs: runs >= 500)
         self.assertEqual((shrunk.plan, shrunk.complete), (plan, True))
 
-    def test_what_needs_no_fault_at_all_is_found_first(self) -> None:
+    def test_shrinking_first_tries_the_plan_without_faults(self) -> None:
         tried: list[int] = []
 
         def fails(plan: Plan) -> bool:

@@ -1,4 +1,4 @@
-"""Whole simulated runs: some seeds, what counts as which verdict, equal runs, and the command line."""
+"""Tests for complete simulation runs: sample seeds, verdicts, reproducibility and the command line."""
 
 import gc
 import json
@@ -33,7 +33,7 @@ from zlayer_consensus.testing.simulation._world import World
 
 from .. import ROOT
 
-# Prints for each seed the check sum of the run and that of its trace.
+# Prints the digest of the run and the checksum of its trace for each seed.
 DIGESTS = """
 import sys, zlib
 from zlayer_consensus.testing.simulation._plan import Plan
@@ -47,19 +47,19 @@ for seed in map(int, sys.argv[1:]):
 
 @pytest.mark.slow
 class SeedTests(SynchronousTestCase):
-    def test_seeds(self) -> None:
-        """The whole of it, six times. ``make simulate`` runs other seeds."""
+    def test_sample_seeds_pass_and_cover_the_main_faults(self) -> None:
+        """``make simulate`` runs many more seeds."""
         outcomes = [run_seed(seed) for seed in range(64, 70)]
         self.assertEqual([str(outcome) for outcome in outcomes if outcome.failed], [])
         self.assertGreaterEqual(sum(outcome.verdict == "passed" for outcome in outcomes), 4)
         counted = {name for outcome in outcomes for name in outcome.counts}
-        told = {"election", "crash", "power loss", "lost write", "torn write", "bit rot while running"}
-        told |= {"snapshot taken", "snapshot received"}
-        self.assertEqual(told - counted, set())
+        expected = {"election", "crash", "power loss", "lost write", "torn write", "bit rot while running"}
+        expected |= {"snapshot taken", "snapshot received"}
+        self.assertEqual(expected - counted, set())
 
 
 @pytest.mark.slow
-class EqualRunTests(SynchronousTestCase):
+class ReproducibilityTests(SynchronousTestCase):
     SEEDS = (3, 4, 12)
 
     def digests(self, hash_seed: str, seeds: tuple[int, ...]) -> dict[str, str]:
@@ -69,33 +69,33 @@ class EqualRunTests(SynchronousTestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         return dict(line.split(" ", 1) for line in done.stdout.splitlines())
 
-    def test_a_seed_runs_the_same_way_in_every_process(self) -> None:
-        """Whatever the hashes of strings are, and whatever ran before in the same process."""
+    def test_seed_gives_the_same_run_in_every_process(self) -> None:
+        """A run depends neither on string hashing nor on earlier runs in the same process."""
         one = self.digests("1", self.SEEDS)
         self.assertEqual(len(one), len(self.SEEDS))
         self.assertEqual(one, self.digests("77", self.SEEDS[::-1]))
 
-    def test_every_fault_that_a_plan_can_have_is_there(self) -> None:
+    def test_every_kind_of_fault_in_a_plan_is_implemented(self) -> None:
         self.assertEqual(set(World(Plan.draw(1), key_value_store()).faults.kinds), {*KINDS, *SEPARATE_KINDS})
 
-    def test_nobody_who_looks_changes_a_run(self) -> None:
+    def test_tracing_does_not_change_a_run(self) -> None:
         plan = Plan.draw(3)
         lines: list[Line] = []
         watched = run_plan(plan, None, lines.append, trace_disk=True)
         self.assertEqual(run_plan(plan), watched)
         self.assertEqual({line.category for line in lines} - {"event", "log"}, {"message", "state", "disk"})
 
-    def test_other_seeds_run_in_other_ways(self) -> None:
+    def test_different_seeds_have_different_digests(self) -> None:
         self.assertEqual(len({run_seed(seed).digest for seed in self.SEEDS}), len(self.SEEDS))
 
-    def test_a_difference_in_one_fault_shows(self) -> None:
+    def test_removing_one_fault_changes_the_digest(self) -> None:
         plan = Plan.draw(3)
         self.assertNotEqual(run_plan(plan).digest, run_plan(plan.evolve(faults=plan.faults[1:])).digest)
 
 
 class VerdictTests(SynchronousTestCase):
     def run_rigged(self, rig: Callable[[World], object], *, enough: bool = True) -> Outcome:
-        """Run a world in which nothing happens but what ``rig`` lets happen."""
+        """Run a simulation whose only events are those that ``rig`` schedules."""
 
         class Rigged(World):
             def run(self) -> None:
@@ -115,15 +115,15 @@ class VerdictTests(SynchronousTestCase):
         return outcome
 
     def inside(self, call: Callable[[], object]) -> Callable[[World], object]:
-        """Let something happen in the life of a process, after a second."""
+        """Return a rig that runs ``call`` in a simulated process after one second."""
         return lambda world: ProcessClock(world.timeline).callLater(1.0, call)
 
-    def test_a_run_in_which_all_is_well_passed(self) -> None:
+    def test_run_without_violations_passes(self) -> None:
         outcome = self.run_rigged(self.inside(lambda: None))
         self.assertEqual((outcome.verdict, outcome.failed, outcome.at, outcome.events), ("passed", False, 10.0, 1))
 
-    def test_an_interrupt_ends_it_whoever_is_at_work(self) -> None:
-        """A Deferred would take the exception for its own."""
+    def test_sigint_inside_a_deferred_callback_stops_the_run(self) -> None:
+        """A Deferred would otherwise catch the KeyboardInterrupt and turn it into a Failure."""
         before = signal.signal(signal.SIGINT, signal.default_int_handler)
         self.addCleanup(signal.signal, signal.SIGINT, before)
         after: list[int] = []
@@ -137,11 +137,11 @@ class VerdictTests(SynchronousTestCase):
         self.assertEqual(after, [])
         self.assertIs(signal.getsignal(signal.SIGINT), signal.default_int_handler)
 
-    def test_a_run_in_which_too_little_happened_did_not_pass(self) -> None:
+    def test_run_in_which_too_little_happened_is_vacuous(self) -> None:
         outcome = self.run_rigged(self.inside(lambda: None), enough=False)
         self.assertEqual((outcome.verdict, outcome.failed), ("vacuous", False))
 
-    def test_a_violation_is_one_of_safety(self) -> None:
+    def test_violated_invariant_gives_the_safety_verdict(self) -> None:
         def violate() -> None:
             raise Violation("one vote", "node 3 votes twice")
 
@@ -149,24 +149,24 @@ class VerdictTests(SynchronousTestCase):
         self.assertEqual((outcome.verdict, outcome.invariant, outcome.at), ("safety", "one vote", 1.0))
         self.assertEqual(str(outcome), "seed 1: safety: one vote: node 3 votes twice")
 
-    def test_a_violation_counts_although_its_exception_was_swallowed(self) -> None:
+    def test_violation_is_reported_even_if_its_exception_is_swallowed(self) -> None:
         def rig(world: World) -> None:
             self.inside(lambda: world.checker.violated("log matching", "other bytes"))(world)
 
         self.assertEqual(self.run_rigged(rig).invariant, "log matching")
 
-    def test_a_cluster_without_rest_is_one_of_liveness(self) -> None:
+    def test_liveness_violation_gives_the_liveness_verdict(self) -> None:
         def violate() -> None:
             raise Violation("liveness", "no leader")
 
         self.assertEqual(self.run_rigged(self.inside(violate)).verdict, "liveness")
 
-    def test_an_exception_is_a_crash(self) -> None:
+    def test_exception_gives_the_crash_verdict(self) -> None:
         outcome = self.run_rigged(self.inside(lambda: int("x")))
         self.assertEqual((outcome.verdict, outcome.invariant), ("crash", "ValueError"))
         self.assertIn("Traceback", outcome.details)
 
-    def test_a_failure_that_is_only_logged_is_a_crash(self) -> None:
+    def test_logged_failure_gives_the_crash_verdict(self) -> None:
         def log() -> None:
             Logger().failure("It went wrong", Failure(KeyError("x")))
 
@@ -175,19 +175,19 @@ class VerdictTests(SynchronousTestCase):
         self.assertIn("It went wrong", outcome.text)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_a_line_is_not(self) -> None:
-        """A node that stops says why; whether it may is judged elsewhere."""
+    def test_critical_log_message_without_a_failure_is_not_a_crash(self) -> None:
+        """A node logs why it stops. Whether it was right to stop is checked elsewhere."""
         self.assertEqual(self.run_rigged(self.inside(lambda: Logger().critical("The disk is full"))).verdict, "passed")
 
-    def test_a_failure_that_nobody_handles_is_a_crash(self) -> None:
+    def test_unhandled_deferred_failure_gives_the_crash_verdict(self) -> None:
         def forget() -> None:
             _ = fail(KeyError("x"))
 
         outcome = self.run_rigged(self.inside(forget))
         self.assertEqual((outcome.verdict, outcome.invariant), ("crash", "KeyError"))
 
-    def test_a_failure_in_a_cycle_is_found_at_the_end(self) -> None:
-        """No collector runs meanwhile, so that the run does not depend on when it would."""
+    def test_unhandled_failure_in_a_reference_cycle_is_found_after_the_run(self) -> None:
+        """The garbage collector is disabled during a run, so that its timing cannot affect the result."""
 
         def make() -> None:
             lost: Deferred[Any] = fail(KeyError("x"))
@@ -198,7 +198,7 @@ class VerdictTests(SynchronousTestCase):
         self.assertIn("KeyError", outcome.details)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_a_process_that_is_dead_may_say_what_it_likes(self) -> None:
+    def test_failure_logged_by_a_dead_process_is_ignored(self) -> None:
         def rig(world: World) -> None:
             clock = ProcessClock(world.timeline)
 
@@ -216,14 +216,14 @@ def outcome(seed: int, verdict: str, invariant: str = "") -> Outcome:
 
 
 class Impossible(VersionedRegister):
-    """A key that nobody can read once it is there."""
+    """A model that rejects every read of an existing key."""
 
     def step(self, state: Any, operation: Operation) -> Any:
         return None if operation.function in self.reads and operation.result else super().step(state, operation)
 
 
 def impossible() -> Scenario:
-    """Return the key-value store, to be checked against what it cannot be."""
+    """Return the key-value store's scenario with a model that it cannot satisfy."""
     scenario = key_value_store()
     scenario.model = Impossible()
     return scenario
@@ -234,7 +234,7 @@ class CommandLineTests(SynchronousTestCase):
         return CliRunner().invoke(simulate.main, arguments)
 
     def with_outcomes(self, *outcomes: Outcome) -> None:
-        """Let these come of the seeds."""
+        """Make the command receive these outcomes instead of running simulations."""
 
         def fake(_seeds: Any, _run: Any, _jobs: int, stop: Callable[[], bool]) -> Iterator[Outcome]:
             for each in outcomes:
@@ -245,12 +245,12 @@ class CommandLineTests(SynchronousTestCase):
         self.patch(simulate, "run_many", fake)
         self.patch(simulate, "run_plan", lambda plan, _scenario: outcome(plan.seed, "passed"))
 
-    def test_the_exit_code_is_that_of_the_worst(self) -> None:
+    def test_exit_code_reflects_the_worst_verdict(self) -> None:
         cases = [
             (0, ["passed", "passed", "passed", "vacuous"]),
             (13, ["vacuous"]),
             (13, ["passed", "vacuous", "vacuous", "vacuous"]),
-            (0, ["passed"] * 28 + ["vacuous"] * 10),  # chance
+            (0, ["passed"] * 28 + ["vacuous"] * 10),  # this many can be vacuous by chance
             (13, ["passed"] * 23 + ["vacuous"] * 15),
             (13, ["passed"] * 700 + ["vacuous"] * 300),
             (11, ["passed", "vacuous", "liveness"]),
@@ -262,7 +262,7 @@ class CommandLineTests(SynchronousTestCase):
             result = self.invoke("--seeds", "0..9")
             self.assertEqual(result.exit_code, code, (verdicts, result.output))
 
-    def test_wrong_usage_is_told(self) -> None:
+    def test_invalid_arguments_exit_with_code_2(self) -> None:
         wrong = [
             ["--seeds", "5..1"],
             ["--seeds", "x"],
@@ -283,35 +283,35 @@ class CommandLineTests(SynchronousTestCase):
             result = self.invoke(*arguments)
             self.assertEqual(result.exit_code, 2, (arguments, result.output, result.exception))
 
-    def test_an_interrupt_has_an_exit_code_of_its_own(self) -> None:
+    def test_keyboard_interrupt_exits_with_code_130(self) -> None:
         def interrupted(*_: Any, **__: Any) -> Outcome:
             raise KeyboardInterrupt
 
         self.patch(simulate, "run_plan", interrupted)
         self.assertEqual(self.invoke("--seed", "1", "--trace").exit_code, 130)
 
-    def test_each_failure_has_a_line_and_its_command(self) -> None:
+    def test_output_lists_each_failure_and_a_command_to_replay_it(self) -> None:
         self.with_outcomes(outcome(1, "passed"), outcome(2, "safety", "one vote"), outcome(3, "safety", "one vote"))
         result = self.invoke("--seeds", "1..3", "--no-shrink")
         self.assertIn("seed 2: safety: one vote: what\nseed 3: safety: one vote: what\n", result.output)
         self.assertIn("safety: one vote: 2 of the seeds: 2, 3", result.output)
         self.assertIn("python -m zlayer_consensus.testing.simulate --seed 2 --trace", result.output)
 
-    def test_quiet_runs_have_one_line(self) -> None:
+    def test_quiet_option_prints_a_single_line(self) -> None:
         self.with_outcomes(outcome(1, "passed"), outcome(2, "passed"))
         self.assertRegex(self.invoke("--seeds", "1..2", "--quiet").output, r"^2 seeds in \S+ s: 2 passed\n$")
 
-    def test_the_first_failure_may_be_the_last(self) -> None:
+    def test_first_option_stops_after_the_first_failure(self) -> None:
         self.with_outcomes(outcome(1, "passed"), outcome(2, "crash", "KeyError"), outcome(3, "safety", "x"))
         result = self.invoke("--seeds", "1..3", "--first", "--no-shrink")
         self.assertEqual(result.exit_code, 12)
         self.assertNotIn("seed 3", result.output)
 
-    def test_what_does_not_come_again_is_not_shrunk(self) -> None:
+    def test_failure_that_cannot_be_reproduced_is_not_shrunk(self) -> None:
         self.with_outcomes(outcome(2, "safety", "one vote"))
         self.assertIn("cannot be repeated", self.invoke("--seeds", "2").output)
 
-    def test_a_failure_is_shrunk_and_saved(self) -> None:
+    def test_failing_plan_is_shrunk_and_saved(self) -> None:
         def fake(plan: Plan, _scenario: Any) -> Outcome:
             needed = any(fault == Plan.draw(4).faults[0] for fault in plan.faults)
             return outcome(plan.seed, "safety", "one vote") if needed else outcome(plan.seed, "crash", "another")
@@ -325,27 +325,27 @@ class CommandLineTests(SynchronousTestCase):
         self.assertEqual(load_plan(saved).faults, Plan.draw(4).faults[:1])
         self.assertIn("seed 4: safety: one vote", json.loads(saved)["reason"])
 
-    def test_a_plan_that_cannot_be_saved_does_not_hide_what_failed(self) -> None:
+    def test_error_saving_the_plan_does_not_change_the_exit_code(self) -> None:
         self.with_outcomes(outcome(4, "safety", "one vote"))
         result = self.invoke("--seeds", "4", "--no-shrink", "--save-plan", "/there/is/none/plan.json")
         self.assertEqual(result.exit_code, 10)
         self.assertIn("The plan was not saved: /there/is/none/plan.json: No such file", result.output)
 
-    def test_a_summary_for_programs_is_all_there_is_on_the_output(self) -> None:
+    def test_json_option_prints_only_a_json_summary(self) -> None:
         self.with_outcomes(outcome(1, "passed"), outcome(2, "vacuous"), outcome(3, "liveness", "liveness"))
         data = json.loads(self.invoke("--seeds", "1..3", "--json", "--no-shrink").stdout)
         self.assertEqual((data["seeds"], data["vacuous"], data["exit_code"]), (3, [2], 11))
         self.assertEqual(data["counts"], {"crash": {"total": 6, "seeds": 3}})
         self.assertEqual([failure["seed"] for failure in data["failures"]], [3])
 
-    def test_the_command_for_a_saved_plan_names_the_scenario(self) -> None:
+    def test_replay_command_for_a_saved_plan_includes_the_scenario(self) -> None:
         path = str(Path(self.mktemp()))
         scenario = "zlayer_consensus.testing.simulation:key_value_store"
         result = self.invoke("--seed", "4", "--scenario", scenario, "--save-plan", path)
         self.assertIn(f"--plan {path} --scenario {scenario} --trace", result.output)
 
     @pytest.mark.slow
-    def test_a_history_that_is_not_linearizable_is_a_table_and_a_drawing(self) -> None:
+    def test_non_linearizable_history_is_printed_as_a_table_and_drawn_as_html(self) -> None:
         scenario = ("--scenario", f"{__name__}:impossible", "--no-shrink")
         for seeds in (("--seed", "3"), ("--seeds", "3..4", "--jobs", "2")):
             page = Path(self.mktemp())
@@ -358,7 +358,7 @@ class CommandLineTests(SynchronousTestCase):
         self.assertIn("The history was not drawn: /there/is/none/page.html: No such file", nowhere.output)
 
     @pytest.mark.slow
-    def test_a_seed_is_replayed_with_its_trace(self) -> None:
+    def test_trace_option_prints_messages_and_disk_operations(self) -> None:
         result = self.invoke("--seed", "3", "--trace-disk")
         self.assertEqual(result.exit_code, 0, result.output[-500:])
         for part in (
@@ -372,7 +372,7 @@ class CommandLineTests(SynchronousTestCase):
             self.assertIn(part, result.output)
         self.assertNotIn("\x1b", result.output)
 
-    def test_a_plan_is_run_from_its_file(self) -> None:
+    def test_plan_option_runs_the_plan_in_a_file(self) -> None:
         path = Path(self.mktemp())
         path.write_text(dump_plan(key_value_store().plan(12)), encoding="utf-8")
         result = self.invoke("--plan", str(path), "--json")
@@ -382,14 +382,14 @@ class CommandLineTests(SynchronousTestCase):
 
 
 def die(seed: int) -> Outcome:
-    """Kill the process at an odd seed."""
+    """Exit the process if the seed is odd."""
     if seed % 2:
         os._exit(7)
     return outcome(seed, "passed")
 
 
 def hang(seed: int) -> Outcome:
-    """Never end at seed 1."""
+    """Loop forever if the seed is 1."""
     while seed == 1:
         pass
     return outcome(seed, "passed")
@@ -397,30 +397,30 @@ def hang(seed: int) -> Outcome:
 
 class PoolTests(SynchronousTestCase):
     @pytest.mark.slow
-    def test_many_processes_find_what_one_finds(self) -> None:
+    def test_parallel_and_serial_runs_have_the_same_outcomes(self) -> None:
         def run(jobs: int) -> list[Outcome]:
             outcomes = run_many(iter((3, 4, 12)), run_scenario, jobs, lambda: False)
             return sorted(outcomes, key=lambda each: each.seed)
 
         self.assertEqual(run(2), run(1))
 
-    def test_a_process_that_dies_is_told_with_its_seed(self) -> None:
+    def test_worker_that_dies_is_reported_as_a_crash_of_its_seed(self) -> None:
         outcomes = sorted(run_many(iter(range(4)), die, 2, lambda: False), key=lambda each: each.seed)
         self.assertEqual([each.verdict for each in outcomes], ["passed", "crash", "passed", "crash"])
         self.assertIn("exit code 7", outcomes[1].text)
 
-    def test_a_process_that_hangs_is_ended(self) -> None:
+    def test_worker_that_hangs_is_killed_and_reported_as_a_crash(self) -> None:
         outcomes = sorted(run_many(iter(range(4)), hang, 2, lambda: False, timeout=3.0), key=lambda each: each.seed)
         self.assertEqual([each.verdict for each in outcomes], ["passed", "crash", "passed", "passed"])
         self.assertIn("longer than 3 s", outcomes[1].text)
 
-    def test_no_seed_begins_after_the_end(self) -> None:
+    def test_no_seed_is_started_once_the_stop_condition_is_true(self) -> None:
         seen: list[Outcome] = []
-        seen.extend(run_many(iter(range(100)), die_never, 1, lambda: len(seen) >= 3))
+        seen.extend(run_many(iter(range(100)), always_pass, 1, lambda: len(seen) >= 3))
         self.assertEqual([each.seed for each in seen], [0, 1, 2])
 
 
-def die_never(seed: int) -> Outcome:
+def always_pass(seed: int) -> Outcome:
     return outcome(seed, "passed")
 
 
@@ -429,7 +429,7 @@ def run_scenario(seed: int) -> Outcome:
 
 
 class ReportTests(SynchronousTestCase):
-    def test_it_adds_up(self) -> None:
+    def test_report_sums_outcomes_groups_failures_and_gives_replay_commands(self) -> None:
         report = Report("a.b:c")
         for each in (outcome(1, "passed"), outcome(5, "safety", "x"), outcome(3, "safety", "x")):
             report.add(each)
@@ -438,10 +438,10 @@ class ReportTests(SynchronousTestCase):
         self.assertIn("--seed 5 --scenario a.b:c", report.replay(report.failures[0]))
         self.assertIn("--plan 'a plan' --trace", Report(plan="a plan").replay(report.failures[0]))
 
-    def test_the_scenario_is_found_by_its_name(self) -> None:
+    def test_load_scenario_imports_a_scenario_by_name(self) -> None:
         module = "zlayer_consensus.testing.simulation"
         self.assertEqual(type(load_scenario(f"{module}:key_value_store")), type(load_scenario("")))
 
-    def test_an_application_is_no_scenario(self) -> None:
+    def test_load_scenario_rejects_an_application(self) -> None:
         error = self.assertRaises(ValueError, load_scenario, "zlayer_consensus.kv:APPLICATION")
         self.assertIn("name a Scenario(application, commands=...) instead", str(error))

@@ -41,7 +41,7 @@ def tally(state: dict[str, int], key: str) -> None:
 
 @implementer(IStateMachine)
 class Tally:
-    """Has no digest, and no result shows its state."""
+    """A state machine without a digest, whose results reveal nothing about its state."""
 
     def __init__(self) -> None:
         self.state: dict[str, Any] = {}
@@ -63,7 +63,7 @@ class StatesTestCase(SynchronousTestCase):
         return outcome
 
     def passes(self, scenario: Scenario, seeds: tuple[int, ...] = SEEDS) -> Counter[str]:
-        """Check that the runs pass; return how often each event has happened in them."""
+        """Assert that the runs pass, and return how often each event occurred in them."""
         outcomes = [run_seed(seed, scenario) for seed in seeds]
         self.assertEqual([str(each) for each in outcomes if each.failed], [])
         self.assertIn("passed", [each.verdict for each in outcomes])
@@ -71,7 +71,7 @@ class StatesTestCase(SynchronousTestCase):
 
 
 class FunctionTests(StatesTestCase):
-    def test_a_clock_that_no_result_shows_is_found(self) -> None:
+    def test_wall_clock_time_stored_in_the_state_is_detected(self) -> None:
         def stamp(state: dict[str, float], key: str) -> None:
             state[key] = time.time()
 
@@ -79,7 +79,7 @@ class FunctionTests(StatesTestCase):
         self.assertEqual(outcome.invariant, "determinism")
         self.assertRegex(outcome.text, r"entry \d+, '(.)': state\['\1'\] is [\d.]+ at .+, but [\d.]+ at node \d")
 
-    def test_a_state_that_cannot_be_saved_for_a_moment_is_found(self) -> None:
+    def test_state_that_is_only_briefly_unsavable_is_detected(self) -> None:
         def share(state: dict[str, list[str]], key: str) -> None:
             state.clear()
             state["one"] = [key]
@@ -90,7 +90,7 @@ class FunctionTests(StatesTestCase):
         self.assertEqual(outcome.invariant, "snapshot")
         self.assertIn("state['other'] is the same object as state['one']", outcome.text)
 
-    def test_reads_get_the_state_and_may_return_it_or_refuse(self) -> None:
+    def test_read_receives_the_state_and_may_return_it_or_raise_a_domain_error(self) -> None:
         def read(state: dict[str, int]) -> dict[str, int]:
             if len(state) % 2:
                 raise DomainError("odd", details={"keys": len(state)})
@@ -103,7 +103,7 @@ class FunctionTests(StatesTestCase):
         self.assertGreater(counts["ok read"], 10)
 
     @pytest.mark.slow
-    def test_other_things_happen_while_a_node_encodes_its_state(self) -> None:
+    def test_encoding_the_state_takes_simulated_time(self) -> None:
         run, seconds = Pauses.run, []
 
         async def timed(pauses: Pauses, purpose: str, steps: Iterator[bytes]) -> tuple[list[bytes], float]:
@@ -115,26 +115,26 @@ class FunctionTests(StatesTestCase):
         self.passes(Scenario(Application({}, tally), commands=keys), (2, 12))
         self.assertGreater(max(seconds), 0)
 
-    def test_the_work_of_the_leader_does_not_run(self) -> None:
-        """It would propose commands of which the simulator knows nothing."""
+    def test_while_leader_is_not_run_in_a_simulation(self) -> None:
+        """It would propose commands that the simulator has no record of."""
         application: Application = Application({}, tally, while_leader=lambda node, leadership: leadership.propose("z"))
         self.passes(Scenario(application, commands=keys), (0,))
         self.assertIsNotNone(application.while_leader)
 
     @pytest.mark.slow
-    def test_the_initial_state_fits_whatever_limit_is_drawn(self) -> None:
+    def test_initial_state_may_be_larger_than_the_random_proposal_limit(self) -> None:
         scenario = Scenario(Application({str(number): 0 for number in range(50)}, tally), commands=keys)
         seed = next(seed for seed in count() if scenario.plan(seed).knobs.config.max_proposal_bytes <= 200)
         self.assertFalse(run_seed(seed, scenario).failed)
 
 
 class NewStateTests(StatesTestCase):
-    def test_an_apply_that_makes_a_new_state_is_pointed_out(self) -> None:
+    def test_apply_that_returns_a_new_state_fails_with_advice(self) -> None:
         application = Application({"count": 0}, lambda state, _: {"count": state["count"] + 1})
         failed = self.assertRaises(SimulationFailed, simulate, application, commands=keys, seeds=SEEDS)
         self.assertIn("no command has changed the state; apply must change its first argument in place", str(failed))
 
-    def test_also_if_it_cannot_be_sent(self) -> None:
+    def test_apply_that_returns_a_new_dataclass_state_fails_with_advice(self) -> None:
         @dataclass
         class State:
             count: int = 0
@@ -144,7 +144,7 @@ class NewStateTests(StatesTestCase):
 
 
 class ClassTests(StatesTestCase):
-    def test_a_clock_that_no_result_shows_is_found(self) -> None:
+    def test_wall_clock_time_stored_in_the_state_is_detected(self) -> None:
         class Stamping(Tally):
             def apply(self, command: Any, context: ApplyContext) -> None:
                 self.state[command] = time.time()
@@ -167,8 +167,8 @@ class ClassTests(StatesTestCase):
         for machine in (Reordering, Dated):
             self.passes(Scenario(Application(machine), commands=keys), (0,))
 
-    def test_the_machine_is_left_as_it_is(self) -> None:
-        """It may have slots and pickle itself, and reads get the instance."""
+    def test_simulator_does_not_modify_or_subclass_the_state_machine(self) -> None:
+        """The machine may use slots and pickle itself, and reads receive the instance itself."""
 
         def read(machine: Pickled) -> list[str]:
             self.assertIs(type(machine), Pickled)
@@ -194,7 +194,7 @@ class Pickled:
 
 @pytest.mark.slow
 class UpgradeTests(StatesTestCase):
-    def test_every_run_is_an_upgrade(self) -> None:
+    def test_every_run_of_an_upgrade_scenario_includes_an_upgrade(self) -> None:
         scenario = upgrade(read=lambda limits: {key: window.used for key, window in limits.windows.items()})
         counts = [self.passes(scenario, (seed,)) for seed in SEEDS]
         self.assertTrue(all(each["upgrade"] for each in counts))
@@ -204,27 +204,27 @@ class UpgradeTests(StatesTestCase):
     def test_reads_return_objects_of_the_version_that_serves_them(self) -> None:
         self.assertGreater(self.passes(upgrade(read=lambda limits: limits), (0,))["ok read"], 0)
 
-    def test_a_read_that_neither_version_explains(self) -> None:
+    def test_read_result_that_matches_neither_version_is_detected(self) -> None:
         calls = count()
         self.assertEqual(self.failure(upgrade(read=lambda limits: (limits, next(calls)))).invariant, "reads")
 
-    def test_a_new_field_that_is_filled_without_a_guard(self) -> None:
+    def test_setting_a_new_field_without_a_version_check_is_detected(self) -> None:
         outcome = self.failure(upgrade("elif context.version >= 2:", "else:"))
         self.assertEqual(outcome.invariant, "upgrade")
         self.assertRegex(outcome.text, r"state\.refused is .* context\.version")
 
-    def test_another_result_without_a_guard(self) -> None:
+    def test_changing_a_result_without_a_version_check_is_detected(self) -> None:
         outcome = self.failure(upgrade("return allowed", "return not allowed"))
         self.assertEqual(outcome.invariant, "upgrade")
         self.assertRegex(outcome.text, r"the result is \w+ at .* with version \d, but \w+ at .* with version \d")
 
-    def test_another_state_without_a_guard_and_with_one(self) -> None:
+    def test_changed_state_update_passes_only_with_a_version_check(self) -> None:
         outcome = self.failure(upgrade("60_000", "90_000"))
         self.assertEqual(outcome.invariant, "upgrade")
         self.assertRegex(outcome.text, r"state\.windows\['[ab]'\]\.until_ms is \d+ at ")
         self.passes(upgrade("60_000", "(90_000 if context.version >= 2 else 60_000)"), (0,))
 
-    def test_changes_that_nodes_refuse_are_refused_at_once(self) -> None:
+    def test_incompatible_upgrade_is_rejected_before_any_run(self) -> None:
         error = self.assertRaises(TypesChanged, upgrade, "used: int = 0", "used: int = 1")
         self.assertIn("used", str(error))
         self.assertIn("higher version", str(self.assertRaises(ValueError, upgrade, "version=2", "version=1")))
@@ -237,14 +237,14 @@ class UpgradeTests(StatesTestCase):
         self.patch(Applier, "_start_from", lambda *_: None)
         self.assertEqual(self.failure(scenario).invariant, "upgrade")
 
-    def test_the_first_timers(self) -> None:
+    def test_upgrade_can_add_timers_to_an_application(self) -> None:
         old: Application = Application({}, alarms.set_alarm)
         new: Application = Application(
             {}, alarms.set_alarm, next_timer=alarms.next_alarm, on_timer=alarms.ring, version=2
         )
         self.assertGreater(self.passes(Scenario(old, upgrade_to=new, commands=alarms.commands))["timer fired"], 0)
 
-    def test_plain_commands_that_need_the_new_version(self) -> None:
+    def test_new_untyped_commands_pass_only_with_command_version(self) -> None:
         def strict(state: dict[str, int], key: str) -> None:
             state[key] = state.get(key, 0) + "abcd".index(key)
 
@@ -257,7 +257,7 @@ class UpgradeTests(StatesTestCase):
         careless: Application = Application({}, more, version=2)
         self.assertEqual(self.failure(old, upgrade_to=careless, commands=keys).invariant, "ValueError")
 
-    def test_a_class(self) -> None:
+    def test_upgrade_of_a_state_machine_class_must_keep_behavior_and_snapshot_format(self) -> None:
         class Doubling(Tally):
             def apply(self, command: Any, context: ApplyContext) -> None:
                 for _ in range(2):
@@ -287,7 +287,7 @@ class UpgradeTests(StatesTestCase):
 
 
 class DifferenceTests(SynchronousTestCase):
-    def test_the_first_difference_is_named(self) -> None:
+    def test_difference_returns_the_path_and_values_of_the_first_mismatch(self) -> None:
         for one, other, expected in (
             ({"a": [1, {2}], "b": float("nan")}, {"a": [1, {2}], "b": float("nan")}, None),
             ({"a": [1, 2]}, {"a": [1, 3]}, ("state['a'][1]", "2", "3")),

@@ -1,4 +1,4 @@
-"""The simulator plays an application's timers, and explains the mistakes that are typical of them."""
+"""The simulator runs an application's timers and explains typical mistakes in them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..kits.alarms import Alarms, simulated
 
 
 class Repeating(Alarms):
-    """Its timers never end, so the cluster never stops writing."""
+    """Always sets another timer, so the cluster never stops writing."""
 
     def on_timer(self, context: ApplyContext) -> Any:
         super().on_timer(context)
@@ -29,7 +29,7 @@ class NeverClearing(Alarms):
 
 
 class Cached(Alarms):
-    """Keeps its next timer beside the state, and forgets it in a snapshot."""
+    """Caches its next timer outside the state, and loses it on restore."""
 
     due: int | None = None
 
@@ -61,15 +61,15 @@ class TimerTests(SynchronousTestCase):
             self.assertEqual([str(each) for each in outcomes if each.failed], [])
             self.assertTrue(any({"timer fired", "calm: a timer"} <= each.counts.keys() for each in outcomes))
 
-    def test_a_timer_that_stays_due(self) -> None:
+    def test_timer_that_on_timer_never_removes_is_a_liveness_failure(self) -> None:
         outcome = self.first_failure(NeverClearing)
         self.assertEqual(outcome.verdict, "liveness")
         self.assertIn("on_timer has not removed it", outcome.text)
 
-    def test_a_timer_that_is_not_restored(self) -> None:
+    def test_timer_that_is_lost_on_restore_is_detected(self) -> None:
         self.assertIn(self.first_failure(Cached).invariant, ("snapshot", "state machine safety"))
 
-    def test_a_timer_that_is_not_deterministic(self) -> None:
+    def test_nondeterministic_timer_is_detected(self) -> None:
         delays = count(1000)
 
         class Jittering(Alarms):
