@@ -41,7 +41,7 @@ class Container:
 
 
 @dataclass
-class Cluster:
+class Schedule:
     containers: dict[str, Container] = field(default_factory=dict)
     leases: dict[str, int] = field(default_factory=dict)
 
@@ -66,8 +66,8 @@ class Cluster:
         return waiting and self.leases and [waiting[0], min(self.leases, key=machines.count)]
 
 
-def change(cluster, command, context):
-    containers, leases = cluster.containers, cluster.leases
+def change(schedule, command, context):
+    containers, leases = schedule.containers, schedule.leases
     match command:
         case ["run", _, []]:
             raise zc.DomainError("empty", "a container needs a command")
@@ -78,11 +78,11 @@ def change(cluster, command, context):
         case ["stop", name] if name in containers:
             containers[name].stopping = True
             if not containers[name].machine:
-                cluster.release(name)
+                schedule.release(name)
         case ["renew", machine, ended]:
             leases[machine] = context.elapsed_ms + LEASE * 1000
             for name in [name for name, each in containers.items() if each.token in ended]:
-                cluster.release(name)
+                schedule.release(name)
             mine = [each for each in containers.values() if each.machine == machine and not each.stopping]
             return {each.token: each.command for each in mine}
         case ["assign", name, machine] if name in containers and not containers[name].machine and machine in leases:
@@ -92,7 +92,7 @@ def change(cluster, command, context):
 async def assign(node, leadership):
     """Find a machine for each container that has none."""
     while True:
-        await leadership.propose(["assign", *await node.wait_until(Cluster.placement)])
+        await leadership.propose(["assign", *await node.wait_until(Schedule.placement)])
 
 
 async def work(node, machine, guards):
@@ -140,8 +140,8 @@ def pages(node):
     return app.resource()
 
 
-timers = {"next_timer": Cluster.next_expiry, "on_timer": Cluster.expire}
-application = zc.Application(Cluster(), change, resource=pages, main=main, while_leader=assign, **timers)
+timers = {"next_timer": Schedule.next_expiry, "on_timer": Schedule.expire}
+application = zc.Application(Schedule(), change, resource=pages, main=main, while_leader=assign, **timers)
 if __name__ == "__main__":
     members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
     zc.run(int(sys.argv[1]), members, f"scheduler{sys.argv[1]}", application)

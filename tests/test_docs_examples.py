@@ -23,9 +23,9 @@ from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
 from zlayer_consensus.testing import Cluster, restore_snapshot
 from zlayer_consensus.testing.simulation import simulate
 
-from . import DOCS
+from . import DOCS, ROOT
 
-EXAMPLES = DOCS / "examples"
+EXAMPLES = ROOT / "examples"
 
 
 class PagesTests(SynchronousTestCase):
@@ -33,7 +33,7 @@ class PagesTests(SynchronousTestCase):
         """A code host shows the pages as they are, and leaves out what they include."""
         pages = "".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
         self.assertNotIn("literalinclude::", pages)
-        for example in [*EXAMPLES.iterdir(), *(DOCS.parent / "examples").iterdir()]:
+        for example in EXAMPLES.iterdir():
             if example.is_file():
                 code = textwrap.indent(example.read_text(encoding="utf-8"), "   ")
                 self.assertTrue(f".. code-block:: python\n\n{code}" in pages, example.name)

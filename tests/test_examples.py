@@ -51,7 +51,7 @@ class QuickstartTests(SynchronousTestCase):
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         self.directory = Path(directory.name)
-        text = (EXAMPLES / "quickstart.py").read_text(encoding="utf-8")
+        text = (EXAMPLES / "from_parts.py").read_text(encoding="utf-8")
         self.text = text.replace("7000 + node_id", f"{free_ports(2)}[node_id - 1]")
 
     def check_run(self, text: str, keys: int) -> None:

@@ -66,7 +66,7 @@ CURL = 'curl() { command curl --silent --show-error --fail "$@"; }'
 """Makes an error response a failure of the command."""
 FOURTH = """from embedding import counter, zc
 zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "counter4", counter, join=["127.0.0.1:7001"])"""
-"""The node that embedding.rst adds."""
+"""The node that applications.rst adds."""
 
 
 def blocks(page: str) -> Iterator[tuple[str, str]]:
@@ -245,10 +245,10 @@ class PagesTests(SynchronousTestCase):
         self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
     def test_http(self) -> None:
-        self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {DOCS}/examples/next_number.py .")
+        self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {ROOT}/examples/next_number.py .")
 
     def test_programs(self) -> None:
-        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.py {DOCS}/examples/{{embedding.py,*counter.*}} ."
+        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.{{py,tac}} ."
         fourth = f"""
             echo '{FOURTH}' >fourth.py
             python fourth.py >counter4.log &
@@ -256,8 +256,8 @@ class PagesTests(SynchronousTestCase):
         """
         self.follow(
             "examples",
-            "embedding",
-            "services",
+            "applications",
+            "node",
             before=before,
             meanwhile={'curl --json \'{"id": 4': fourth},
         )

@@ -49,7 +49,7 @@ class Application(Generic[Request, Response, State]):
         command of up to 16 KiB is accepted even while disks are full.
     :param state_type: the initial state's type for conversion, for example ``dict[str, Job]``.
     :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception is then
-        returned to the proposer, and does not stop the node. See :doc:`/embedding`.
+        returned to the proposer, and does not stop the node. See :doc:`/applications`.
     :param next_timer: ``next_timer(state)`` returns the cluster time in ms at which ``on_timer`` is to be called, or
         None. A class implements :class:`~zlayer_consensus.storage.IStateTimers` instead. See :doc:`/reacting`.
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due.

@@ -9,7 +9,7 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults, succeed
 from twisted.internet.task import deferLater
 
-from tests import DOCS
+from tests import ROOT
 from tests.kits.node_cluster import log_lines
 from tests.kits.store_clients import StoreTestCase
 from zlayer_consensus import kv
@@ -517,7 +517,7 @@ class LockTests(StoreTestCase):
 
     def test_work_queue_example(self) -> None:
         """One worker hangs in a job and loses its connection. Each job gets one result."""
-        example = runpy.run_path(str(DOCS / "examples" / "work_queue.py"))
+        example = runpy.run_path(str(ROOT / "examples" / "work_queue.py"))
         stuck: list[bytes] = []
 
         def hang(job: bytes) -> Deferred[bytes]:
@@ -540,7 +540,7 @@ class LockTests(StoreTestCase):
 
 class LocalTests(StoreTestCase):
     def test_thread_example_holds_the_lock_until_the_thread_has_ended(self) -> None:
-        in_thread = runpy.run_path(str(DOCS / "examples" / "lock_thread.py"))["in_thread"]
+        in_thread = runpy.run_path(str(ROOT / "examples" / "lock_thread.py"))["in_thread"]
         thread, events = Deferred[None](), list[Any]()
 
         def start(_function: object, stop: object) -> Deferred[None]:

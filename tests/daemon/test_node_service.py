@@ -30,7 +30,7 @@ from twisted.web.resource import IResource, Resource
 from twisted.web.server import Site
 
 import zlayer_consensus as zc
-from tests import DOCS
+from tests import ROOT
 from tests.kits.forked_cluster import ForkedNode
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus.client import ClientTls, ConsensusClient
@@ -534,7 +534,7 @@ class TacTests(Case):
     def start(self, number: int) -> ForkedNode:
         log = str(self.directory / f"log{number}")
         # The process is forked from one that does not have this one's environment.
-        text = (DOCS / "examples" / "counter.tac").read_text().replace('os.environ["NODE"]', str(number))
+        text = (ROOT / "examples" / "counter.tac").read_text().replace('os.environ["NODE"]', str(number))
         for shown, ports in (("7000 + n", self.peers), ("8000 + n", self.operators), ("9000 + NUMBER", self.sites)):
             text = text.replace(shown, f"{ports}[{shown[7:]} - 1]")
         (self.directory / f"{number}.tac").write_text(text)

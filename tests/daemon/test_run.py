@@ -22,9 +22,9 @@ from twisted.trial.unittest import SynchronousTestCase
 import zlayer_consensus as zc
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 
-from .. import DOCS
+from .. import ROOT
 
-EXAMPLES = DOCS / "examples"
+EXAMPLES = ROOT / "examples"
 PATIENCE = 60.0
 
 
@@ -98,7 +98,7 @@ class FirstProgramTests(SynchronousTestCase):
 
     def test_it_is_the_program_of_the_readme(self) -> None:
         text = (EXAMPLES / "embedding.py").read_text(encoding="utf-8")
-        self.assertIn(f"```python\n{text}```", (EXAMPLES.parents[1] / "README.md").read_text(encoding="utf-8"))
+        self.assertIn(f"```python\n{text}```", (ROOT / "README.md").read_text(encoding="utf-8"))
 
     @pytest.mark.slow
     def test_counts_says_what_is_wrong_and_stops_in_order(self) -> None:

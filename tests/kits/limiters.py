@@ -10,14 +10,14 @@ from typing import Any
 
 from zlayer_consensus.testing.simulation import Scenario
 
-from .. import DOCS
+from .. import ROOT
 
 _numbers = count()
 
 
 def limiter(version: int, *edit: str) -> Any:
     """Return the module of a version, in whose source one text may be replaced by another."""
-    source = (DOCS / "examples" / f"limiter_{version}.py").read_text(encoding="utf-8")
+    source = (ROOT / "examples" / f"limiter_{version}.py").read_text(encoding="utf-8")
     if edit:
         assert edit[0] in source, edit
         source = source.replace(edit[0], edit[1])

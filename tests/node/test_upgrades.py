@@ -27,7 +27,7 @@ from zlayer_consensus.storage import ApplyContext, IStateMachine
 from ..kits.node_cluster import log_lines, problems_of
 from ._helpers import UpgradeTestCase
 
-EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 OPERATIONS = {"add": 1, "multiply": 2}
 
 

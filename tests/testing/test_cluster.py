@@ -15,7 +15,7 @@ from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadershi
 from zlayer_consensus.errors import ConsensusError, DomainError, OutcomeUnknown, TypesChanged, VersionTooOld
 from zlayer_consensus.testing import Cluster
 
-from .. import DOCS
+from .. import ROOT
 from ..kits.alarms import next_alarm, ring, set_alarm
 from ..kits.baskets import TYPES, Add, Basket, change
 
@@ -185,7 +185,7 @@ class FaultTests(ClusterTestCase):
         self.assertRaises(ValueError, cluster.node, old)
 
     def test_restart_with_an_incompatible_application_fails_and_leaves_the_node_down(self) -> None:
-        old, new = (runpy.run_path(str(DOCS / "examples" / f"limiter_{number}.py")) for number in (1, 2))
+        old, new = (runpy.run_path(str(ROOT / "examples" / f"limiter_{number}.py")) for number in (1, 2))
         cluster = self.cluster(new["limiter"])
         cluster.advance(1)
         self.assertRaises(VersionTooOld, cluster.restart, 1, old["limiter"])

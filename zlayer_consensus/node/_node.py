@@ -73,7 +73,7 @@ class _Random(Protocol):
 class ConsensusNode(Service, Generic[Request, Response, State]):
     """One member of a Raft cluster. Call its methods only on the reactor's thread.
 
-    Once the node has started, a call from another thread raises ``RuntimeError``; see :doc:`/concurrency`.
+    Once the node has started, a call from another thread raises ``RuntimeError``; see :ref:`threads`.
 
     Every Deferred that a node returns fires with a result, with a *definite* failure, or with
     :class:`~zlayer_consensus.errors.OutcomeUnknown`. A definite failure means that this call has done nothing, and

@@ -28,8 +28,8 @@ async def start_node(reactor, node_id):
     log_store = zc.MemLogStore(node_id)
     state_machine = zc.MemStateMachine({}, apply)
     # To keep the data in files, use these two lines instead:
-    # log_store = zc.FileLogStore(f"quickstart{node_id}", node_id, reactor=reactor)
-    # state_machine = zc.FileStateMachine(f"quickstart{node_id}", {}, apply, reactor=reactor)
+    # log_store = zc.FileLogStore(f"data{node_id}", node_id, reactor=reactor)
+    # state_machine = zc.FileStateMachine(f"data{node_id}", {}, apply, reactor=reactor)
 
     port = 7000 + node_id
     node = zc.ConsensusNode(
