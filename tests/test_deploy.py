@@ -1,4 +1,4 @@
-"""The deployment files in docs/deploy are valid for their tools, and the documentation quotes them exactly."""
+"""The deployment files in docs/deploy are valid for their tools, and the documentation quotes or links each."""
 
 from __future__ import annotations
 
@@ -21,23 +21,19 @@ from zlayer_consensus.tls import CertificateAuthority
 from . import DOCS
 
 DEPLOY = DOCS / "deploy"
-LANGUAGES = {
-    **dict.fromkeys(SYSTEMD_UNITS, "ini"),
-    "Containerfile": "dockerfile",
-    "compose.yaml": "yaml",
-    "kubernetes.yaml": "yaml",
-    "prometheus.yml": "yaml",
-    "patroni.yml": "yaml",
-}
+LANGUAGES = {"zconsensus.service": "ini", "prometheus.yml": "yaml", "patroni.yml": "yaml"}
+"""The files that a page shows, with the language of their block."""
 
 
 class DeployTests(SynchronousTestCase):
-    def test_documentation_quotes_each_deployment_file(self) -> None:
+    def test_documentation_quotes_or_links_each_deployment_file(self) -> None:
         names = ("deploy.rst", "metrics.rst", "postgresql.rst")
         pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in names)
         texts = {name: SYSTEMD_UNITS.get(name) or (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES}
         for name, text in texts.items():
             self.assertIn(f".. code-block:: {LANGUAGES[name]}\n\n{textwrap.indent(text, '   ')}", pages, name)
+        for name in ("Containerfile", "compose.yaml", "kubernetes.yaml"):
+            self.assertIn(f":download:`deploy/{name}`", pages)
 
     def test_compose_file_matches_the_compose_schema(self) -> None:
         command = [sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec"]
