@@ -1,4 +1,4 @@
-"""``zconsensus lock`` and ``watch`` as real processes, with a real node: signals, terminals and pipes need them."""
+"""``zconsensus lock`` and ``watch``, run as real processes because signals, terminals and pipes are involved."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ from zlayer_consensus.cli.cluster import _guard
 from zlayer_consensus.demo._local_cluster import child_environment
 from zlayer_consensus.kv import KeyValue, Put, Revoke
 
-STUBBORN = """
+IGNORES_SIGTERM = """
 mkfifo alive
 (trap '' TERM; exec 3<>alive; echo $$ >ready; exec sleep 100) &
 trap 'touch terminated; exit 0' TERM
 wait
 """
 """A command that exits with 0 at SIGTERM, and whose child ignores that. The child keeps the pipe ``alive`` open."""
-RIVAL = f"""exec {sys.executable} -I -S -c 'import os; os.open("alive", os.O_WRONLY | os.O_NONBLOCK)' 2>/dev/null"""
+CHECK_ALIVE = (
+    f"""exec {sys.executable} -I -S -c 'import os; os.open("alive", os.O_WRONLY | os.O_NONBLOCK)' 2>/dev/null"""
+)
 """Exits with 1 if no process has the pipe open."""
 
 
@@ -66,23 +68,23 @@ class CommandTests(ProcessesTestCase):
         self.assertNotIn("Traceback", output)
         return output
 
-    def until(self, condition: Callable[[], object]) -> None:
+    def wait_until(self, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + PATIENCE
         while not condition():
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.02)
 
-    def holder(self, script: str, *options: str) -> subprocess.Popen[str]:
+    def start_holder(self, script: str, *options: str) -> subprocess.Popen[str]:
         """Start a command that writes a line to the file ``ready``, and wait for that."""
         for each in self.directory.iterdir():
             each.unlink()
         process, ready = self.lock(script, *options), self.directory / "ready"
-        self.until(lambda: process.poll() is not None or (ready.exists() and ready.read_bytes().endswith(b"\n")))
+        self.wait_until(lambda: process.poll() is not None or (ready.exists() and ready.read_bytes().endswith(b"\n")))
         self.assertIsNone(process.poll())
         return process
 
     async def contenders(self, count: int) -> list[KeyValue]:
-        """Wait until the lock has so many keys, and return them in order."""
+        """Wait until the lock has ``count`` keys, and return them in order."""
         deadline = time.monotonic() + PATIENCE
         while len(found := (await self.client.range(b"job/")).kvs) != count:
             self.assertLess(time.monotonic(), deadline)
@@ -93,11 +95,11 @@ class CommandTests(ProcessesTestCase):
         self.assertEqual(await self.client.leases(), [])
 
     def assert_dead(self) -> None:
-        self.assertEqual(subprocess.call(["sh", "-c", RIVAL], cwd=self.directory), 1)
+        self.assertEqual(subprocess.call(["sh", "-c", CHECK_ALIVE], cwd=self.directory), 1)
 
-    async def test_status_input_and_environment(self) -> None:
+    async def test_lock_passes_input_environment_and_exit_code_through(self) -> None:
         script = 'echo >ready; read line; echo "$line $MINE $ZCONSENSUS_LOCK_KEY $ZCONSENSUS_FENCING_TOKEN"; exit 7'
-        process = self.holder(script)
+        process = self.start_holder(script)
         [key] = await self.contenders(1)
         self.assertIn("was not acquired", self.finish(self.lock("touch ran", "--wait", "0"), 17))
         self.assertEqual(self.finish(process, 7, "typed\n"), f"typed kept {key.key.decode()} {key.create_revision}\n")
@@ -105,35 +107,35 @@ class CommandTests(ProcessesTestCase):
         self.assertIn("cannot run ./none", self.finish(self.start("lock", "job", "--", "./none"), 127))
         await self.assert_released()
 
-    async def test_signals(self) -> None:
-        """A waiter leaves the queue. A holder passes them on, and keeps the lock until its command has exited."""
-        process = self.holder("trap 'touch got' USR1; echo >ready; while :; do sleep 0.05; done 2>/dev/null")
+    async def test_lock_waiter_exits_on_signal_and_holder_forwards_signals(self) -> None:
+        """The holder keeps the lock until its command has exited."""
+        process = self.start_holder("trap 'touch got' USR1; echo >ready; while :; do sleep 0.05; done 2>/dev/null")
         waiter = self.lock("touch ran")
         await self.contenders(2)
         waiter.send_signal(signal.SIGHUP)
         self.finish(waiter, 130)
         process.send_signal(signal.SIGTSTP)
         process.send_signal(signal.SIGUSR1)
-        self.until((self.directory / "got").exists)
+        self.wait_until((self.directory / "got").exists)
         self.assertEqual(len(await self.client.leases()), 1)
         process.terminate()
         self.finish(process, 128 + signal.SIGTERM)
         self.assertFalse((self.directory / "ran").exists())
         await self.assert_released()
 
-    async def test_processes_that_are_left_behind(self) -> None:
-        process = self.holder(STUBBORN.replace("\nwait", "\nread line; exit 3"), "--ttl", "4")
-        rival = self.lock(RIVAL)
+    async def test_lock_kills_leftover_child_processes_before_releasing(self) -> None:
+        process = self.start_holder(IGNORES_SIGTERM.replace("\nwait", "\nread line; exit 3"), "--ttl", "4")
+        rival = self.lock(CHECK_ALIVE)
         await self.contenders(2)
         self.finish(process, 3, "\n")
         self.finish(rival, 1)
 
-    async def test_holder_is_killed_or_stopped(self) -> None:
-        """The guard ends the command before the next holder starts."""
+    async def test_command_ends_before_next_holder_starts_if_lock_process_is_killed_or_stopped(self) -> None:
+        """The guard process ends the command, since the lock process cannot."""
         for number, exit_code in ((signal.SIGKILL, -signal.SIGKILL), (signal.SIGSTOP, 16)):
-            process = self.holder(STUBBORN, "--ttl", "3")
-            self.assertEqual(subprocess.call(["sh", "-c", RIVAL], cwd=self.directory), 0)
-            rival = self.lock(RIVAL)
+            process = self.start_holder(IGNORES_SIGTERM, "--ttl", "3")
+            self.assertEqual(subprocess.call(["sh", "-c", CHECK_ALIVE], cwd=self.directory), 0)
+            rival = self.lock(CHECK_ALIVE)
             await self.contenders(2)
             os.killpg(process.pid, number)
             self.finish(rival, 1)
@@ -141,21 +143,21 @@ class CommandTests(ProcessesTestCase):
             self.finish(process, exit_code)
             self.assertTrue((self.directory / "terminated").exists())
 
-    async def test_guard_is_killed(self) -> None:
-        process = self.holder(STUBBORN.replace("$$", "$PPID"))
+    async def test_lock_kills_command_if_guard_process_dies(self) -> None:
+        process = self.start_holder(IGNORES_SIGTERM.replace("$$", "$PPID"))
         os.kill(int((self.directory / "ready").read_bytes()), signal.SIGKILL)
         self.assertIn("guards the command has died", self.finish(process, 16))
         self.assert_dead()
         await self.assert_released()
 
-    async def test_lock_is_lost(self) -> None:
-        """The exit code says so, although the command exits with 0."""
-        process = self.holder(STUBBORN, "--ttl", "3")
+    async def test_lost_lock_ends_command_and_exits_with_16(self) -> None:
+        """The exit code reports the loss, although the command itself exits with 0."""
+        process = self.start_holder(IGNORES_SIGTERM, "--ttl", "3")
         [key] = await self.contenders(1)
         await self.client.execute(Revoke(key.lease))
         self.assertIn("the lock job is lost", self.finish(process, 16))
         self.assert_dead()
-        process = self.holder(STUBBORN, "--ttl", "3")
+        process = self.start_holder(IGNORES_SIGTERM, "--ttl", "3")
         self.cluster.kill(1, signal.SIGSTOP)
         self.assertIn("not renewed", self.finish(process, 16))
         self.assertTrue((self.directory / "terminated").exists())
@@ -174,14 +176,16 @@ class CommandTests(ProcessesTestCase):
         self.assertIn("ran\n", self.finish(waiter, 0))
 
     @pytest.mark.skipif(sys.platform != "linux", reason="needs prctl")
-    def test_orphans_are_reaped(self) -> None:
+    def test_lock_reaps_orphaned_processes(self) -> None:
         """A subreaper inherits orphans, as the first process of a container does."""
         subreaper = "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1); os.execv(sys.argv[1], sys.argv[1:])"
         script = "orphan=$(sleep 0.1 >/dev/null & echo $!); while kill -0 $orphan 2>/dev/null; do sleep 0.05; done"
         self.finish(self.lock(script, before=(sys.executable, "-c", subreaper)), 0)
 
-    def test_terminal(self) -> None:
-        """The command can read it, is not suspended by Ctrl-Z, and gives it back to the calling script."""
+    def test_locked_command_can_use_the_terminal(self) -> None:
+        """The command reads from the terminal, is not suspended by Ctrl-Z, and returns the terminal to the calling
+        script.
+        """
         ours, theirs = os.openpty()
         self.addCleanup(os.close, ours)
         self.addCleanup(os.close, theirs)
@@ -197,10 +201,10 @@ class CommandTests(ProcessesTestCase):
 
         for typed, expected in ((b"1\n", b"first 1."), (b"\x1a2\n", b"second 2."), (b"3\n", b"last 3.")):
             os.write(ours, typed)
-            self.until(lambda: expected in read())  # noqa: B023
+            self.wait_until(lambda: expected in read())  # noqa: B023
         self.finish(process, 0)
 
-    async def test_watch_of_the_history(self) -> None:
+    async def test_watch_prints_past_events_unless_they_are_compacted(self) -> None:
         await self.client.txn(success=[Put(b"a/1", b"one"), Put(b"a/2", b"two"), Put(b"b", b"three")])
         await self.client.delete(b"a/1")
         key = self.start("watch", "a/1", "--revision", "2", "--limit", "2")
@@ -210,7 +214,7 @@ class CommandTests(ProcessesTestCase):
         await self.client.compact(3)
         self.assertIn("start a new watch", self.finish(self.start("watch", "b", "--revision", "2"), 18))
 
-    async def test_watch_outlives_its_node_but_not_its_reader(self) -> None:
+    async def test_watch_survives_node_restart_and_exits_when_its_output_is_closed(self) -> None:
         first = await self.client.put(b"a/1", b"one")
         process = self.start("watch", "a/", "--prefix", "--json", "--revision", str(first.revision))
         assert process.stdout is not None
@@ -225,7 +229,7 @@ class CommandTests(ProcessesTestCase):
 
 
 class GuardTests(ProcessesTestCase):
-    def test_command_does_not_start_too_late(self) -> None:
+    def test_guard_does_not_start_command_after_the_deadline(self) -> None:
         """The caller may have been stopped just before it started the guard."""
         ours, theirs = socket.socketpair()
         with ours, theirs:

@@ -1,4 +1,4 @@
-"""Careless deploys of real processes: a seat that was given to Ann never becomes Bob's."""
+"""Deploying a release with an incompatible ``apply`` to real processes must never give Ann's seat to Bob."""
 
 from __future__ import annotations
 
@@ -22,29 +22,29 @@ from zlayer_consensus.errors import ExitCode
 
 @pytest.mark.slow
 class DeployTests(ProcessesTestCase):
-    async def begin(self, count: int) -> None:
-        """Start the first release, refuse Bob the seat, and wait until every log has the record of that state."""
+    async def start_cluster(self, count: int) -> None:
+        """Start the first release, refuse Bob the seat, and wait until every log has the digest of that state."""
         cluster = self.cluster = self.new_cluster({"digest_interval": 0.2}, application="tests.kits.seats:first")
         cluster.start(count)
         await cluster.wait_ready(timeout=PATIENCE)
-        self.assertEqual([await self.ask("POST", f"A1/{person}") for person in ("Ann", "Bob")], ["Ann", "Ann"])
-        asked = (await cluster.status(1))["last_applied"]
+        self.assertEqual([await self.request("POST", f"A1/{person}") for person in ("Ann", "Bob")], ["Ann", "Ann"])
+        applied = (await cluster.status(1))["last_applied"]
 
         async def is_recorded() -> bool:
             statuses = [await cluster.status(node_id) for node_id in cluster.nodes]
             return all(
-                asked <= each["digest"]["index"] < min(each["durable"], each["last_applied"]) for each in statuses
+                applied <= each["digest"]["index"] < min(each["durable"], each["last_applied"]) for each in statuses
             )
 
-        await self.until(is_recorded)
+        await self.wait_until(is_recorded)
 
-    async def until(self, condition: Callable[[], Awaitable[bool]]) -> None:
-        end = time.monotonic() + PATIENCE
+    async def wait_until(self, condition: Callable[[], Awaitable[bool]]) -> None:
+        deadline = time.monotonic() + PATIENCE
         while not await condition():
-            self.assertLess(time.monotonic(), end)
+            self.assertLess(time.monotonic(), deadline)
             await self.cluster.sleep(0.05)
 
-    async def ask(self, method: str, path: str, node_id: int = 1) -> str:
+    async def request(self, method: str, path: str, node_id: int = 1) -> str:
         code, _, body = await self.cluster.request(node_id, method, f"/app/{path}")
         self.assertEqual(code, 200, body)
         return body.decode()
@@ -56,10 +56,10 @@ class DeployTests(ProcessesTestCase):
         async def has_ended() -> bool:
             return process.poll() is not None
 
-        await self.until(has_ended)
+        await self.wait_until(has_ended)
         return process.wait()
 
-    async def end(self, number: signal.Signals, *ids: int) -> None:
+    async def stop_nodes(self, number: signal.Signals, *ids: int) -> None:
         for node_id in ids:
             self.cluster.kill(node_id, number)
         for node_id in ids:
@@ -81,7 +81,7 @@ class DeployTests(ProcessesTestCase):
     async def assert_ann_has_the_seat(self) -> None:
         await self.cluster.wait_ready(timeout=PATIENCE)
         for node_id in self.cluster.nodes:
-            self.assertEqual(await self.ask("GET", "A1", node_id), "Ann")
+            self.assertEqual(await self.request("GET", "A1", node_id), "Ann")
 
     async def assert_refused(self, release: str, *ids: int) -> None:
         self.start(release, *ids)
@@ -90,51 +90,51 @@ class DeployTests(ProcessesTestCase):
             last_line = Path(self.cluster.nodes[node_id].log_path).read_text().splitlines()[-1]
             self.assertRegex(last_line, "computes another state from the log.*start the previous release")
 
-    async def test_rolling_with_sigterm_and_a_member_that_joins_afterwards(self) -> None:
-        await self.begin(3)
+    async def test_rolling_deploy_with_sigterm_keeps_state_also_on_new_member(self) -> None:
+        await self.start_cluster(3)
         for node_id in (1, 2, 3):
-            await self.end(signal.SIGTERM, node_id)
+            await self.stop_nodes(signal.SIGTERM, node_id)
             self.start("careless_2", node_id)
             self.assertEqual(await self.status_after_waiting(), 0)
         new = self.cluster.add_node()
         await self.cluster.wait_live([4], timeout=PATIENCE)
-        await self.end(signal.SIGKILL, 4)
+        await self.stop_nodes(signal.SIGKILL, 4)
         self.start("careless_2", 4)
         await self.cluster.wait_live([4], timeout=PATIENCE)
         await self.cluster.client().add_member(4, new.peer_address, new.client_address)
         await self.assert_ann_has_the_seat()
 
-    async def test_all_at_once_with_sigkill_and_then_with_sigterm(self) -> None:
-        await self.begin(3)
-        await self.end(signal.SIGKILL, 1, 2, 3)
+    async def test_incompatible_release_is_refused_after_sigkill_but_starts_after_sigterm(self) -> None:
+        await self.start_cluster(3)
+        await self.stop_nodes(signal.SIGKILL, 1, 2, 3)
         await self.assert_refused("careless", 1, 2, 3)
         await self.assert_refused("careless_2", 1, 2, 3)
         self.start("first", 1, 2, 3)
         await self.assert_ann_has_the_seat()
-        await self.end(signal.SIGTERM, 1, 2, 3)
+        await self.stop_nodes(signal.SIGTERM, 1, 2, 3)
         self.start("careless", 1, 2, 3)
         await self.assert_ann_has_the_seat()
 
-    async def test_rolling_with_sigkill_and_rollbacks(self) -> None:
-        await self.begin(3)
-        await self.end(signal.SIGKILL, 3)
+    async def test_incompatible_release_on_one_member_is_detected_and_can_be_rolled_back(self) -> None:
+        await self.start_cluster(3)
+        await self.stop_nodes(signal.SIGKILL, 3)
         await self.assert_refused("careless", 3)
         self.start("first", 3)
         await self.assert_ann_has_the_seat()
 
         # No digest is recorded while a voter is down, so only the comparison can reveal this command.
-        await self.end(signal.SIGTERM, 3)
-        self.assertEqual(await self.ask("POST", "A1/Cy"), "Ann")
+        await self.stop_nodes(signal.SIGTERM, 3)
+        self.assertEqual(await self.request("POST", "A1/Cy"), "Ann")
         self.start("careless", 3)
         self.assertEqual(await self.status_after_waiting(), ExitCode.BROKEN_INVARIANT)
-        await self.end(signal.SIGKILL, 3)
+        await self.stop_nodes(signal.SIGKILL, 3)
         self.start("first", 3)
         self.assertEqual(await self.status_after_waiting(), 0)
         await self.assert_ann_has_the_seat()
 
-    async def test_a_single_node_and_its_restored_backup(self) -> None:
-        await self.begin(1)
-        await self.end(signal.SIGKILL, 1)
+    async def test_incompatible_release_is_refused_on_single_node_and_on_restored_backup(self) -> None:
+        await self.start_cluster(1)
+        await self.stop_nodes(signal.SIGKILL, 1)
         await self.assert_refused("careless_2", 1)
 
         node = self.cluster.nodes[1]
@@ -149,6 +149,6 @@ class DeployTests(ProcessesTestCase):
 
         self.start("first", 1)
         await self.assert_ann_has_the_seat()
-        await self.end(signal.SIGTERM, 1)
+        await self.stop_nodes(signal.SIGTERM, 1)
         self.start("careless_2", 1)
         await self.assert_ann_has_the_seat()

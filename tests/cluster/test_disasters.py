@@ -1,4 +1,4 @@
-"""Real nodes that lost something: damaged data, a majority that is gone for good, a cluster from a backup."""
+"""Recovery of real nodes from damaged data and from a lost majority, and restoring a cluster from a backup."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ JSON = {"Content-Type": "application/json"}
 
 @pytest.mark.slow
 class DisasterTestCase(ProcessesTestCase):
-    async def cluster(self, count: int) -> LocalCluster:
+    async def start_cluster(self, count: int) -> LocalCluster:
         """Starts nodes, and waits until they are ready."""
         cluster = self.new_cluster()
         cluster.start(count)
@@ -51,7 +51,7 @@ class DisasterTestCase(ProcessesTestCase):
         return revision
 
     async def missing(self, cluster: LocalCluster, node_id: int, keys: Iterable[str]) -> list[str]:
-        """Names the keys that a linearizable read does not find."""
+        """Returns the keys that a linearizable read does not find."""
         gone = []
         for key in keys:
             code, _, body = await cluster.request(node_id, "GET", f"/v1/kv/{key}")
@@ -61,13 +61,13 @@ class DisasterTestCase(ProcessesTestCase):
                 self.assertEqual((200, key.encode()), (code, body))
         return gone
 
-    async def agree(self, cluster: LocalCluster, node_ids: Iterable[int]) -> dict[str, Any]:
-        """Waits until nodes have applied the same, and returns one's status."""
+    async def wait_converged(self, cluster: LocalCluster, node_ids: Iterable[int]) -> dict[str, Any]:
+        """Waits until the nodes have applied the same entries, and returns the status of the first."""
         end = time.monotonic() + PATIENCE
         while True:
             try:
                 seen = [await cluster.status(node_id) for node_id in node_ids]
-            except ClusterFailed:  # a node that has just started speaks to the others first
+            except ClusterFailed:  # a node that has just started contacts its peers before it responds
                 seen = []
             if len({(each["last_applied"], each["last"]["index"]) for each in seen}) == 1:
                 self.assertEqual(1, len({each["store"]["digest"] for each in seen}))
@@ -81,7 +81,7 @@ class DisasterTestCase(ProcessesTestCase):
         self.assertEqual(exit_code, found.exit_code, found.output)
         return [json.loads(line) for line in found.stdout.splitlines()]
 
-    async def logged(self, cluster: LocalCluster, node_id: int, text: str) -> None:
+    async def wait_logged(self, cluster: LocalCluster, node_id: int, text: str) -> None:
         """Waits until a node has logged something."""
         end = time.monotonic() + PATIENCE
         while text not in Path(cluster.nodes[node_id].log_path).read_text(errors="replace"):
@@ -90,10 +90,10 @@ class DisasterTestCase(ProcessesTestCase):
 
 
 class CopiedDirectoryTests(DisasterTestCase):
-    """H-29: two processes with one identity."""
+    """Two processes with the same identity (H-29)."""
 
-    def copied(self, cluster: LocalCluster, node_id: int) -> int:
-        """Copies a stopped node's data directory, for a node with addresses of its own; returns its number here."""
+    def copy_node(self, cluster: LocalCluster, node_id: int) -> int:
+        """Copies a stopped node's data directory to a new node with other addresses; returns the new node's key."""
         node = cluster._make(9, *free_ports(2))
         shutil.copytree(self.data(cluster, node_id), self.data(cluster, 9))
         shutil.rmtree(f"{cluster.certificates}/node-9")
@@ -101,8 +101,8 @@ class CopiedDirectoryTests(DisasterTestCase):
         cluster._write_config(node, f"join = {json.dumps([cluster.nodes[1].peer_address])}")
         return 9
 
-    async def ended(self, cluster: LocalCluster, number: int) -> str:
-        """Waits until a node has ended with exit code 4; returns its last words."""
+    async def wait_refused(self, cluster: LocalCluster, number: int) -> str:
+        """Waits until a node has exited with code 4; returns its last log line."""
         process, end = cluster.nodes[number].process, time.monotonic() + PATIENCE
         assert process is not None
         while process.poll() is None:
@@ -111,14 +111,14 @@ class CopiedDirectoryTests(DisasterTestCase):
         self.assertEqual(4, process.returncode, cluster.nodes[number].last_log_line())
         return cluster.nodes[number].last_log_line()
 
-    async def test_copy_beside_the_original(self) -> None:
-        """The copy starts first, elsewhere, and leaders are killed in turn: nothing acknowledged is lost."""
-        cluster = await self.cluster(3)
+    async def test_copy_running_beside_original_is_refused_and_no_write_is_lost(self) -> None:
+        """The copy starts first, at another address, and then the leader is killed three times."""
+        cluster = await self.start_cluster(3)
         keys = [f"first-{n}" for n in range(5)]
         await self.put(cluster, 1, keys)
         victim = await cluster.leader() % 3 + 1
         cluster.kill(victim)
-        number = self.copied(cluster, victim)
+        number = self.copy_node(cluster, victim)
         cluster.restart(number)
         cluster.restart(victim)
         await cluster.wait_ready([victim], timeout=PATIENCE)
@@ -131,13 +131,13 @@ class CopiedDirectoryTests(DisasterTestCase):
             self.assertEqual([], await self.missing(cluster, await cluster.leader(besides=leader), keys))
             cluster.restart(leader)
             await cluster.wait_ready([1, 2, 3], timeout=PATIENCE)
-        self.assertIn("is a copy, or was brought back from an earlier time", await self.ended(cluster, number))
-        cluster.restart(number)  # it is not believed later, either
-        self.assertIn("is a copy, or was brought back from an earlier time", await self.ended(cluster, number))
+        self.assertIn("is a copy, or was brought back from an earlier time", await self.wait_refused(cluster, number))
+        cluster.restart(number)  # a second start is refused too
+        self.assertIn("is a copy, or was brought back from an earlier time", await self.wait_refused(cluster, number))
 
-    async def test_directory_from_yesterday(self) -> None:
-        """A restored directory is refused at the node's own address; the newer one can still be used."""
-        cluster = await self.cluster(3)
+    async def test_outdated_data_directory_is_refused(self) -> None:
+        """The node still starts on its current directory afterwards."""
+        cluster = await self.start_cluster(3)
         await self.put(cluster, 1, ["old"])
         cluster.kill(3)
         data, newer, older = self.data(cluster, 3), Path(cluster.directory) / "newer", Path(cluster.directory) / "older"
@@ -149,7 +149,7 @@ class CopiedDirectoryTests(DisasterTestCase):
         data.rename(newer)
         older.rename(data)
         cluster.restart(3)
-        await self.ended(cluster, 3)
+        await self.wait_refused(cluster, 3)
         shutil.rmtree(data)
         newer.rename(data)
         cluster.restart(3)
@@ -160,10 +160,10 @@ class CopiedDirectoryTests(DisasterTestCase):
 class DamagedNodeTests(DisasterTestCase):
     """A node with damaged data refuses to start, and is replaced as its last log line says."""
 
-    async def damaged(self, cluster: LocalCluster, keys: list[str], damage: Callable[[Path], None]) -> int:
-        """Writes, kills a follower, damages its data, and sees that it refuses to start; returns which it is."""
+    async def damage_follower(self, cluster: LocalCluster, keys: list[str], damage: Callable[[Path], None]) -> int:
+        """Writes keys, kills a follower, damages its data, and checks that it refuses to start; returns its id."""
         await self.put(cluster, 1, keys)
-        await self.agree(cluster, cluster.nodes)
+        await self.wait_converged(cluster, cluster.nodes)
         leader = await cluster.leader()
         victim = next(node_id for node_id in cluster.nodes if node_id != leader)
         cluster.kill(victim)
@@ -178,7 +178,7 @@ class DamagedNodeTests(DisasterTestCase):
             self.assertIn(advice, cluster.nodes[victim].last_log_line())
         return victim
 
-    async def comes_back(self, cluster: LocalCluster, victim: int, keys: list[str]) -> None:
+    async def replace_member(self, cluster: LocalCluster, victim: int, keys: list[str]) -> None:
         """Replaces the member, and checks that the new one has all data and counts towards a majority."""
         data = self.data(cluster, victim)
         verdict = self.run_cli("log", "verify", data, exit_code=5)[-1]
@@ -186,7 +186,7 @@ class DamagedNodeTests(DisasterTestCase):
         self.assertIn(verdict["advice"], cluster.nodes[victim].last_log_line())
         data.rename(data.with_name("damaged"))
         cluster.restart(victim)
-        await self.logged(cluster, victim, "its data directory is empty, but")
+        await self.wait_logged(cluster, victim, "its data directory is empty, but")
         end, path = time.monotonic() + PATIENCE, f"/v1/members/{victim}/replace"
         while True:  # refused while the leader still remembers the old member as responding
             code, _, body = await cluster.request(await cluster.leader(), "POST", path, body=b"{}", headers=JSON)
@@ -196,9 +196,9 @@ class DamagedNodeTests(DisasterTestCase):
             await cluster.sleep(0.1)
         await cluster.wait_ready(timeout=PATIENCE)
         await self.put(cluster, await cluster.leader(), ["after"])
-        await self.agree(cluster, cluster.nodes)
+        await self.wait_converged(cluster, cluster.nodes)
         self.assertEqual([], await self.missing(cluster, victim, [*keys, "after"]))
-        # With it alone, the leader has its majority.
+        # The leader and the new member alone form a majority.
         leader = await cluster.leader()
         cluster.kill(next(node_id for node_id in cluster.nodes if node_id not in (victim, leader)))
         await self.put(cluster, leader, ["counted"])
@@ -206,28 +206,28 @@ class DamagedNodeTests(DisasterTestCase):
     async def test_member_with_a_damaged_record_is_replaced(self) -> None:
         """A flipped bit is not mistaken for an unfinished write (S-02)."""
 
-        def flipped(data: Path) -> None:
+        def flip_bit(data: Path) -> None:
             newest = segments(data)[-1]
             record = [each for each in records(newest) if each.entries][5]
             flip(newest, record.position + 80)
 
-        cluster, keys = await self.cluster(3), [f"key-{n}" for n in range(20)]
-        await self.comes_back(cluster, await self.damaged(cluster, keys, flipped), keys)
+        cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(20)]
+        await self.replace_member(cluster, await self.damage_follower(cluster, keys, flip_bit), keys)
 
     async def test_member_without_segments_is_replaced(self) -> None:
-        """S-08: nothing is kept but who the node is."""
+        """Only the node's identity is left in its data directory (S-08)."""
 
-        def lost(data: Path) -> None:
+        def delete_segments(data: Path) -> None:
             for path in segments(data):
                 path.unlink()
 
-        cluster, keys = await self.cluster(3), [f"key-{n}" for n in range(20)]
-        await self.comes_back(cluster, await self.damaged(cluster, keys, lost), keys)
+        cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(20)]
+        await self.replace_member(cluster, await self.damage_follower(cluster, keys, delete_segments), keys)
 
     async def test_member_with_a_damaged_snapshot_is_replaced(self) -> None:
-        """S-16: the log does not reach back to another."""
+        """The log has been compacted, so the node cannot rebuild its state without the snapshot (S-16)."""
 
-        def flipped(data: Path) -> None:
+        def flip_bit(data: Path) -> None:
             [newest] = [each for each in (data / "snap").iterdir() if "-" in each.name]
             flip(newest / "manifest", 60)
 
@@ -235,18 +235,17 @@ class DamagedNodeTests(DisasterTestCase):
         cluster.start(3)
         await cluster.wait_ready(timeout=PATIENCE)
         keys = [f"key-{n}" for n in range(35)]
-        await self.comes_back(cluster, await self.damaged(cluster, keys, flipped), keys)
+        await self.replace_member(cluster, await self.damage_follower(cluster, keys, flip_bit), keys)
 
 
 class ForgottenWritesTests(DisasterTestCase):
-    async def test_a_disk_that_forgot_its_last_writes(self) -> None:
+    async def test_leader_reports_and_repairs_follower_that_lost_acknowledged_entries(self) -> None:
+        """The disk loses all recent writes except the start counter. The follower catches up again, but does not count
+        towards a quorum (S-23).
         """
-        S-23: all that is new is missing, but for the count of lives. The leader sees that the node lacks what it had
-        acknowledged, tells of it, and gives it all again.
-        """
-        cluster = await self.cluster(3)
+        cluster = await self.start_cluster(3)
         await self.put(cluster, 1, ["old"])
-        await self.agree(cluster, cluster.nodes)
+        await self.wait_converged(cluster, cluster.nodes)
         leader = await cluster.leader()
         restored = next(node_id for node_id in cluster.nodes if node_id != leader)
         data = self.data(cluster, restored)
@@ -256,19 +255,19 @@ class ForgottenWritesTests(DisasterTestCase):
         await cluster.wait_ready(timeout=PATIENCE)
         keys = [f"key-{n}" for n in range(20)]
         await self.put(cluster, leader, keys)
-        await self.agree(cluster, cluster.nodes)
+        await self.wait_converged(cluster, cluster.nodes)
         cluster.kill(restored)
         [run_ids] = data.rglob("run_ids")
         shutil.copy(run_ids, data.with_name("copy") / run_ids.relative_to(data))
         shutil.rmtree(data)
         data.with_name("copy").rename(data)
         cluster.restart(restored)
-        await self.logged(
+        await self.wait_logged(
             cluster, leader, f"node {restored} at {cluster.nodes[restored].peer_address} had entries up to"
         )
         replication = (await cluster.status(leader))["replication"]
         self.assertEqual([restored], [int(key) for key, each in replication.items() if each["alarmed"]])
-        await self.agree(cluster, cluster.nodes)
+        await self.wait_converged(cluster, cluster.nodes)
         self.assertEqual([], await self.missing(cluster, restored, ["old", *keys]))
         code, _, body = await cluster.request(restored, "GET", "/ready")
         self.assertEqual((503, True), (code, b"does not count towards a quorum" in body), body)
@@ -276,11 +275,11 @@ class ForgottenWritesTests(DisasterTestCase):
 
 class LostMajorityTests(DisasterTestCase):
     async def test_two_survivors_of_five_continue_as_a_new_cluster(self) -> None:
-        """What only the lost members had is lost, and a lost member that comes back can talk to nobody."""
-        cluster = await self.cluster(5)
+        """Writes that only the lost members had are gone, and a lost member that returns is refused."""
+        cluster = await self.start_cluster(5)
         known = [f"known-{n}" for n in range(10)]
         await self.put(cluster, 1, known)
-        status = await self.agree(cluster, cluster.nodes)
+        status = await self.wait_converged(cluster, cluster.nodes)
         leader = await cluster.leader()
         survivors = [node_id for node_id in cluster.nodes if node_id != leader][:2]
         lost = [node_id for node_id in cluster.nodes if node_id not in survivors]
@@ -310,58 +309,58 @@ class LostMajorityTests(DisasterTestCase):
         revision = await self.put(cluster, one, ["after"])
         self.assertGreater(revision, lost_revision)
         self.assertEqual(410, (await cluster.request(one, "GET", f"/v1/kv/after?revision={lost_revision}"))[0])
-        after = await self.agree(cluster, survivors)
+        after = await self.wait_converged(cluster, survivors)
         self.assertEqual(
             (restored[0]["cluster_id"], survivors), (after["cluster_id"], [each["id"] for each in after["members"]])
         )
         noops = self.run_cli("log", "dump", self.data(cluster, one), "--type", "noop")
         [note] = [line["restore"] for line in noops if line["kind"] == "entry" and "restore" in line]
         self.assertEqual({"old_cluster": status["cluster_id"], "new_cluster": after["cluster_id"]}, note)
-        await self.shut_out(cluster, lost[-1], one)
+        await self.assert_old_member_is_refused(cluster, lost[-1], one)
 
-    async def shut_out(self, cluster: LocalCluster, back: int, survivor: int) -> None:
-        """A lost member that comes back is told that it is of another cluster, and changes nothing."""
+    async def assert_old_member_is_refused(self, cluster: LocalCluster, back: int, survivor: int) -> None:
+        """Checks that a lost member that returns is refused as part of another cluster, and changes nothing."""
         before = await cluster.status(survivor)
         cluster.restart(back)
         await cluster.wait_live([back], timeout=PATIENCE)
-        await self.logged(cluster, back, "cluster")
-        await self.logged(cluster, back, "refuses this node's messages")
+        await self.wait_logged(cluster, back, "cluster")
+        await self.wait_logged(cluster, back, "refuses this node's messages")
         await self.put(cluster, survivor, ["still"])
         after = await cluster.status(survivor)
         self.assertEqual((before["term"], before["members"]), (after["term"], after["members"]))
-        stranger = await cluster.status(back)
-        self.assertIsNone(stranger["leader_id"])
-        self.assertNotEqual(after["cluster_id"], stranger["cluster_id"])
+        old_member = await cluster.status(back)
+        self.assertIsNone(old_member["leader_id"])
+        self.assertNotEqual(after["cluster_id"], old_member["cluster_id"])
         code, _, _ = await cluster.request(back, "PUT", "/v1/kv/never?timeout=1", body=b"x")
         self.assertIn(code, (421, 503, 504))
         self.assertEqual(["never"], await self.missing(cluster, survivor, ["never"]))
 
 
 class BackupTests(DisasterTestCase):
-    """A backup of a cluster that is written to, and a new cluster out of it."""
+    """Backing up a cluster under load, and restoring the backup as a new cluster."""
 
-    async def write_on(self, cluster: LocalCluster, node_id: int) -> None:
-        """Puts one key after the other, until it is enough."""
-        while not self.enough:
+    async def keep_writing(self, cluster: LocalCluster, node_id: int) -> None:
+        """Puts keys until ``stop_writing`` is set."""
+        while not self.stop_writing:
             await self.put(cluster, node_id, [f"later-{self.later}"])
             self.later += 1
 
-    async def test_a_new_cluster_from_a_backup(self) -> None:
-        """Everything that was acknowledged before is in it; no revision repeats; the old nodes cannot talk to it."""
-        old = await self.cluster(3)
+    async def test_cluster_restored_from_backup_has_all_earlier_writes(self) -> None:
+        """The new cluster also repeats no revision, and refuses the nodes of the old cluster."""
+        old = await self.start_cluster(3)
         before = [f"before-{n}" for n in range(20)]
         await self.put(old, 1, before[:10])
         await old.request(1, "DELETE", f"/v1/kv/{before[0]}")
         leader = await old.leader()
         follower = next(node_id for node_id in old.nodes if node_id != leader)
         revision = await self.put(old, leader, before[10:])
-        self.later, self.enough = 0, False
-        writing = Deferred.fromCoroutine(self.write_on(old, leader))
+        self.later, self.stop_writing = 0, False
+        writing = Deferred.fromCoroutine(self.keep_writing(old, leader))
         path = os.path.join(old.nodes[1].directory, "state.backup")
         while not self.later:
             await old.sleep(0.01)
         [taken] = await deferToThread(self.run_cli, "backup", "--endpoints", old.nodes[follower].url, path)
-        self.enough = True
+        self.stop_writing = True
         await writing
         self.assertEqual(self.run_cli("backup", "--verify", path), [taken])
         self.assertEqual([1, 2, 3], [each["id"] for each in taken["membership"]["members"]])
@@ -376,34 +375,34 @@ class BackupTests(DisasterTestCase):
             os.rename(line["directory"], self.data(new, line["node_id"]))
             new.restart(line["node_id"])
         await new.wait_ready(timeout=PATIENCE)
-        status = await self.agree(new, new.nodes)
+        status = await self.wait_converged(new, new.nodes)
         self.assertEqual(restored[0]["cluster_id"], status["cluster_id"])
         self.assertNotEqual(taken["cluster_id"], status["cluster_id"])
         self.assertEqual([before[0]], await self.missing(new, 2, before))
         self.assertGreater(status["store"]["revision"], await self.put(old, leader, ["lost"]))
         self.assertEqual(410, (await new.request(1, "GET", f"/v1/kv/{before[1]}?revision={revision}"))[0])
-        # What was written meanwhile is in it up to some write, without a hole.
-        in_it = status["store"]["keys"] - len(before[1:])
-        self.assertIn(in_it, range(1, self.later + 1))
-        self.assertEqual([], await self.missing(new, 3, [f"later-{n}" for n in range(in_it)]))
+        # The backup contains a prefix of the concurrent writes, without gaps.
+        restored_writes = status["store"]["keys"] - len(before[1:])
+        self.assertIn(restored_writes, range(1, self.later + 1))
+        self.assertEqual([], await self.missing(new, 3, [f"later-{n}" for n in range(restored_writes)]))
         self.assertEqual(status["store"]["revision"] + 1, await self.put(new, 1, ["after"]))
-        await self.strangers(old, new)
+        await self.assert_old_cluster_is_refused(old, new)
 
-    async def strangers(self, old: LocalCluster, new: LocalCluster) -> None:
+    async def assert_old_cluster_is_refused(self, old: LocalCluster, new: LocalCluster) -> None:
         """A node of the old cluster, even with the same id, is refused by the new one and changes nothing."""
         from twisted.internet import reactor
 
-        was = await old.status(2)
+        old_status = await old.status(2)
         target = await new.status(1)
         network = HttpNetwork(reactor, tls=peer_tls(new, 2))
         self.addCleanup(network.stop)
         envelope = Envelope(
-            bytes.fromhex(was["cluster_id"]),
+            bytes.fromhex(old_status["cluster_id"]),
             2,
-            bytes.fromhex(was["incarnation"]),
+            bytes.fromhex(old_status["incarnation"]),
             1,
             bytes.fromhex(target["incarnation"]),
-            RunId(1, b"stranger"),
+            RunId(1, b"outsider"),
         )
         request = VoteRequest(target["term"] + 100, LogId(target["term"] + 99, 10**6), 1, False, True)
         with self.assertRaises(ClusterMismatch):
@@ -412,7 +411,7 @@ class BackupTests(DisasterTestCase):
         self.assertEqual("rot", self.damaged_backup(old)["verdict"])
 
     def damaged_backup(self, cluster: LocalCluster) -> dict[str, Any]:
-        """Damages the backup; it must be refused by both who read it."""
+        """Damages the backup, and checks that both ``restore`` and ``backup --verify`` refuse it."""
         path = os.path.join(cluster.nodes[1].directory, "state.backup")
         with open(path, "r+b") as file:
             file.seek(-100, os.SEEK_END)

@@ -1,4 +1,4 @@
-"""Hostile clients of etcd's protocol, on the sockets of a real node. Others are still served, and memory is bounded."""
+"""Hostile etcd clients on the sockets of a real node. Other clients are still served, and memory stays bounded."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.cluster.test_process import Node
+from tests.cluster._helpers import Node
 from tests.kits.etcd_wire import b64
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 WATCHES = 2000
-MOST_MEMORY = 700 << 10
-"""KiB that the node may take, with the buffers of aborted connections that the garbage collector has not freed yet.
-What the clients ask for, and never read, is more than 4 GiB."""
+MAX_MEMORY_KIB = 700 << 10
+"""The limit on the node's peak memory, including uncollected buffers of aborted connections.
+The clients request more than 4 GiB, and never read it."""
 
 
 def post(path: str, value: Any) -> bytes:
@@ -45,7 +45,7 @@ class HostileClientTests(SynchronousTestCase):
     def send(self, data: bytes) -> socket.socket:
         connection = self.sockets.enter_context(socket.socket())
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        connection.settimeout(PATIENCE)
+        connection.settimeout(TIMEOUT)
         connection.connect(("127.0.0.1", self.node.client))
         connection.sendall(data)
         return connection
@@ -62,7 +62,7 @@ class HostileClientTests(SynchronousTestCase):
             self.assertTrue(data, received[-500:])
             received += data
 
-    def test_thousands_of_watches_and_leases_and_readers_that_never_read(self) -> None:
+    def test_memory_is_bounded_with_thousands_of_watches_leases_and_unread_responses(self) -> None:
         with self.node.running() as process:
             watches = []
             for _ in range(WATCHES // 40):
@@ -79,8 +79,8 @@ class HostileClientTests(SynchronousTestCase):
                 self.call("kv/put", {"key": b64(f"large/{number}"), "value": b64(bytes(1 << 20))})
             large = {"key": b64("large/"), "range_end": b64("large0")}
             start = int(self.call("maintenance/status", {})["header"]["revision"]) - 8
-            deaf = [self.send(post("kv/range", large)) for _ in range(100)]
-            deaf += [
+            not_reading = [self.send(post("kv/range", large)) for _ in range(100)]
+            not_reading += [
                 self.send(post("watch", {"create_request": large | {"start_revision": start}})) for _ in range(100)
             ]
 
@@ -89,14 +89,8 @@ class HostileClientTests(SynchronousTestCase):
                 self.wait_for(connection, b'"events"')
             self.assertEqual(len(self.call("kv/range", large)["kvs"]), 24)
             [peak] = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{process.pid}/status").read_text(encoding="ascii"))
-            self.assertLess(int(peak), MOST_MEMORY)
-            print(
-                "PEAK",
-                peak,
-                json.loads(self.node.get("/v1/status")[1])["loop"],
-                json.loads(self.node.get("/v1/status")[1])["clients"],
-            )
-        # It has stopped on SIGTERM, although all these connections are open.
+            self.assertLess(int(peak), MAX_MEMORY_KIB)
+        # The node has stopped on SIGTERM, although all these connections are open.
         log = self.node.output.read_text() + self.node.errors.read_text()
         self.assertIn("node 1 has stopped", log)
         self.assertNotIn("Traceback", log)

@@ -57,23 +57,23 @@ class WorkerTests(SynchronousTestCase):
                 process.send_signal(end)
             return process.wait(60)
 
-    def test_a_forked_worker(self) -> None:
-        """After an orderly stop, the node starts again. After a crash, the error names the cause."""
+    def test_forked_worker_blocks_restart_only_after_a_crash(self) -> None:
+        """After a crash the worker still holds the ports, and the error names forking as the cause."""
         self.assertEqual(self.run_until("fork", signal.SIGTERM), 0)
         self.assertEqual(self.run_until("fork", signal.SIGKILL), -signal.SIGKILL)
         self.assertEqual(self.run_until("fork", signal.SIGTERM), 3)
         self.assertRegex((self.directory / "errors").read_text(), "Address already in use.* fork")
         RealFileSystem().lock(str(self.directory / "data" / "LOCK")).release()  # the worker has only the ports
 
-    def test_the_recommended_start_methods_inherit_nothing(self) -> None:
+    def test_spawn_and_forkserver_workers_do_not_block_restart(self) -> None:
         self.assertEqual(self.run_until("spawn", signal.SIGKILL), -signal.SIGKILL)
         self.assertEqual(self.run_until("forkserver", signal.SIGKILL), -signal.SIGKILL)
         self.assertEqual(self.run_until("spawn", signal.SIGTERM), 0)
 
 
 class LockTests(SynchronousTestCase):
-    def test_a_child_cannot_release_the_lock_of_its_parent(self) -> None:
-        """It may run the parent's cleanup code when it ends."""
+    def test_child_process_cannot_release_the_lock_of_its_parent(self) -> None:
+        """A forked child may run the parent's cleanup code when it exits."""
         program = (
             "import os, sys; from zlayer_consensus.storage import RealFileSystem\n"
             "held = RealFileSystem().lock(sys.argv[1])\n"

@@ -1,4 +1,4 @@
-"""Real nodes behind links that drop large packets, or are slow. The kernel's own TCP decides what happens."""
+"""Real nodes on links that are slow or drop large packets, using the kernel's TCP."""
 
 from __future__ import annotations
 
@@ -7,28 +7,27 @@ from unittest import skipIf
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.machines import MISSING, Machines
-from tests.test_shell_examples import INIT
+from tests.kits.machines import INIT, MISSING, Machines
 
 CLUSTER = rf"""{INIT}
 export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
 zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
 zconsensus transfer node-2 >/dev/null
 """
-"""Node 2 leads. The commands are typed at node 1."""
+"""Node 2 leads. The commands run on the machine of node 1."""
 
 
 @pytest.mark.slow
 @skipIf(MISSING, MISSING)
 class LinkTests(SynchronousTestCase):
-    def type(self, script: str, transport: str = "stream") -> str:
+    def run_script(self, script: str, transport: str = "stream") -> str:
         machines = Machines()
         self.addCleanup(machines.close)
         settings = f"export ZCONSENSUS_NODE__TRANSPORT={transport}\n"
         return machines.type(settings + CLUSTER + script, timeout=200)
 
-    def test_leader_behind_a_wrong_mtu(self) -> None:
-        printed = self.type("""
+    def test_leader_with_wrong_mtu_is_diagnosed_and_writes_still_succeed(self) -> None:
+        printed = self.run_script("""
             nsenter --net=/proc/1/ns/net ip link set lan2 mtu 1400
             ssh 10.0.0.2 ip link set eth0 gso_max_segs 1
             head -c 3000 /dev/zero >value
@@ -41,9 +40,9 @@ class LinkTests(SynchronousTestCase):
         self.assertIn("written\n", printed)
         self.assertIn("its entries do not reach them", printed)
 
-    def slow_uplink(self, transport: str) -> None:
+    def assert_leader_survives_slow_uplink(self, transport: str) -> None:
         """The value needs longer than ``rpc_timeout`` to reach both followers."""
-        printed = self.type(
+        printed = self.run_script(
             """
             ssh 10.0.0.2 tc qdisc add dev eth0 root tbf rate 2mbit burst 16kb latency 100ms
             head -c 900000 /dev/zero | curl --fail --silent --show-error --upload-file - \\
@@ -56,8 +55,8 @@ class LinkTests(SynchronousTestCase):
         self.assertIn("written\n", printed)
         self.assertNotIn("no longer leads", printed)
 
-    def test_slow_uplink_with_streams(self) -> None:
-        self.slow_uplink("stream")
+    def test_leader_survives_slow_uplink_with_stream_transport(self) -> None:
+        self.assert_leader_survives_slow_uplink("stream")
 
-    def test_slow_uplink_with_single_requests(self) -> None:
-        self.slow_uplink("http")
+    def test_leader_survives_slow_uplink_with_http_transport(self) -> None:
+        self.assert_leader_survives_slow_uplink("http")

@@ -1,4 +1,4 @@
-"""Clusters of real processes whose members are removed, move, or get configuration files that are up to date."""
+"""Removing members, changing their addresses and updating their configuration files, with real processes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ JSON = {"Content-Type": "application/json"}
 
 @pytest.mark.slow
 class MemberTests(ProcessesTestCase):
-    async def begin(self) -> LocalCluster:
+    async def start_cluster(self) -> LocalCluster:
         """Start three nodes, and write a key."""
         cluster = self.new_cluster()
         cluster.start(3)
@@ -27,7 +27,7 @@ class MemberTests(ProcessesTestCase):
         await self.write(cluster, "before")
         return cluster
 
-    async def ended(self, cluster: LocalCluster, node: LocalNode) -> int | None:
+    async def wait_exit(self, cluster: LocalCluster, node: LocalNode) -> int | None:
         """Waits until a node's process has ended by itself; returns its exit code."""
         for _ in range(int(PATIENCE * 20)):
             if not node.running:
@@ -35,10 +35,10 @@ class MemberTests(ProcessesTestCase):
             await cluster.sleep(0.05)
         return node.process.returncode if node.process is not None else None
 
-    def place(self, cluster: LocalCluster, places: dict[int, tuple[str, str]]) -> None:
+    def set_addresses(self, cluster: LocalCluster, addresses: dict[int, tuple[str, str]]) -> None:
         """Writes new addresses, ``(peer, client)``, into the files of all nodes, as configuration management does."""
         renamed = {}
-        for node_id, (peer, client) in places.items():
+        for node_id, (peer, client) in addresses.items():
             node = cluster.nodes[node_id]
             renamed.update({f'"{node.peer_address}"': f'"{peer}"', f'"{node.client_address}"': f'"{client}"'})
             node.peer_address, node.client_address = peer, client
@@ -56,8 +56,8 @@ class MemberTests(ProcessesTestCase):
         client = cluster.client()
         await client.put(key.encode(), b"value")
 
-    async def goes_on(self, cluster: LocalCluster) -> None:
-        """All are ready, have what was written, take more at each node, and know where the others are."""
+    async def assert_healthy(self, cluster: LocalCluster) -> None:
+        """Checks that all nodes are ready, have the old and a new write, and that the addresses are up to date."""
         await cluster.wait_ready(timeout=PATIENCE)
         await self.write(cluster, "after")
         for node_id in cluster.nodes:
@@ -74,19 +74,19 @@ class MemberTests(ProcessesTestCase):
             await cluster.sleep(0.1)
         self.fail(f"{known} instead of {wanted}")
 
-    async def test_removed_node(self) -> None:
-        """It hears of it, and ends with the exit code that tells a supervisor not to start it again (J-65)."""
-        cluster = await self.begin()
+    async def test_removed_node_exits_with_code_8_at_every_start(self) -> None:
+        """This exit code lets a supervisor know that it should not restart the node (J-65)."""
+        cluster = await self.start_cluster()
         leader = await cluster.leader()
         removed = next(node for node in cluster.nodes.values() if node.node_id != leader)
         await cluster.client().remove_member(removed.node_id)
-        self.assertEqual(await self.ended(cluster, removed), 8, removed.last_log_line())
+        self.assertEqual(await self.wait_exit(cluster, removed), 8, removed.last_log_line())
         cluster.restart(removed.node_id)
-        self.assertEqual(await self.ended(cluster, removed), 8, removed.last_log_line())
+        self.assertEqual(await self.wait_exit(cluster, removed), 8, removed.last_log_line())
 
-    async def test_addresses_where_a_member_is_not(self) -> None:
-        """They are refused, for the leader as well, so that a restart of another member finds a majority."""
-        cluster = await self.begin()
+    async def test_address_change_is_refused_if_member_is_not_reachable_there(self) -> None:
+        """A wrong address, also the leader's, would cost the majority when another member restarts."""
+        cluster = await self.start_cluster()
         leader = await cluster.leader()
         one, other = (node for node in cluster.nodes.values() if node.node_id != leader)
         wrong = (
@@ -97,32 +97,34 @@ class MemberTests(ProcessesTestCase):
         for node_id in (one.node_id, leader):
             for reason, address in wrong:
                 path = f"/v1/members/{node_id}/address"
-                code, _, answer = await cluster.request(
+                code, _, response = await cluster.request(
                     other.node_id, "PUT", path, body=json.dumps({"peer_address": address}).encode(), headers=JSON
                 )
-                self.assertEqual((code, json.loads(answer)["attributes"]["reason"]), (409, "unreachable"), answer)
-                self.assertIn(reason, json.loads(answer)["attributes"]["detail"])
+                self.assertEqual((code, json.loads(response)["attributes"]["reason"]), (409, "unreachable"), response)
+                self.assertIn(reason, json.loads(response)["attributes"]["detail"])
         cluster.kill(other.node_id)
         cluster.restart(other.node_id)
         await cluster.wait_ready(timeout=PATIENCE)
-        code, _, answer = await cluster.request(other.node_id, "PUT", "/v1/kv/key", body=b"value")
-        self.assertEqual(code, 200, answer)
+        code, _, response = await cluster.request(other.node_id, "PUT", "/v1/kv/key", body=b"value")
+        self.assertEqual(code, 200, response)
 
-    async def test_all_ports_changed_and_two_members_in_each_others_place(self) -> None:
-        """Ports of peers that two members swap, and new ones for clients; all killed, not stopped."""
-        cluster = await self.begin()
+    async def test_cluster_recovers_when_members_swap_peer_ports_and_change_client_ports(self) -> None:
+        """All nodes are killed before the change, so none can announce its new addresses."""
+        cluster = await self.start_cluster()
         one, two, three = (cluster.nodes[i].peer_address for i in (1, 2, 3))
         for node_id in cluster.nodes:
             cluster.kill(node_id, signal.SIGKILL)
         clients = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        self.place(cluster, dict(zip((1, 2, 3), zip((two, one, three), clients, strict=True), strict=True)))
+        self.set_addresses(cluster, dict(zip((1, 2, 3), zip((two, one, three), clients, strict=True), strict=True)))
         for node_id in cluster.nodes:
             cluster.restart(node_id)
-        await self.goes_on(cluster)
+        await self.assert_healthy(cluster)
 
-    async def test_todays_list_in_the_file_of_a_member_that_was_down(self) -> None:
-        """Another one was replaced meanwhile. ``--check`` and the start say the same, and names of hosts may differ."""
-        cluster = await self.begin()
+    async def test_member_that_was_down_starts_with_updated_member_list(self) -> None:
+        """Another member was replaced meanwhile. ``--check`` accepts the file too, although it spells the hosts
+        differently.
+        """
+        cluster = await self.start_cluster()
         leader = await cluster.leader()
         down, gone = (node for node in cluster.nodes.values() if node.node_id != leader)
         cluster.kill(down.node_id, signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""A node on real sockets, and callers that are no members of its cluster (A-08, H-09, H-15)."""
+"""Messages from non-members to a node on real sockets (A-08, H-09, H-15)."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def add(state: dict[str, int], step: int) -> int:
     return state["n"]
 
 
-class RealStrangerTests(TestCase):
-    async def begin(self) -> None:
+class NonMemberTests(TestCase):
+    async def start_node(self) -> None:
         """Start a cluster of one node, and write to it."""
         self.network = HttpNetwork(reactor)
         self.addCleanup(self.network.stop)
@@ -51,12 +51,20 @@ class RealStrangerTests(TestCase):
         self.envelope = Envelope(self.node.cluster_id, 9, b"9" * 16, 1, incarnation, RunId(1, b"s" * 8))
 
     def state(self) -> tuple[object, ...]:
-        mine = self.node.metrics()
-        return mine.role, mine.term, mine.voted_for, mine.leader_id, mine.last, mine.commit_index, mine.stopped
+        metrics = self.node.metrics()
+        return (
+            metrics.role,
+            metrics.term,
+            metrics.voted_for,
+            metrics.leader_id,
+            metrics.last,
+            metrics.commit_index,
+            metrics.stopped,
+        )
 
-    async def test_messages_that_change_nothing(self) -> None:
-        """Nor do they end the service."""
-        await self.begin()
+    async def test_votes_and_heartbeats_from_non_member_change_nothing(self) -> None:
+        """The node also keeps accepting proposals."""
+        await self.start_node()
         before = self.state()
         far, last = self.node.metrics().term + (1 << 32) + 1, LogId(2, 99)
         for request in (
@@ -72,9 +80,9 @@ class RealStrangerTests(TestCase):
         self.assertEqual((False, before), (reply.granted, self.state()))
         self.assertEqual(2, await self.node.propose(1))
 
-    async def test_large_body_of_another_cluster(self) -> None:
-        """It is refused by its headers. The same body from the right cluster is refused before it takes memory."""
-        await self.begin()
+    async def test_large_invalid_body_is_refused_with_bounded_memory(self) -> None:
+        """A body from another cluster is refused by its headers, and one from this cluster during decoding."""
+        await self.start_node()
         url = f"http://{self.address}/raft/append"
         body = b"\x9a\x01\x00\x00\x00" + b"\x80" * (1 << 24)
         other = Envelope(b"o" * 16, 9, b"9" * 16, 1, self.envelope.target_incarnation, self.envelope.sender_run_id)

@@ -25,7 +25,7 @@ PROGRAMS = [shutil.which(name) for name in ("chromium", "chromedriver")]
 
 @pytest.mark.slow
 class PageTests(ProcessesTestCase):
-    """One story, because a browser and a cluster take seconds to start."""
+    """There is only one test, because a browser and a cluster take seconds to start."""
 
     if None in PROGRAMS:
         skip = "needs Chromium and its driver; Debian has them: apt-get install chromium chromium-driver"
@@ -41,7 +41,7 @@ class PageTests(ProcessesTestCase):
         chromium, driver = PROGRAMS
         options = webdriver.ChromeOptions()
         options.binary_location = str(chromium)
-        # The browser talks to the cluster, and to nobody else.
+        # The browser talks to the cluster, and to nothing else.
         for argument in (
             "headless",
             "disable-gpu",
@@ -63,7 +63,7 @@ class PageTests(ProcessesTestCase):
     def text(self, element: str) -> str:
         return str(self.browser.execute_script("return document.getElementById(arguments[0]).innerText", element))
 
-    def until(self, condition: Callable[[], bool]) -> None:
+    def wait_until(self, condition: Callable[[], bool]) -> None:
         WebDriverWait(self.browser, PATIENCE, 0.1).until(
             lambda _: condition(), f"{self.text('health')!r}, {self.text('source')!r}, {self.text('members')!r}"
         )
@@ -72,10 +72,10 @@ class PageTests(ProcessesTestCase):
         """Opens the page of a node. The browser keeps the token for pages of the same node."""
         self.browser.get(f"{self.cluster.nodes[node_id].url}/ui/")
         token = self.browser.find_element("id", "token")
-        self.until(lambda: token.is_displayed() or self.text("verdict") == verdict)
+        self.wait_until(lambda: token.is_displayed() or self.text("verdict") == verdict)
         if token.is_displayed():
             token.send_keys(TOKEN + "\n")
-            self.until(lambda: self.text("verdict") == verdict)
+            self.wait_until(lambda: self.text("verdict") == verdict)
 
     def leader(self) -> int:
         """Returns the leader's id, as the page says."""
@@ -89,8 +89,8 @@ class PageTests(ProcessesTestCase):
         )
         return [judged[key] for key in ("health", "verdict", "remarks")]
 
-    def judges(self) -> None:
-        """Checks what the page says about clusters that would take long to bring about."""
+    def check_verdicts(self) -> None:
+        """Checks what the page says about cluster states that would take long to set up."""
 
         def member(node_id: int, role: str = "follower", votes: bool = True, **status: Any) -> dict[str, Any]:
             replication = {each: {"match_index": 9, "state": "replicate"} for each in (1, 2, 3, 4) if each != node_id}
@@ -149,7 +149,7 @@ class PageTests(ProcessesTestCase):
             *arguments,
         )
 
-    def counts_lag(self) -> None:
+    def check_lag(self) -> None:
         """A new leader knows nothing of a dead member's log."""
         replication = {each: {"match_index": 650 if each in (2, 5) else 0, "state": "probe"} for each in range(2, 7)}
         members = [
@@ -161,7 +161,7 @@ class PageTests(ProcessesTestCase):
         ]
         self.assertEqual(self.call("[...cluster.lags(given[0])]", members), [[2, 50], [3, 690], [4, None], [5, 700]])
 
-    def estimates_quantiles(self) -> None:
+    def check_quantiles(self) -> None:
         """The page has its own copy of the bounds of the buckets."""
         estimate = "[0.5, 0.99].map((each) => cluster.quantile(given[0], each))"
         histogram = Histogram()
@@ -186,7 +186,7 @@ class PageTests(ProcessesTestCase):
             return document.querySelector('#latency .value').textContent"""
         return str(self.browser.execute_script(script, fraction))
 
-    def names_members(self) -> None:
+    def check_member_names(self) -> None:
         for line, shown in (
             ("node 1 follows node 12 in term 1", "a follows b in term 1"),
             ("Node 1 (a) at h:1 is a voter now. Voters: 1, 7, 12", "a at h:1 is a voter now. Voters: a, 7, b"),
@@ -194,9 +194,9 @@ class PageTests(ProcessesTestCase):
         ):
             self.assertEqual(self.call("cluster.withNames(given[0], new Map([[1, 'a'], [12, 'b']]))", line), shown)
 
-    def fits_labels(self) -> None:
+    def check_labels_fit(self) -> None:
         """Labels end at the axis, so they are clipped if they are wider than the space before it."""
-        room = self.call("""(async () => {
+        margin = self.call("""(async () => {
             const figure = document.getElementById('latency').cloneNode(true);
             figure.querySelector('.plot').replaceChildren();
             document.getElementById('plots').append(figure);
@@ -209,10 +209,10 @@ class PageTests(ProcessesTestCase):
             figure.remove();
             return left - context.measureText('8888 ms').width;
         })()""")
-        self.assertGreaterEqual(room, 5)
+        self.assertGreaterEqual(margin, 5)
 
-    def test_page(self) -> None:
-        """It asks for the token, shows all members, goes on at another one when its own dies, and fits a telephone."""
+    def test_page_shows_cluster_state_and_survives_the_loss_of_its_node(self) -> None:
+        """The page also asks for the token, plots the history from before it was opened, and fits on a phone."""
         self.open(1)
         leader = self.leader()
         self.assertEqual(self.text("members").count("follower"), 2)
@@ -220,22 +220,22 @@ class PageTests(ProcessesTestCase):
         self.assertEqual(" ".join(self.text("store").split()), "Store Keys 0 Revision 1 Leases 0 Watches at node-1 0")
         # A slow start has more events than the page shows at first.
         self.browser.execute_script("document.getElementById('more-events').click()")
-        self.until(lambda: f"node-{leader} is leader in term" in self.text("events"))
-        said = [line["message"] for line in self.browser.get_log("browser")]
-        self.assertEqual([each for each in said if " 401 " not in each], [])
+        self.wait_until(lambda: f"node-{leader} is leader in term" in self.text("events"))
+        messages = [line["message"] for line in self.browser.get_log("browser")]
+        self.assertEqual([each for each in messages if " 401 " not in each], [])
 
-        self.judges()
-        self.counts_lag()
-        self.estimates_quantiles()
-        self.names_members()
-        self.fits_labels()
+        self.check_verdicts()
+        self.check_lag()
+        self.check_quantiles()
+        self.check_member_names()
+        self.check_labels_fit()
         # For long enough that a sample of each member's history lies between two writes.
         for _ in range(5):
             self.write(leader)
             time.sleep(1)
         self.open(leader)
         self.cluster.kill(leader)
-        self.until(lambda: self.text("verdict") == "Degraded" and "leads" in self.text("summary"))
+        self.wait_until(lambda: self.text("verdict") == "Degraded" and "leads" in self.text("summary"))
         self.assertNotEqual(self.leader(), leader)
         self.assertNotIn(self.cluster.nodes[leader].client_address, self.text("source"))
         sent = [json.loads(line["message"])["message"]["params"] for line in self.browser.get_log("performance")]
@@ -244,7 +244,7 @@ class PageTests(ProcessesTestCase):
         self.assertRegex(self.text("remedy"), "^What to do: .*zconsensus doctor")
         # The dead member lacks the new leader's first entry. The node may have forgotten its last status by now.
         self.open(self.leader(), "Degraded")
-        self.until(lambda: self.text("lag").split()[-1] not in ("0", "–", "leader"))
+        self.wait_until(lambda: self.text("lag").split()[-1] not in ("0", "–", "leader"))
         # The writes were made before this page was opened, and before their leader died.
         self.assertRegex(" ".join(self.latency_at(at / 100) for at in range(1, 100)), r"[\d.]+ · [\d.]+ m?s")
 

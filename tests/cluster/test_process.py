@@ -1,9 +1,10 @@
-"""Real ``twistd`` processes: exit codes, one clear line, nothing changed on disk, an orderly stop (A-35, S-20)."""
+"""Real ``twistd`` processes: exit codes, error messages, graceful shutdown, and failed starts that leave the disk
+unchanged (A-35, S-20).
+"""
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import os
 import signal
@@ -12,131 +13,14 @@ import subprocess
 import sys
 import tempfile
 import time
-import urllib.error
-import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from subprocess import Popen
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.forked_cluster import ForkedNode
+from tests.cluster._helpers import Node
 from tests.kits.processes import PATIENCE
 from tests.kits.real_disk import mount
 from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
-
-FAST = "[raft]\nelection_timeout_min_ms = 150\nelection_timeout_max_ms = 300\nheartbeat_interval_ms = 50\n"
-
-
-class Node:
-    """The directory of one node that is a cluster of its own, and commands that run on it."""
-
-    def __init__(self, directory: str, node_id: int = 1) -> None:
-        self.directory = Path(directory)
-        self.directory.mkdir(parents=True)
-        self.data = self.directory / "data"
-        self.output, self.errors = Path(f"{directory}.out"), Path(f"{directory}.err")
-        self.peer, self.client = free_ports(2)
-        self.write(node_id)
-
-    def write(
-        self, node_id: int, extra: str = "", application: str = "kv", data_dir: str = "data", others: str = ""
-    ) -> None:
-        """Writes the configuration file."""
-        (self.directory / "node.toml").write_text(
-            f"""
-[node]
-id = {node_id}
-data_dir = "{data_dir}"
-application = "{application}"
-[listen]
-peer = "tcp:{self.peer}:interface=127.0.0.1"
-client = "tcp:{self.client}:interface=127.0.0.1"
-[cluster]
-members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.1:{self.client}" }}{others}]
-{FAST}{extra}""",
-            encoding="utf-8",
-        )
-
-    def twistd(self, *arguments: str, largest_file: int | None = None) -> subprocess.CompletedProcess[str]:
-        """Runs a new process to its end; with ``largest_file``, the kernel refuses to let a file grow beyond it."""
-
-        command = [*TWISTD]
-        if largest_file is not None:
-            limits = f"import resource; resource.setrlimit(resource.RLIMIT_FSIZE, ({largest_file}, {largest_file})); "
-            command[-1] = limits + command[-1]
-        return subprocess.run(
-            [*command, *arguments],
-            cwd=self.directory,
-            env=child_environment(),
-            capture_output=True,
-            text=True,
-            timeout=PATIENCE,
-            check=False,
-        )
-
-    def start(self, *options: str) -> ForkedNode:
-        """Starts the node in the foreground."""
-        for path in (self.output, self.errors):
-            path.write_bytes(b"")
-        arguments = ["-n", "zconsensus", "--config", "node.toml", *options]
-        return ForkedNode(str(self.directory), arguments, str(self.output), str(self.errors))
-
-    def run(self, *options: str) -> subprocess.CompletedProcess[str]:
-        """Runs the node in the foreground; it is expected to end by itself."""
-        process = self.start(*options)
-        try:
-            code = process.wait(PATIENCE)
-        finally:
-            process.kill()
-            process.wait()
-        return subprocess.CompletedProcess([], code, self.output.read_text(), self.errors.read_text())
-
-    @contextmanager
-    def running(self, path: str = "/ready", process: Popen[bytes] | None = None) -> Iterator[Popen[bytes]]:
-        """Starts the node, unless its process is given, and waits for a 200 at a path; stops it at the end."""
-        process = process or self.start()
-        try:
-            deadline = time.monotonic() + PATIENCE
-            while self.get(path)[0] != 200:
-                if process.poll() is not None or time.monotonic() > deadline:
-                    raise AssertionError(f"the node is not ready: {self.output.read_text()}{self.errors.read_text()}")
-                time.sleep(0.05)
-            yield process
-            process.terminate()
-            process.wait(PATIENCE)
-        finally:
-            process.kill()
-            process.wait()
-
-    def get(self, path: str, method: str = "GET", body: bytes | None = None) -> tuple[int, bytes]:
-        """Asks the client interface; status 0 if nobody answers."""
-        request = urllib.request.Request(f"http://127.0.0.1:{self.client}{path}", body, method=method)
-        request.add_header("Content-Type", "application/json")
-        try:
-            with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
-                return answer.status, answer.read()
-        except urllib.error.HTTPError as error:
-            return error.code, error.read()
-        except OSError:
-            return 0, b""
-
-    def exchange(self, port: int, request: bytes) -> bytes:
-        """Sends bytes, closes its own side, as ``nc -N`` does, and returns all that comes."""
-        with socket.create_connection(("127.0.0.1", port), PATIENCE) as connection:
-            connection.sendall(request)
-            connection.shutdown(socket.SHUT_WR)
-            return b"".join(iter(lambda: connection.recv(65536), b""))
-
-    def fingerprint(self) -> dict[str, str]:
-        """Everything in the data directory, by name and content, but for who had the lock last."""
-        return {
-            str(path.relative_to(self.data)): hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else "/"
-            for path in sorted(self.data.rglob("*"))
-            if path.name != "LOCK"
-        }
 
 
 class ProcessTests(SynchronousTestCase):
@@ -145,8 +29,8 @@ class ProcessTests(SynchronousTestCase):
         self.addCleanup(temporary.cleanup)
         return Node(os.path.join(temporary.name, "node"), node_id)
 
-    def refused(self, done: subprocess.CompletedProcess[str], code: int, *words: str) -> str:
-        """Expects an exit code, and one line on standard error that has the words."""
+    def assert_refused(self, done: subprocess.CompletedProcess[str], code: int, *words: str) -> str:
+        """Checks the exit code, and that standard error is one line that contains the words."""
         self.assertEqual(done.returncode, code, f"{done.stdout}\n{done.stderr}")
         self.assertEqual(done.stderr.count("\n"), 1, done.stderr)
         self.assertTrue(done.stderr.startswith("zconsensus: "), done.stderr)
@@ -155,37 +39,38 @@ class ProcessTests(SynchronousTestCase):
             self.assertIn(word, done.stderr)
         return done.stderr
 
-    def test_help(self) -> None:
+    def test_help_lists_exit_codes(self) -> None:
         done = self.node().run("--help")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         self.assertIn("Exit codes:", done.stdout)
 
-    def test_plugin_is_listed(self) -> None:
+    def test_twistd_help_lists_the_plugin(self) -> None:
         self.assertIn("zconsensus", self.node().twistd("--help").stdout)
 
-    def test_configuration(self) -> None:
+    def test_unknown_configuration_key_exits_with_2_and_writes_nothing(self) -> None:
         node = self.node()
         node.write(1, "colour = 3\n")
-        self.refused(node.run(), 2, "node.toml: raft.colour: unknown key")
+        self.assert_refused(node.run(), 2, "node.toml: raft.colour: unknown key")
         self.assertEqual(os.listdir(node.directory), ["node.toml"])
 
-    def test_another_reactor(self) -> None:
-        """The choice of the reactor is twistd's, also when our modules are what is loaded next."""
+    def test_twistd_can_select_another_reactor(self) -> None:
+        """Importing the plugin must not install the default reactor."""
         done = self.node().twistd("--reactor=select", "-n", "zconsensus", "--config", "node.toml", "--check")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
 
-    def test_address_in_use(self) -> None:
-        """Whichever listener it is: nothing is written, the log is never opened."""
+    def test_address_in_use_exits_with_3_and_writes_nothing(self) -> None:
         for name in ("peer", "client"):
             node = self.node()
             with socket.create_server(("127.0.0.1", getattr(node, name))):
                 port = getattr(node, name)
-                self.refused(node.run(), 3, f"tcp:{port}:interface=127.0.0.1 (listen.{name}): Address already in use")
+                self.assert_refused(
+                    node.run(), 3, f"tcp:{port}:interface=127.0.0.1 (listen.{name}): Address already in use"
+                )
             self.assertFalse(node.data.exists())
             self.assertFalse((node.directory / "twistd.pid").exists())
 
-    def test_serves_and_stops(self) -> None:
-        """SIGTERM is an orderly stop, after which twistd lets the signal end the process; the data is there again."""
+    def test_node_keeps_data_across_sigterm_and_restart(self) -> None:
+        """After the graceful shutdown, twistd lets the signal end the process."""
         node = self.node()
         for value in (b"one", b"two"):
             with node.running() as process:
@@ -193,18 +78,18 @@ class ProcessTests(SynchronousTestCase):
                 self.assertEqual(before, (200, b"one") if value == b"two" else (before[0], before[1]))
                 self.assertIn(node.get("/v1/kv/key", "PUT", value)[0], (200, 201, 204))
             self.assertEqual(process.returncode, -signal.SIGTERM)
-        self.assertEqual(os.stat(node.data).st_mode & 0o077, 0, "readable for its owner alone")
+        self.assertEqual(os.stat(node.data).st_mode & 0o077, 0, "only the owner may read the data directory")
 
-    def test_stops_in_order_when_the_terminal_is_closed(self) -> None:
-        """SIGHUP hands leadership over like SIGTERM; Twisted leaves it to end the process at once."""
+    def test_sighup_stops_foreground_node_gracefully(self) -> None:
+        """Closing the terminal sends SIGHUP, which by Twisted's default would end the process at once."""
         node = self.node()
         with node.running() as process:
             process.send_signal(signal.SIGHUP)
             self.assertEqual((process.wait(PATIENCE), node.errors.read_text()), (-signal.SIGHUP, ""))
         self.assertIn("node 1 has stopped", node.output.read_text())
 
-    def test_signals_while_it_stops(self) -> None:
-        """They change nothing. An idle client's connection makes the stop last for a second."""
+    def test_further_signals_do_not_disturb_shutdown(self) -> None:
+        """An idle client connection makes the shutdown last for a second."""
         node = self.node()
         with node.running() as process, socket.create_connection(("127.0.0.1", node.client)):
             self.assertEqual(node.get("/health")[0], 200)
@@ -214,8 +99,8 @@ class ProcessTests(SynchronousTestCase):
         self.assertIn("node 1 has stopped", node.output.read_text())
         self.assertNotIn("Traceback", node.output.read_text() + node.errors.read_text())
 
-    def test_log_that_nobody_reads(self) -> None:
-        """Standard output is a full pipe. The node starts, serves, and stops on SIGTERM all the same."""
+    def test_node_works_when_standard_output_is_a_full_pipe(self) -> None:
+        """Logging must not block starting, serving or stopping."""
         node = self.node()
         os.mkfifo(node.output)
         reads = os.open(node.output, os.O_RDONLY | os.O_NONBLOCK)
@@ -232,8 +117,7 @@ class ProcessTests(SynchronousTestCase):
         with node.running():
             self.assertEqual(node.get("/v1/kv/key"), (200, b"value"))
 
-    def test_half_closed_and_absolute(self) -> None:
-        """A client that sends no more still gets the answer to a write, and a target may name its host."""
+    def test_half_closed_connection_and_absolute_url_are_supported(self) -> None:
         node = self.node()
         with node.running():
             written = node.exchange(
@@ -242,15 +126,15 @@ class ProcessTests(SynchronousTestCase):
             self.assertTrue(written.startswith(b"HTTP/1.1 200 "), written)
             self.assertEqual(node.get("/v1/kv/key"), (200, b"abc"))
             for form in (b"", b"http://any:1"):
-                asked = node.exchange(node.peer, b"GET %s/raft/vote HTTP/1.1\r\nHost: x\r\n\r\n" % form)
-                self.assertTrue(asked.startswith(b"HTTP/1.1 405 "), asked)
+                reply = node.exchange(node.peer, b"GET %s/raft/vote HTTP/1.1\r\nHost: x\r\n\r\n" % form)
+                self.assertTrue(reply.startswith(b"HTTP/1.1 405 "), reply)
 
-    def test_unix_socket_after_a_crash(self) -> None:
-        """In a container the next node has the process id of the one that crashed: locks that name one say nothing."""
+    def test_node_reuses_unix_socket_after_crash_with_same_process_id(self) -> None:
+        """In a container a restarted node has the same process id, so a lock file with that id proves nothing."""
         node = self.node()
         path, config = node.directory / "client.sock", node.directory / "node.toml"
         config.write_text(config.read_text().replace(f"tcp:{node.client}:interface=127.0.0.1", f"unix:{path}"))
-        # A process that lives, and whose id all of them believe to have.
+        # Each node is made to use the id of this running process as its own.
         with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as bystander:
             command = [*TWISTD, "-n", "--umask=027", "zconsensus", "--config", "node.toml"]
             command[2] = f"import os; os.getpid = lambda: {bystander.pid}; {command[2]}"
@@ -274,8 +158,8 @@ class ProcessTests(SynchronousTestCase):
                 self.assertEqual(path.stat().st_mode & 0o777, 0o640)
             bystander.kill()
 
-    def test_waiting_for_the_other_members(self) -> None:
-        """Live, but not ready; and it can be stopped while it waits, which leaves its log empty."""
+    def test_node_waiting_for_other_members_is_live_but_not_ready(self) -> None:
+        """The node can be stopped while it waits, and its log stays empty."""
         node = self.node()
         peer, client = free_ports(2)
         node.write(1, others=f', {{ id = 2, peer = "127.0.0.1:{peer}", client = "127.0.0.1:{client}" }}')
@@ -287,13 +171,13 @@ class ProcessTests(SynchronousTestCase):
                 self.assertEqual(json.loads(node.get("/v1/status")[1])["last"], {"term": 0, "index": 0})
             self.assertEqual(process.returncode, -signal.SIGTERM)
 
-    def test_addresses_where_it_does_not_listen(self) -> None:
-        """It finds out by calling itself, and says what to compare; that is a warning, and the node goes on."""
+    def test_node_warns_if_it_is_not_reachable_at_its_advertised_addresses(self) -> None:
+        """The node finds out by connecting to itself, and keeps running."""
         node = self.node()
         peer, client = free_ports(2)
         text = (node.directory / "node.toml").read_text(encoding="utf-8")
-        for listens, told in ((node.peer, peer), (node.client, client)):
-            text = text.replace(f'"127.0.0.1:{listens}"', f'"127.0.0.1:{told}"')
+        for listens, advertised in ((node.peer, peer), (node.client, client)):
+            text = text.replace(f'"127.0.0.1:{listens}"', f'"127.0.0.1:{advertised}"')
         (node.directory / "node.toml").write_text(text, encoding="utf-8")
         checked = node.run("--check")
         self.assertEqual((checked.returncode, checked.stderr.count("warning: ")), (0, 2), checked.stderr)
@@ -305,7 +189,7 @@ class ProcessTests(SynchronousTestCase):
                 time.sleep(0.05)
             self.assertEqual(node.get("/ready")[0], 200)
 
-    def test_quota(self) -> None:
+    def test_write_over_quota_gets_507_until_a_key_is_deleted(self) -> None:
         node = self.node()
         node.write(1, extra="[storage]\nquota_bytes = 1048576\n")
         with node.running():
@@ -313,30 +197,30 @@ class ProcessTests(SynchronousTestCase):
             self.assertIn("zconsensus_store_quota_bytes 1.048576e+06", str(node.get("/metrics")[1]))
             self.assertEqual([node.get("/v1/kv/a", "DELETE")[0], node.get("/v1/kv/c", "PUT", b"")[0]], [200, 200])
 
-    def test_data_directory_that_is_locked(self) -> None:
-        """Another node's configuration that names the same directory changes nothing there (S-20)."""
+    def test_locked_data_directory_exits_with_4(self) -> None:
+        """A second node with the same data directory does not disturb the first (S-20)."""
         node, other = self.node(), self.node()
         with node.running():
             other.data.symlink_to(node.data)
-            self.refused(other.run(), 4, "locked")
+            self.assert_refused(other.run(), 4, "locked")
             self.assertEqual(node.get("/ready")[0], 200)
 
     @pytest.mark.slow
-    def test_file_system_that_is_read_only(self) -> None:
-        """S-20: as a kernel mounts it after an error; nothing is changed, and all is well when it can be written to."""
-        node, place = self.node(), mount(self, 1 << 30)
-        node.data.symlink_to(place)
+    def test_read_only_file_system_exits_with_6_and_changes_nothing(self) -> None:
+        """The kernel remounts a file system read-only after an error. The node starts once it is writable again (S-20)."""
+        node, mount_point = self.node(), mount(self, 1 << 30)
+        node.data.symlink_to(mount_point)
         with node.running():
             self.assertEqual(node.get("/v1/kv/a", "PUT", b"kept")[0], 200)
         before = node.fingerprint()
-        subprocess.run(["mount", "-o", "remount,ro", place], check=True)
-        self.refused(node.run(), 6, "Read-only file system", "data")
+        subprocess.run(["mount", "-o", "remount,ro", mount_point], check=True)
+        self.assert_refused(node.run(), 6, "Read-only file system", "data")
         self.assertEqual(node.fingerprint(), before)
-        subprocess.run(["mount", "-o", "remount,rw", place], check=True)
+        subprocess.run(["mount", "-o", "remount,rw", mount_point], check=True)
         with node.running():
             self.assertEqual(node.get("/v1/kv/a"), (200, b"kept"))
 
-    def test_data_directory_of_another_node(self) -> None:
+    def test_data_directory_of_another_node_exits_with_4_and_changes_nothing(self) -> None:
         node = self.node()
         file = node.directory / "node.toml"
         text = file.read_text()
@@ -345,20 +229,20 @@ class ProcessTests(SynchronousTestCase):
             pass
         before = node.fingerprint()
         file.write_text(text.replace("[node]", '[node]\nname = "db2"'))
-        self.refused(node.run(), 4, "another node", "db2", "db1")
+        self.assert_refused(node.run(), 4, "another node", "db2", "db1")
         self.assertEqual(node.fingerprint(), before)
 
-    def test_data_directory_of_a_node_that_is_not_listed(self) -> None:
-        """The file is of another node, and names no address for the one whose data this is."""
+    def test_data_directory_of_unlisted_node_exits_with_2(self) -> None:
+        """The configuration file has no address for the node that owns the data directory."""
         node = self.node()
         with node.running():
             pass
         file = node.directory / "node.toml"
         file.write_text(file.read_text().replace("id = 1", "id = 2"))
-        self.refused(node.run(), 2, "advertise.peer", "which is node 1 according to its data directory")
+        self.assert_refused(node.run(), 2, "advertise.peer", "which is node 1 according to its data directory")
 
-    def test_name_that_comes_later(self) -> None:
-        """The cluster was begun without names: the node keeps the one that follows from its id, and says so."""
+    def test_name_configured_after_first_start_is_ignored_with_a_notice(self) -> None:
+        """The cluster was bootstrapped without names, so the node keeps the name derived from its id."""
         node = self.node()
         with node.running():
             pass
@@ -366,11 +250,11 @@ class ProcessTests(SynchronousTestCase):
         file.write_text(file.read_text().replace("[node]", '[node]\nname = "db1"'))
         with node.running():
             pass
-        told = node.run("--check").stdout
-        self.assertIn('node.name = "db1" applies to the first start only, and is ignored', told)
+        printed = node.run("--check").stdout
+        self.assertIn('node.name = "db1" applies to the first start only, and is ignored', printed)
 
-    def test_id_that_is_left_out_or_wrong_later(self) -> None:
-        """The data directory says which of the listed members this is, and so what its addresses are."""
+    def test_id_in_data_directory_overrides_missing_or_wrong_configured_id(self) -> None:
+        """The stored id selects the node's entry in the member list, and so its addresses."""
         node = self.node()
         with node.running():
             pass
@@ -384,8 +268,8 @@ class ProcessTests(SynchronousTestCase):
                 [member] = json.loads(node.get("/v1/members")[1])["members"]
                 self.assertEqual(member["client_address"], f"127.0.0.1:{node.client}")
 
-    def test_damage(self) -> None:
-        """A flipped byte among durable entries: refused with file and offset, nothing changed (S-02, J-98)."""
+    def test_corrupted_log_exits_with_5_and_changes_nothing(self) -> None:
+        """The error names the file and the offset (S-02, J-98)."""
         node = self.node()
         with node.running():
             for number in range(20):
@@ -396,11 +280,11 @@ class ProcessTests(SynchronousTestCase):
         content[at] ^= 0x40
         segment.write_bytes(content)
         before = node.fingerprint()
-        self.refused(node.run(), 5, segment.name, "offset")
+        self.assert_refused(node.run(), 5, segment.name, "offset")
         self.assertEqual(node.fingerprint(), before)
 
-    def test_daemonised_failure(self) -> None:
-        """twistd's starting process does not end with 0 if a port is taken, and the log says why."""
+    def test_daemonized_start_fails_if_port_is_in_use(self) -> None:
+        """The parent process of twistd exits with an error, and the log gives the reason."""
         node = self.node()
         with socket.create_server(("127.0.0.1", node.peer)):
             done = node.twistd("zconsensus", "--config", "node.toml")
@@ -412,8 +296,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.02)
 
-    def test_daemonised(self) -> None:
-        """It runs in the background, logs to twistd's file, and stops in order."""
+    def test_daemonized_node_serves_logs_to_file_and_stops_gracefully(self) -> None:
         node = self.node()
         done = node.twistd("zconsensus", "--config", "node.toml")
         self.assertEqual((done.returncode, done.stdout, done.stderr), (0, "", ""))
@@ -422,7 +305,7 @@ class ProcessTests(SynchronousTestCase):
         try:
             while node.get("/ready")[0] != 200 and time.monotonic() < deadline:
                 time.sleep(0.05)
-            os.kill(pid, signal.SIGHUP)  # from what rotates logs: there is no terminal
+            os.kill(pid, signal.SIGHUP)  # as log rotation does; a daemon has no terminal to lose
             self.assertEqual(node.get("/v1/kv/key", "PUT", b"value")[0], 200)
         finally:
             os.kill(pid, signal.SIGTERM)
@@ -431,28 +314,27 @@ class ProcessTests(SynchronousTestCase):
         self.assertFalse((node.directory / "twistd.pid").exists())
         self.assertIn("stopping", (node.directory / "twistd.log").read_text(encoding="utf-8"))
 
-    def test_log_level(self) -> None:
-        """One line per event, and what is below the level is left out."""
+    def test_messages_below_log_level_are_not_printed(self) -> None:
         node = self.node()
         node.write(1, '[log]\nlevel = "error"\n')
         with node.running():
             pass
         self.assertEqual((node.output.read_text(), node.errors.read_text()), ("", ""))
 
-    def test_disk_that_fails(self) -> None:
-        """What the disk refuses is no damage: with room again, the node starts on the same directory (S-12)."""
+    def test_failed_disk_write_exits_with_6_and_node_can_start_again(self) -> None:
+        """A write that the disk refuses does not damage the data directory (S-12)."""
         node = self.node()
-        self.refused(node.twistd("-n", "zconsensus", "--config", "node.toml", largest_file=64 << 10), 6, "data")
+        self.assert_refused(node.twistd("-n", "zconsensus", "--config", "node.toml", largest_file=64 << 10), 6, "data")
         with node.running():
             self.assertEqual(node.get("/ready")[0], 200)
 
-    def test_data_directory_that_cannot_be_made(self) -> None:
+    def test_data_directory_that_cannot_be_created_exits_with_6(self) -> None:
         node = self.node()
         node.write(1, data_dir="/proc/none/data")
-        self.refused(node.run(), 6, "/proc/none/data")
+        self.assert_refused(node.run(), 6, "/proc/none/data")
 
-    def test_own_application(self) -> None:
-        """It is named by its dotted path, and serves its own interface beside ours."""
+    def test_custom_application_serves_its_routes_and_keeps_its_state(self) -> None:
+        """The configuration names the application by its import path."""
         node = self.node()
         node.write(1, application="tests.kits.application:counter")
         with node.running():
@@ -463,8 +345,8 @@ class ProcessTests(SynchronousTestCase):
         with node.running():
             self.assertEqual(node.get("/app/add", "POST", b"0"), (200, b"7"))
 
-    def test_application_that_raises(self) -> None:
-        """An exception in apply ends the process, and again at every start: the entry is committed (H-81, J-102)."""
+    def test_exception_in_apply_exits_with_9_until_application_is_fixed(self) -> None:
+        """The entry is committed, so every start applies it again (H-81, J-102)."""
         node = self.node()
         node.write(1, application="tests.kits.application:counter")
         with node.running() as process:
@@ -481,7 +363,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(err.count("\n"), 1, err)
             self.assertNotIn("invariant", out + err)
         self.assertEqual(node.run().returncode, 9)
-        # Mended: the entry is applied anew.
+        # The fixed application applies the entry again.
         node.write(1, application="tests.kits.application:fixed_counter")
         with node.running():
             self.assertEqual(node.get("/app/add", "POST", b"1"), (200, b"14"))

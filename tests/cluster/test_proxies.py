@@ -1,4 +1,4 @@
-"""The configurations of docs/proxies.rst, in real HAProxy and nginx, before real nodes with TLS."""
+"""The configurations of docs/proxies.rst, in real HAProxy and nginx, in front of real nodes with TLS."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class ProxyTests(ProcessesTestCase):
                 file.write("[tls.client]\n" + "".join(files))
             self.cluster.restart(node_id)
 
-    def behind(self, name: str, *command: object) -> ConsensusClient:
+    def start_proxy(self, name: str, *command: object) -> ConsensusClient:
         """Starts a proxy with the file of the documentation, and returns a client that knows only the proxy."""
         address = f"127.0.0.1:{free_ports(1)[0]}"
         text = (DOCS / "deploy" / name).read_text().replace("10.0.0.9:8001", address)
@@ -71,11 +71,11 @@ class ProxyTests(ProcessesTestCase):
         self.addCleanup(client.close)
         return client
 
-    async def test_clients_work_while_the_leader_dies(self) -> None:
+    async def test_clients_work_through_proxies_and_survive_leader_failure(self) -> None:
         (self.directory / "main.conf").write_text(NGINX_MAIN)
         clients = {
-            b"haproxy": self.behind("haproxy.cfg", HAPROXY, "-db", "-f", "haproxy.cfg"),
-            b"nginx": self.behind("nginx.conf", NGINX, "-p", self.directory, "-c", "main.conf", "-e", "stderr"),
+            b"haproxy": self.start_proxy("haproxy.cfg", HAPROXY, "-db", "-f", "haproxy.cfg"),
+            b"nginx": self.start_proxy("nginx.conf", NGINX, "-p", self.directory, "-c", "main.conf", "-e", "stderr"),
         }
         large = os.urandom(1_000_000)
         for name, client in clients.items():

@@ -1,4 +1,4 @@
-"""A-36: what a node and its commands print, at the lowest log level, has no token in it."""
+"""A node and its commands never print a token, even at the debug log level (A-36)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class SecretTests(ProcessesTestCase):
         )
         return ended.returncode, ended.stdout + ended.stderr
 
-    async def test_no_output_has_a_token(self) -> None:
+    async def test_tokens_never_appear_in_logs_responses_or_command_output(self) -> None:
         cluster = self.new_cluster(token=TOKEN)
         cluster.prepare(1)
         self.node = cluster.nodes[1].directory
@@ -38,15 +38,15 @@ class SecretTests(ProcessesTestCase):
         client = cluster.client()
         await client.put(b"key", b"value")
 
-        said = [json.dumps(await cluster.status(1))]
+        outputs = [json.dumps(await cluster.status(1))]
         wrong: dict[str, Any] = {"headers": {"Authorization": f"Bearer {WRONG}"}}
         for method, path in (("GET", "/v1/status"), ("PUT", "/v1/kv/key"), ("GET", "/x")):
             code, headers, body = await cluster.request(1, method, path, **wrong)
             self.assertEqual(code, 401)
-            said += [repr(headers), repr(body)]
+            outputs += [repr(headers), repr(body)]
         code, _, body = await cluster.request(1, "GET", "/v1/kv?nonsense=1")
         self.assertEqual(code, 400)
-        said.append(repr(body))
+        outputs.append(repr(body))
 
         backup = [sys.executable, "-m", "zlayer_consensus.cli", "backup", "--endpoints", cluster.nodes[1].url]
         for name, variables, expected in (
@@ -57,15 +57,15 @@ class SecretTests(ProcessesTestCase):
         ):
             code, output = self.run_command([*backup, name], **variables)
             self.assertEqual(code, expected, output)
-            said.append(output)
+            outputs.append(output)
         check = [*TWISTD, "zconsensus", "--config", "node.toml", "--check"]
         code, output = self.run_command(check)
         self.assertEqual(code, 0, output)
-        said.append(output)
+        outputs.append(output)
         Path(self.node, "token").write_text(f"{TOKEN} {TOKEN}é", encoding="utf-8")
         code, output = self.run_command(check)
         self.assertEqual(code, 2, output)
-        said.append(output)
+        outputs.append(output)
 
         while (await cluster.request(1, "GET", "/v1/status"))[0] != 401:  # until the node has read the damaged file
             await cluster.sleep(0.1)
@@ -73,6 +73,6 @@ class SecretTests(ProcessesTestCase):
         cluster.stop()
         log = Path(cluster.nodes[1].log_path).read_text(encoding="utf-8")
         self.assertIn("#debug]", log)
-        for text in (*said, log):
+        for text in (*outputs, log):
             self.assertNotIn(TOKEN, text)
             self.assertNotIn(WRONG, text)

@@ -17,8 +17,8 @@ from zlayer_consensus.tls import CertificateAuthority
 
 
 class TlsTests(ProcessesTestCase):
-    async def test_member_cannot_speak_for_another(self) -> None:
-        """A-02: the cluster works, and whoever has the key of node 2 can campaign as node 2 only."""
+    async def test_member_cannot_impersonate_another_member(self) -> None:
+        """An attacker with the key of node 2 cannot request votes as node 3 (A-02)."""
         from twisted.internet import reactor
 
         cluster = self.new_cluster()
@@ -41,11 +41,11 @@ class TlsTests(ProcessesTestCase):
         await self.assertFailure(plain.call(address, envelope, vote, PATIENCE), PeerUnreachable)
         self.assertLess((await cluster.status(1))["term"], vote.term)
         await client.put(b"key", b"another value")
-        self.look_for_secrets(cluster, json.dumps(status))
+        self.assert_no_key_is_shown(cluster, json.dumps(status))
 
     @pytest.mark.slow
-    async def test_revoked_member(self) -> None:
-        """Its certificate works under an unknown id until the node reads the list, which also ends its open stream."""
+    async def test_revoked_certificate_is_refused_and_its_open_stream_is_closed(self) -> None:
+        """Until the node reads the revocation list, the certificate works under an unknown node id."""
         from twisted.internet import reactor
 
         cluster = self.new_cluster()
@@ -73,8 +73,8 @@ class TlsTests(ProcessesTestCase):
         self.addCleanup(successor.stop)
         await successor.call(address, envelope, StatusRequest(0), PATIENCE)
 
-    def look_for_secrets(self, cluster: LocalCluster, status: str) -> None:
-        """A-36: no key is in the status or in a log."""
+    def assert_no_key_is_shown(self, cluster: LocalCluster, status: str) -> None:
+        """Check that no private key appears in the status or in a log (A-36)."""
         shown = status + "".join(Path(node.log_path).read_text("utf-8") for node in cluster.nodes.values())
         self.assertIn("node-1", shown)
         for key in Path(cluster.certificates).rglob("key.pem"):

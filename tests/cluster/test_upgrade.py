@@ -13,12 +13,12 @@ from twisted.internet.error import ConnectError
 from tests.kits.local_cluster import LocalCluster
 from tests.kits.processes import PATIENCE, ProcessesTestCase
 
-_AGAIN = (421, 429, 503)
-"""Statuses that say that nothing has happened. Every client may react to them with another attempt."""
+_RETRYABLE = (421, 429, 503)
+"""Statuses that guarantee that the request had no effect, so that any client may retry."""
 
 
 class Writer:
-    """A client without a session. It tries again, at the next node, if its last attempt has certainly done nothing."""
+    """A client without a session, which retries at the next node if its last attempt certainly had no effect."""
 
     def __init__(self, cluster: LocalCluster, number: int) -> None:
         self.path = f"/v1/kv/{number}"
@@ -29,7 +29,7 @@ class Writer:
         self._node_id = number % 3 + 1
 
     async def run(self) -> None:
-        """Write until told to stop."""
+        """Write until ``stopping`` is set."""
         while not self.stopping:
             try:
                 code, _, body = await self._cluster.request(self._node_id, "PUT", self.path, body=b"value")
@@ -43,7 +43,7 @@ class Writer:
                 if code == 200:
                     self.written += 1
                     continue
-                if code not in _AGAIN:
+                if code not in _RETRYABLE:
                     self.failures[f"{code} {body.decode()}"] += 1
             self._node_id = self._node_id % 3 + 1
             await self._cluster.sleep(0.02)
@@ -51,15 +51,15 @@ class Writer:
 
 @pytest.mark.slow
 class UpgradeTests(ProcessesTestCase):
-    async def test_rolling_upgrade_under_load(self) -> None:
-        """Clients write at all nodes. Each write succeeds, and happens once; later, a member loses its disk."""
+    async def test_every_write_succeeds_exactly_once_during_rolling_restart(self) -> None:
+        """Clients write to all nodes. Afterwards a member loses its disk and is replaced automatically."""
         cluster = self.new_cluster({"replace_lost": True})
         cluster.start(3)
         await cluster.wait_ready(timeout=PATIENCE)
         writers = [Writer(cluster, number) for number in range(12)]
         running = [Deferred.fromCoroutine(writer.run()) for writer in writers]
         for node_id in cluster.nodes:
-            await self.end(cluster, node_id)
+            await self.stop_node(cluster, node_id)
             cluster.restart(node_id)
             await cluster.wait_ready(timeout=PATIENCE)
         for writer in writers:
@@ -72,15 +72,15 @@ class UpgradeTests(ProcessesTestCase):
             code, headers, _ = await cluster.request(3, "GET", writer.path)
             self.assertEqual((code, headers["x-zlayer-version"]), (200, str(writer.written)))
 
-    async def end(self, cluster: LocalCluster, node_id: int) -> None:
-        """Stop a node in order."""
+    async def stop_node(self, cluster: LocalCluster, node_id: int) -> None:
+        """Stop a node gracefully."""
         cluster.kill(node_id, signal.SIGTERM)
         while cluster.nodes[node_id].running:
             await cluster.sleep(0.02)
 
     async def replace(self, cluster: LocalCluster) -> None:
         """Let node 3 lose its disk. It comes back under a new id, with the same configuration."""
-        await self.end(cluster, 3)
+        await self.stop_node(cluster, 3)
         shutil.rmtree(f"{cluster.nodes[3].directory}/data")
         cluster.restart(3)
         await cluster.wait_ready([3], timeout=PATIENCE)
@@ -88,6 +88,6 @@ class UpgradeTests(ProcessesTestCase):
             status = await cluster.status(3)
             self.assertEqual((status["id"], status["name"]), (1003, "node-3"))
             self.assertEqual([each["id"] for each in status["members"]], [1, 2, 1003])
-            await self.end(cluster, 3)
+            await self.stop_node(cluster, 3)
             cluster.restart(3)
             await cluster.wait_ready(timeout=PATIENCE)

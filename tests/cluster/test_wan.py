@@ -1,4 +1,4 @@
-"""Real nodes that are far apart, and the links between them."""
+"""Real nodes on an emulated wide-area network, and the router that emulates it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def packet(target: int = 2, protocol: int = socket.IPPROTO_TCP) -> bytes:
 
 
 class RouterTests(SynchronousTestCase):
-    def test_delay_rate_and_queue(self) -> None:
+    def test_router_applies_delay_rate_and_queue_limit(self) -> None:
         """A packet takes a second to send, and each path has its own queue."""
         router = Router()
         router.link = Link(round_trip=10, rate=8000, queue=2)
@@ -32,7 +32,7 @@ class RouterTests(SynchronousTestCase):
         self.assertEqual([len(router.arrived(now)) for now in range(5, 10)], [0, 2, 1, 1, 0])
         self.assertEqual(router.counters["overflowed"], 2)
 
-    def test_loss_and_firewall(self) -> None:
+    def test_router_drops_share_of_packets_and_blocks_udp(self) -> None:
         router = Router()
         router.link = Link(loss=0.1, block_udp=True)
         for now in range(2000):
@@ -59,13 +59,13 @@ class WanTests(ProcessesTestCase):
         with self.wan.on(host):
             return subprocess.check_output(["ss", "-HOtin", "state", "established", condition], text=True).splitlines()
 
-    async def test_cluster_on_lossy_links(self) -> None:
+    async def test_cluster_replicates_over_lossy_links_using_bbr(self) -> None:
         cluster = await self.start(Link(loss=0.03))
         await cluster.client().put(b"key", bytes(200_000))
         self.assertGreater(self.wan.counters()["tcp_bytes"], 200_000)
         self.assertGreater(self.wan.counters()["lost"], 0)
 
-        # A follower has nothing to say to the other one, but three streams to it beside the greeting's connection.
+        # Followers exchange no entries, but keep three streams open besides the connection for the greeting.
         one, other = {1, 2, 3} - {await cluster.leader()}
         peer = cluster.nodes[other].peer_address
         ends: list[str] = []
@@ -76,7 +76,7 @@ class WanTests(ProcessesTestCase):
             await cluster.sleep(0.2)
         self.fail(f"there are not four connections with BBR at both ends: {ends}")
 
-    async def test_system_that_refuses_bbr(self) -> None:
+    async def test_node_warns_once_and_works_if_system_refuses_bbr(self) -> None:
         cluster = await self.start(Link(round_trip=0.002), "lock cubic")
         await cluster.client().put(b"key", b"value")
         log = Path(cluster.nodes[1].log_path).read_text("utf-8")

@@ -1,4 +1,4 @@
-"""The store's commands against a naive model, and at their limits."""
+"""Tests for the store's commands: agreement with a simple model, and limits."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from zlayer_consensus.storage import ApplyContext
 
 
 class ModelTests(SynchronousTestCase):
-    def test_random_commands(self) -> None:
-        """Two replicas give the model's results, also after a snapshot that was written while the state changed."""
+    def test_random_commands_give_the_same_results_as_the_model(self) -> None:
+        """Two replicas are compared, also after restoring a snapshot that was written while the state changed."""
         outcomes: Counter[str] = Counter()
         for seed in range(6):
-            self.play(seed, outcomes)
+            self.run_seed(seed, outcomes)
         for expected in ("TxnResult", "CompactResult", "LeaseResult", "compacted", "key_not_found", "lease_not_found"):
             self.assertGreater(outcomes[expected], 10, expected)
 
-    def play(self, seed: int, outcomes: Counter[str]) -> None:
+    def run_seed(self, seed: int, outcomes: Counter[str]) -> None:
         model = Model()
         draw = Requests(seed, model)
         replicas = [Replica(history_changes=(3, 40)[seed % 2]) for _ in range(2)]
@@ -68,13 +68,13 @@ class ValidationTests(SynchronousTestCase):
     def refusal(self, command: kv.Command) -> str:
         return str(self.assertRaises(DomainError, kv.validate, command).reason)
 
-    def test_size_of_transactions(self) -> None:
+    def test_transaction_that_is_too_wide_or_too_deep_is_refused(self) -> None:
         wide = Txn((), (Txn((), (Range(b"k"),) * 127),) * 4)
         kv.validate(wide)
         self.assertEqual(self.refusal(Txn((), (*wide.success, Range(b"k")))), "too_many_operations")
         self.assertEqual(self.refusal(nested(Put(b"k"), kv.MAX_TXN_DEPTH + 1)), "too_many_operations")
 
-    def test_keys_that_may_change_twice(self) -> None:
+    def test_transaction_that_could_change_a_key_twice_is_refused(self) -> None:
         put, delete = Put(b"b"), Delete(b"a", b"c")
         for other in (put, delete):
             kv.validate(nested(Txn((), (put,), (other,)), 2))
@@ -88,13 +88,13 @@ class LimitTests(SynchronousTestCase):
         self.replica = Replica(history_changes=100)
         self.apply = self.replica.apply
 
-    def test_deepest_transaction(self) -> None:
+    def test_transaction_of_maximum_depth_is_executed(self) -> None:
         result = self.apply(nested(Put(b"k", prev_kv=True), kv.MAX_TXN_DEPTH))
         for _ in range(kv.MAX_TXN_DEPTH):
             [result] = result.results
         self.assertEqual(result, kv.PutResult(2, 2, 1))
 
-    def test_one_budget_of_keys(self) -> None:
+    def test_compares_reads_and_deletes_share_one_key_limit(self) -> None:
         for first in range(0, 2100, 100):
             self.apply(Txn((), tuple(Put(b"%04d" % number) for number in range(first, first + 100))))
         compare = Compare(b"0000", Target.VERSION, Comparison.EQUAL, 1, b"0700")
@@ -103,7 +103,7 @@ class LimitTests(SynchronousTestCase):
         self.assertEqual(self.apply(Txn((compare,), (count, Delete(b"1400", b"1980")))).results[1].deleted, 580)
         self.assertEqual(len(self.replica.machine.store.history), 580, "the newest revision exceeds the window")
 
-    def test_empty_ranges_count_towards_the_budget_of_keys(self) -> None:
+    def test_empty_ranges_count_towards_the_key_limit(self) -> None:
         """Finding the start of a range is work, even if the range has no keys."""
         for operation in (Delete(b"a", b"b"), Range(b"a", b"b")):
             hundred = Txn((), (operation,) * 100)
@@ -112,7 +112,7 @@ class LimitTests(SynchronousTestCase):
         compares = Txn((Compare(b"a", Target.VERSION, Comparison.EQUAL, 0, b"b"),) * 101)
         self.assertEqual(self.apply(Txn((), (compares, compares))), "too_many_keys")
 
-    def test_keys_of_a_lease_count_towards_the_budget_of_bytes(self) -> None:
+    def test_keys_of_a_lease_count_towards_the_result_size_limit(self) -> None:
         self.apply(kv.Grant(60, 1))
         for number in range(256):
             self.apply(Put(b"%4096d" % number, lease=1))
@@ -126,7 +126,7 @@ class LimitTests(SynchronousTestCase):
         result = self.replica.machine.apply(kv.encode(Range(b"a", b"c", limit=1)), ApplyContext(9, 0, 0))
         self.assertLess(len(kv.TYPES.encode_response(result)), 100)
 
-    def test_one_budget_of_bytes(self) -> None:
+    def test_previous_values_count_towards_the_result_size_limit(self) -> None:
         self.apply(Txn((), (Put(b"large", bytes(3 << 19)), Put(b"small"))))
         self.assertEqual(len(self.apply(Put(b"large", prev_kv=True, ignore_value=True)).prev_kv.value), 3 << 19)
         self.assertEqual(self.apply(Delete(b"", TO_THE_END, prev_kv=True)), "result_too_large")

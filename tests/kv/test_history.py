@@ -1,4 +1,4 @@
-"""The size of the history: it is replicated, and large amounts are dropped in steps."""
+"""Tests for the size limits of the history, which are replicated, and for dropping many events in steps."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class SizeTests(SynchronousTestCase):
             lengths.append(self.length())
         self.assertEqual(lengths, [7900, 3800, 1001, 1002])
 
-    def test_expiry_of_many_leases_takes_one_step(self) -> None:
+    def test_expiry_of_many_leases_trims_the_history_only_once(self) -> None:
         for lease in (1, 2, 3):
             self.apply(Grant(2, lease))
             self.apply(Put(b"leased %d" % lease, lease=lease))
@@ -76,7 +76,7 @@ class SizeTests(SynchronousTestCase):
         self.apply(Delete(b"1"))
         self.assertEqual((self.replica.machine.compacted_revision, self.length()), (22, 1001))
 
-    def test_replica_that_loads_a_snapshot_between_steps_does_not_differ(self) -> None:
+    def test_replica_restored_from_snapshot_during_trimming_stays_identical(self) -> None:
         self.patch(_history, "_COMPACTED_EVENTS", 1)
         self.patch(_history, "_TRIMMED_EVENTS", 1)
         model, replicas = Model(), (Replica(history_changes=30), Replica(history_changes=30))

@@ -1,4 +1,4 @@
-"""Leases: their limits in the state machine, and their life in a cluster. ``test_commands`` has the model."""
+"""Tests for leases in the state machine and in a cluster. ``test_commands`` compares them with a model."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class MachineTests(SynchronousTestCase):
         for first in range(0, count, 100):
             self.assertTrue(self.apply(Txn((), tuple(puts[first : first + 100]))).succeeded)
 
-    def test_never_early(self) -> None:
+    def test_lease_does_not_expire_before_its_ttl(self) -> None:
         """Cluster time is rounded, so a lease lasts a millisecond longer."""
         self.apply(Grant(5, 1))
         self.replica.now_ms = 5000
@@ -32,7 +32,7 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual((self.replica.timer(), self.apply(TimeToLive(1)).ttl), ([1], -1))
         self.assertIsNone(self.replica.machine.next_timer())
 
-    def test_extreme_ids_and_times(self) -> None:
+    def test_largest_lease_id_and_ttl_work_and_out_of_range_values_are_refused(self) -> None:
         for grant in (Grant(5, -1), Grant(5, -(1 << 63)), Grant(5, 1 << 63), Grant(kv.MAX_TTL + 1)):
             self.assertRaises(DomainError, kv.encode, grant)
         greatest = (1 << 63) - 1
@@ -42,18 +42,18 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual(self.apply(TimeToLive(greatest)).ttl, kv.MAX_TTL)
         self.assertEqual((self.apply(Revoke(greatest)).deleted, self.apply(Revoke(-1))), (1, "lease_not_found"))
 
-    def test_chosen_ids_do_not_repeat(self) -> None:
+    def test_generated_lease_ids_are_unique(self) -> None:
         first = self.apply(Grant(5)).lease
         self.apply(Revoke(first))
         taken = self.apply(Grant(5, first + 3)).lease  # the id that the next entry would get
         self.assertNotIn(self.apply(Grant(5)).lease, (0, first, taken))
 
-    def test_number_of_leases(self) -> None:
+    def test_grant_beyond_the_maximum_number_of_leases_is_refused(self) -> None:
         self.patch(_machine, "MAX_LEASES", 1)
         self.apply(Grant(5, 1))
         self.assertEqual((self.apply(Grant(5)), self.apply(KeepAlive(1)).ttl), ("too_many_leases", 5))
 
-    def test_number_of_keys(self) -> None:
+    def test_put_beyond_the_maximum_number_of_keys_per_lease_is_refused(self) -> None:
         self.apply(Grant(5, 1))
         self.attach(1, kv.MAX_LEASE_KEYS - 1)
         last, beyond = Put(b"last", lease=1), Put(b"beyond", lease=1)
@@ -76,14 +76,14 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual(self.apply(TimeToLive(1, keys=True)).keys, (b"new",))
         self.assertEqual([self.apply(Revoke(lease)).deleted for lease in (1, 2)], [1, 1])
 
-    def test_one_entry_ends_a_bounded_number_of_leases_and_keys(self) -> None:
+    def test_one_timer_entry_expires_a_bounded_number_of_leases_and_keys(self) -> None:
         for lease in range(1, 401):
             self.apply(Grant(2, lease))
         for lease in (1, 2):
             self.attach(lease, kv.MAX_VISITED_KEYS // 2 + 1)
         self.replica.now_ms = 9000
         self.assertEqual([self.replica.timer(), self.replica.timer()], [[1], list(range(2, 258))])
-        # A lease that is due, but has not ended, can still be renewed. Its holder is not told of time that it lacks.
+        # A lease that is overdue but not yet removed reports a TTL of 0, and can still be renewed.
         self.assertEqual([self.apply(each).ttl for each in (KeepAlive(2), TimeToLive(400), KeepAlive(400))], [-1, 0, 2])
         self.assertEqual([self.replica.timer(), self.replica.timer()], [list(range(258, 400)), []])
 
@@ -101,24 +101,24 @@ class MachineTests(SynchronousTestCase):
 
 
 class ClusterTests(ServiceTestCase):
-    def hold(self, ttl: int, lease: int = 1) -> float:
+    def grant_with_key(self, ttl: int, lease: int = 1) -> float:
         """Grant a lease with one key; return the time before that."""
         now = self.cluster.clock.seconds()
         self.execute(Grant(ttl, lease))
         self.execute(Put(b"%d" % lease, b"value", lease))
         return now
 
-    def test_idle_cluster_ends_a_lease(self) -> None:
+    def test_lease_expires_on_time_in_an_idle_cluster(self) -> None:
         self.start(3)
-        began = self.hold(3)
+        started = self.grant_with_key(3)
         self.cluster.wait_until(lambda: not self.cluster.node().machine.leases)
-        self.assertTrue(3 <= self.cluster.clock.seconds() - began < 3.2)
+        self.assertTrue(3 <= self.cluster.clock.seconds() - started < 3.2)
         self.assertEqual([self.keys(at) for at in (1, 2, 3)], [[], [], []])
         self.assertEqual(self.execute(KeepAlive(1), at=self.follower()).ttl, -1)
 
-    def test_deposed_leader_ends_no_lease(self) -> None:
+    def test_deposed_leader_does_not_expire_a_lease(self) -> None:
         self.start(3)
-        self.hold(4)
+        self.grant_with_key(4)
         old = self.cluster.leader()
         self.cluster.partition([old])
         for _ in range(6):
@@ -133,7 +133,7 @@ class ClusterTests(ServiceTestCase):
 
     def test_frequent_restarts_do_not_keep_a_lease_alive(self) -> None:
         self.start(3)
-        self.hold(6)
+        self.grant_with_key(6)
         self.cluster.wait(self.cluster.node().trigger("snapshot"))
         alive = []
         for _ in range(5):
@@ -145,7 +145,7 @@ class ClusterTests(ServiceTestCase):
             self.cluster.leader()
         self.assertEqual((alive[:3], self.keys()), ([1, 1, 1], []))
 
-    def test_at_the_quota(self) -> None:
+    def test_leases_can_be_renewed_revoked_and_expired_at_the_quota(self) -> None:
         make_node = Application.make_node
 
         def with_quota(application: Any, **arguments: Any) -> Any:
@@ -158,7 +158,7 @@ class ClusterTests(ServiceTestCase):
         quota = 1 << 20
         self.start()
         for lease in (1, 2):
-            self.hold(2, lease)
+            self.grant_with_key(2, lease)
         self.execute(Put(b"stays"))
         quota = 1
         for command in (Grant(5), Put(b"k", lease=1), Txn((), (), (Txn((), (Put(b"k"),)),))):
@@ -168,10 +168,10 @@ class ClusterTests(ServiceTestCase):
         self.cluster.advance(3)
         self.assertEqual(self.keys(), [b"stays"])
 
-    def test_with_full_disks(self) -> None:
-        """Cluster time stands still, so a lease that cannot be renewed does not end. It can be revoked."""
+    def test_lease_does_not_expire_while_disks_are_full_but_can_be_revoked(self) -> None:
+        """The holder cannot renew the lease, so cluster time stands still."""
         self.start()
-        self.hold(2)
+        self.grant_with_key(2)
         node = parts(self.cluster.node())
         self.patch(node.space, "_is_short", lambda *_: True)
         node.driver.disk_full(True)

@@ -1,4 +1,4 @@
-"""The key-value application: commands, transactions, what is refused, and what the node asks of a state machine."""
+"""Tests for ``KeyValueMachine``: commands, transactions, invalid input, and snapshots."""
 
 import random
 from collections.abc import AsyncIterator, Iterator
@@ -49,8 +49,8 @@ from zlayer_consensus.testing import StateMachineContract, restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
 
 
-def restored_into(machine: Any, pieces: list[bytes]) -> Any:
-    outcome(restore_snapshot(machine, pieces))
+def restored_into(machine: Any, chunks: list[bytes]) -> Any:
+    outcome(restore_snapshot(machine, chunks))
     return machine
 
 
@@ -61,8 +61,8 @@ class MachineTestCase(SynchronousTestCase):
         self.machine: Any = KeyValueMachine()
         self.index = 0
 
-    def restored(self, pieces: list[bytes]) -> Any:
-        return restored_into(KeyValueMachine(), pieces)
+    def restored(self, chunks: list[bytes]) -> Any:
+        return restored_into(KeyValueMachine(), chunks)
 
     def snapshot_size(self) -> int:
         return sum(map(len, self.machine.snapshot()))
@@ -71,13 +71,13 @@ class MachineTestCase(SynchronousTestCase):
         self.index += 1
         data = command if isinstance(command, bytes) else encode(command)
         result = self.machine.apply(data, ApplyContext(self.index, 0, 0))
-        # As it is, and as it comes back from the leader over the wire.
+        # The result must survive the encoding that is used when the leader sends it to a follower.
         over_the_wire = TYPES.decode_response(TYPES.encode_response(result))
         self.assertEqual(over_the_wire, result)
         return decode_result(over_the_wire)
 
-    def refused(self, command: Command | bytes) -> str:
-        """Nothing has changed when a command is refused, but the index that was applied."""
+    def refusal(self, command: Command | bytes) -> str:
+        """Return the reason why a command is refused, and check that only the applied index has changed."""
         before = (self.machine.digest(), self.machine.revision, len(self.machine._store.history))
         error = self.assertRaises(DomainError, self.apply, command)
         self.assertEqual((self.machine.digest(), self.machine.revision, len(self.machine._store.history)), before)
@@ -90,8 +90,8 @@ class MachineTestCase(SynchronousTestCase):
 
 
 class CommandTests(MachineTestCase):
-    def test_put(self) -> None:
-        """A put makes a revision; the key keeps the one that created it, and counts."""
+    def test_put_creates_a_revision_and_increments_the_version(self) -> None:
+        """A key keeps its create revision until it is deleted."""
         self.assertEqual(self.apply(Put(b"a", b"1")), PutResult(2, 2, 1))
         self.assertEqual(self.apply(Put(b"b", b"1")), PutResult(3, 3, 1))
         self.assertEqual(self.apply(Put(b"a", b"2")), PutResult(4, 2, 2))
@@ -99,14 +99,13 @@ class CommandTests(MachineTestCase):
         self.apply(Delete(b"a"))
         self.assertEqual(self.apply(Put(b"a", b"3")), PutResult(6, 6, 1))
 
-    def test_delete(self) -> None:
-        """A deletion that finds nothing makes no revision."""
+    def test_delete_creates_a_revision_only_if_the_key_exists(self) -> None:
         self.apply(Put(b"a", b"1"))
         self.assertEqual(self.apply(Delete(b"b")), DeleteResult(2, 0))
         self.assertEqual(self.apply(Delete(b"a")), DeleteResult(3, 1))
         self.assertEqual(self.machine.revision, 3)
 
-    def test_delete_range(self) -> None:
+    def test_range_delete_removes_only_keys_in_the_range(self) -> None:
         for key in (b"a", b"b", b"b/1", b"b/2", b"c", b"\xff"):
             self.apply(Put(key, b""))
         self.assertEqual(self.apply(Delete(b"b/", prefix_end(b"b/"))), DeleteResult(8, 2))
@@ -115,7 +114,7 @@ class CommandTests(MachineTestCase):
         self.assertEqual(self.apply(Delete(b"", TO_THE_END)), DeleteResult(10, 2))
         self.assertEqual(self.machine.range().kvs, ())
 
-    def test_range(self) -> None:
+    def test_range_returns_keys_in_order_up_to_the_limit(self) -> None:
         for key in (b"a", b"b", b"c"):
             self.apply(Put(key, b"v" + key))
         kvs = tuple(KeyValue(key, b"v" + key, n, n, 1) for n, key in enumerate((b"a", b"b", b"c"), 2))
@@ -125,13 +124,12 @@ class CommandTests(MachineTestCase):
         self.assertEqual(self.apply(Range(b"", TO_THE_END, 2)), RangeResult(4, kvs[:2], True, 3))
         self.assertEqual(self.machine.range(b"b", limit=1), Page(4, kvs[1:2], b"c"))
 
-    def test_index_and_revision(self) -> None:
+    def test_apply_advances_index_and_revision_independently(self) -> None:
         self.assertEqual((self.machine.index, self.machine.revision, len(self.machine)), (0, 1, 0))
         self.machine.apply(encode(Put(b"a", b"")), ApplyContext(17, 0, 0))
         self.assertEqual((self.machine.index, self.machine.revision, len(self.machine)), (17, 2, 1))
 
-    def test_compact(self) -> None:
-        """It takes no revision, and makes the snapshot smaller by what was superseded and deleted."""
+    def test_compaction_shrinks_the_snapshot_without_creating_a_revision(self) -> None:
         for number in range(50):
             self.apply(Put(b"key", bytes([number]) * 1000))
         self.apply(Delete(b"key"))
@@ -139,13 +137,13 @@ class CommandTests(MachineTestCase):
         self.assertEqual(self.apply(Compact(52)), CompactResult(52, 52))
         self.assertEqual((self.machine.revision, self.machine.compacted_revision), (52, 52))
         self.assertLess(self.snapshot_size(), before - 49_000)
-        self.assertEqual("compacted", self.refused(Compact(51)))
-        self.assertEqual("future_revision", self.refused(Compact(53)))
-        pieces = self.machine.snapshot()
-        self.assertEqual(52, self.restored(list(pieces)).compacted_revision)
+        self.assertEqual("compacted", self.refusal(Compact(51)))
+        self.assertEqual("future_revision", self.refusal(Compact(53)))
+        chunks = self.machine.snapshot()
+        self.assertEqual(52, self.restored(list(chunks)).compacted_revision)
 
-    def test_what_frees_space(self) -> None:
-        """S-10: deletions and compactions, alone or in a transaction that reads as well, but puts nothing."""
+    def test_only_deletions_and_compactions_count_as_freeing_space(self) -> None:
+        """A transaction counts if it deletes and contains no put. Such commands are allowed on a full disk (S-10)."""
         for command, frees in (
             (Put(b"k", b""), False),
             (Delete(b"k"), True),
@@ -158,7 +156,7 @@ class CommandTests(MachineTestCase):
         ):
             self.assertEqual(frees, frees_space(command), command)
 
-    def test_prefix_end(self) -> None:
+    def test_prefix_end_is_the_first_key_after_the_prefix(self) -> None:
         for prefix, end in (
             (b"a", b"b"),
             (b"a\xff", b"b"),
@@ -175,7 +173,7 @@ class TxnTests(MachineTestCase):
         assert isinstance(result, TxnResult)
         return result.succeeded
 
-    def test_one_revision_for_all(self) -> None:
+    def test_all_changes_of_a_transaction_share_one_revision(self) -> None:
         self.apply(Put(b"old", b""))
         result = self.apply(Txn((), (Put(b"a", b"1"), Put(b"b", b"2"), Delete(b"old")), (Put(b"never", b""),)))
         self.assertEqual(result, TxnResult(3, True, (PutResult(3, 3, 1), PutResult(3, 3, 1), DeleteResult(3, 1))))
@@ -183,7 +181,7 @@ class TxnTests(MachineTestCase):
         events = [(event[0], event[1]) for event in self.machine._store.history.all() if event[0] >= 3]
         self.assertEqual(events, [(3, b"a"), (3, b"b"), (3, b"old")])
 
-    def test_operations_see_earlier_ones(self) -> None:
+    def test_operations_see_changes_of_earlier_operations(self) -> None:
         self.apply(Put(b"a", b"1"))
         get = Range(b"", TO_THE_END)
         result = self.apply(Txn((), (get, Put(b"b", b"2"), get, Delete(b"a"), get)))
@@ -191,13 +189,13 @@ class TxnTests(MachineTestCase):
         seen = [[kv.key for kv in each.kvs] for each in result.results if isinstance(each, RangeResult)]
         self.assertEqual(seen, [[b"a"], [b"a", b"b"], [b"b"]])
 
-    def test_failure_branch(self) -> None:
+    def test_failure_branch_runs_if_a_comparison_is_false(self) -> None:
         condition = Compare(b"a", Target.VERSION, Comparison.GREATER, 0)
         result = self.apply(Txn((condition,), (Put(b"x", b""),), (Put(b"a", b""),)))
         self.assertEqual(result, TxnResult(2, False, (PutResult(2, 2, 1),)))
         self.assertIsNone(self.value(b"x"))
 
-    def test_all_comparisons_count(self) -> None:
+    def test_transaction_succeeds_only_if_all_comparisons_are_true(self) -> None:
         self.apply(Put(b"a", b"1"))
         true = Compare(b"a", Target.VERSION, Comparison.EQUAL, 1)
         false = Compare(b"a", Target.VERSION, Comparison.EQUAL, 2)
@@ -207,8 +205,8 @@ class TxnTests(MachineTestCase):
             self.assertEqual(result.succeeded, holds)
         self.assertEqual(self.machine.revision, 2)
 
-    def test_missing_key(self) -> None:
-        """It has version and revisions 0, and no comparison of its value holds (as in etcd)."""
+    def test_missing_key_compares_as_version_zero_and_matches_no_value(self) -> None:
+        """Its revisions are also 0, as in etcd."""
         for target in (Target.VERSION, Target.CREATE_REVISION, Target.MOD_REVISION):
             self.assertTrue(self.compare(b"a", target, Comparison.EQUAL, 0))
             self.assertTrue(self.compare(b"a", target, Comparison.LESS, 1))
@@ -219,71 +217,69 @@ class TxnTests(MachineTestCase):
     def test_values_are_compared_as_bytes(self) -> None:
         self.apply(Put(b"a", b"m"))
         for operand, expected in ((b"", 3), (b"a", 3), (b"m", 0), (b"m\0", 2), (b"\xff", 2)):
-            holding = {each for each in Comparison if self.compare(b"a", Target.VALUE, each, operand)}
+            true_comparisons = {each for each in Comparison if self.compare(b"a", Target.VALUE, each, operand)}
             wanted = {Comparison.EQUAL} if expected == 0 else {Comparison(expected), Comparison.NOT_EQUAL}
-            self.assertEqual(holding, wanted)
+            self.assertEqual(true_comparisons, wanted)
 
-    def test_refused_halfway(self) -> None:
-        """What fails in its last operation has done nothing, and the next command makes the next revision."""
+    def test_transaction_refused_in_its_last_operation_changes_nothing(self) -> None:
         for number in range(MAX_VISITED_KEYS + 1):
             self.apply(Put(b"many/%05d" % number, b""))
         self.apply(Put(b"a", b"1"))
         everything = Delete(b"many/", prefix_end(b"many/"))
-        self.assertEqual(self.refused(Txn((), (Put(b"b", b"2"), Delete(b"a"), everything))), "too_many_keys")
+        self.assertEqual(self.refusal(Txn((), (Put(b"b", b"2"), Delete(b"a"), everything))), "too_many_keys")
         self.assertEqual((self.value(b"a"), self.value(b"b")), (b"1", None))
         self.assertEqual(self.apply(Put(b"c", b"")), PutResult(self.machine.revision, self.machine.revision, 1))
 
-    def test_deletion_alone_may_delete_more_keys(self) -> None:
+    def test_single_delete_has_a_higher_key_limit(self) -> None:
         for number in range(MAX_DELETED_KEYS + 1):
             self.apply(Put(b"%05d" % number, b""))
-        self.assertEqual(self.refused(Delete(b"0", TO_THE_END)), "too_many_keys")
+        self.assertEqual(self.refusal(Delete(b"0", TO_THE_END)), "too_many_keys")
         most = Delete(b"00001", TO_THE_END)
-        self.assertEqual(self.refused(Txn((), (most, Range(b"0")))), "too_many_keys")
+        self.assertEqual(self.refusal(Txn((), (most, Range(b"0")))), "too_many_keys")
         self.apply(Txn((), (most,)))
         self.assertEqual(len(self.machine), 1)
 
-    def test_deletion_alone_may_not_delete_more_of_the_longest_keys(self) -> None:
+    def test_single_delete_of_longest_keys_has_the_normal_key_limit(self) -> None:
         for number in range(MAX_VISITED_KEYS + 1):
             self.apply(Put((b"%05d" % number).ljust(MAX_KEY_BYTES), b""))
-        self.assertEqual(self.refused(Delete(b"0", TO_THE_END)), "too_many_keys")
+        self.assertEqual(self.refusal(Delete(b"0", TO_THE_END)), "too_many_keys")
         self.apply(Delete(b"00001", TO_THE_END))
         self.assertEqual(len(self.machine), 1)
 
-    def test_refused_during_a_snapshot(self) -> None:
-        """What is rolled back does not show in a snapshot that is under way."""
+    def test_rolled_back_changes_do_not_appear_in_a_running_snapshot(self) -> None:
         self.apply(Put(b"other", b""))
         for number in range(MAX_VISITED_KEYS + 1):
             self.apply(Put(b"many/%05d" % number, b"x"))
         digest = self.machine.digest()
         snapshot = self.machine.snapshot()
-        pieces = [next(snapshot), next(snapshot)]
+        chunks = [next(snapshot), next(snapshot)]
         everything = Delete(b"many/", prefix_end(b"many/"))
         changes = (Delete(b"many/01999"), Put(b"other", b"changed"), Put(b"a", b""), Put(b"z", b""), everything)
-        self.assertEqual(self.refused(Txn((), changes)), "too_many_keys")
-        pieces += snapshot
-        self.assertEqual((self.restored(pieces).digest(), self.machine.digest()), (digest, digest))
+        self.assertEqual(self.refusal(Txn((), changes)), "too_many_keys")
+        chunks += snapshot
+        self.assertEqual((self.restored(chunks).digest(), self.machine.digest()), (digest, digest))
 
-    def test_result_too_large(self) -> None:
-        """A transaction reads out a bounded number of bytes; one value alone may be larger."""
+    def test_transaction_with_too_large_result_is_refused(self) -> None:
+        """A single value may exceed the limit, or it could never be read."""
         self.apply(Put(b"a", bytes(MAX_RESULT_BYTES + 5)))
         self.apply(Put(b"b", b"small"))
         self.apply(Txn((), (Range(b"a"),)))
-        self.assertEqual(self.refused(Txn((), (Put(b"c", b""), Range(b"a"), Range(b"b")))), "result_too_large")
+        self.assertEqual(self.refusal(Txn((), (Put(b"c", b""), Range(b"a"), Range(b"b")))), "result_too_large")
         self.assertIsNone(self.value(b"c"))
 
-    def test_result_of_many_keys(self) -> None:
-        """A transaction reads no more keys than a node can decode."""
+    def test_transaction_that_reads_too_many_keys_is_refused(self) -> None:
+        """Other nodes must be able to decode the result."""
         for number in range(MAX_RANGE_KEYS - 5):  # the second range itself counts as 10 keys
             self.apply(Put(b"%x" % number, b""))
         times = MAX_VISITED_KEYS // MAX_RANGE_KEYS
         everything = Range(b"0", TO_THE_END)
         self.apply(Txn((), (everything,) * times + (Range(b"0"),) * (MAX_TXN_OPERATIONS - times)))
-        self.assertEqual(self.refused(Txn((), (everything,) * (times + 1))), "too_many_keys")
+        self.assertEqual(self.refusal(Txn((), (everything,) * (times + 1))), "too_many_keys")
 
 
 class RefusedCommandTests(MachineTestCase):
-    def test_limits(self) -> None:
-        """Every replica gives the same stable reason; :func:`encode` gives it before anything is proposed."""
+    def test_invalid_command_is_refused_with_the_same_reason_by_encode_and_apply(self) -> None:
+        """:func:`encode` refuses it before it is proposed, but a faulty client may skip that check."""
         long = b"k" * (MAX_KEY_BYTES + 1)
         many = (Range(b"k"),) * (MAX_TXN_OPERATIONS + 1)
         compare = Compare(b"k", Target.VERSION, Comparison.EQUAL, 1)
@@ -307,7 +303,7 @@ class RefusedCommandTests(MachineTestCase):
             self.assertEqual(self.assertRaises(DomainError, encode, command).reason, reason)
             with patch("zlayer_consensus.kv._commands.validate"):  # as a faulty client might
                 unchecked = encode(command)
-            self.assertEqual(self.refused(unchecked), reason)
+            self.assertEqual(self.refusal(unchecked), reason)
         for limit in (-1, 1.5):
             self.assertEqual(
                 self.assertRaises(DomainError, encode, Range(b"k", b"", limit)).reason,  # type: ignore[arg-type]
@@ -319,8 +315,8 @@ class RefusedCommandTests(MachineTestCase):
         result = self.apply(Txn((), (Delete(b"k"), Delete(b"a", TO_THE_END))))
         self.assertEqual(result, TxnResult(3, True, (DeleteResult(3, 1), DeleteResult(3, 0))))
 
-    def test_bytes_that_are_no_command(self) -> None:
-        """Whatever is in the log, it is one definite error, and not the end of the node."""
+    def test_undecodable_command_is_refused_as_invalid(self) -> None:
+        """Arbitrary bytes in the log must not stop the node."""
         put, many = encode(Put(b"key", b"value")), encode(Range(b"k"))
         for data in (
             b"",
@@ -332,7 +328,7 @@ class RefusedCommandTests(MachineTestCase):
             encode(Compact(1))[:-1],
             encode(Compact(1)) + b"\0",
         ):
-            self.assertEqual(self.refused(data), "invalid_command", data)
+            self.assertEqual(self.refusal(data), "invalid_command", data)
         valid = encode(Txn((), (Put(b"key", b"value"),)))
         form = valid[:1]
         cases: tuple[Any, ...] = (
@@ -350,14 +346,14 @@ class RefusedCommandTests(MachineTestCase):
         )
         self.assertEqual(decode(form + _cbor.dumps({"Delete": {"key": b"k"}})), Delete(b"k"))
         for plain in cases:
-            self.assertEqual(self.refused(form + _cbor.dumps(plain)), "invalid_command", plain)
+            self.assertEqual(self.refusal(form + _cbor.dumps(plain)), "invalid_command", plain)
         values = form + b"\x9a\x00\x10\x00\x00" + b"\x80" * (1 << 20)
         for data in (valid[:-1], valid + b"\0", form, form + b"\xc1\1", values):
-            self.assertEqual(self.refused(data), "invalid_command", data[:20])
+            self.assertEqual(self.refusal(data), "invalid_command", data[:20])
 
 
 class CodecTests(SynchronousTestCase):
-    def test_commands_come_back(self) -> None:
+    def test_commands_survive_encoding_and_decoding(self) -> None:
         compare = tuple(
             Compare(b"k%d" % n, target, comparison, b"v" if target is Target.VALUE else n)
             for n, target in enumerate(Target)
@@ -388,22 +384,21 @@ class CodecTests(SynchronousTestCase):
         for command in (*wrong, Txn((), (wrong[0],))):
             self.assertRaises(TypeError, encode, command)
 
-    def test_small_commands_are_small(self) -> None:
+    def test_encoded_put_has_at_most_six_bytes_of_overhead(self) -> None:
         self.assertLessEqual(len(encode(Put(b"k" * 20, b"v" * 100))), 126)
 
-    def test_types_for_the_node(self) -> None:
-        """Requests pass the node as they are."""
+    def test_node_passes_encoded_commands_through_unchanged(self) -> None:
         data = encode(Put(b"k", b"v"))
         self.assertIs(TYPES.encode_request(data), data)
         self.assertEqual(TYPES.decode_request(data), data)
 
 
 class RestoreTests(MachineTestCase):
-    def test_interfaces(self) -> None:
+    def test_machine_provides_the_state_machine_interface(self) -> None:
         self.assertTrue(verifyObject(IStateMachine, self.machine))
 
     def test_old_state_is_released_in_steps(self) -> None:
-        """A replaced state goes bit by bit while commands are applied, because to free a large one takes long."""
+        """Freeing a large state at once would block the reactor, so each command frees a part."""
         for number in range(5000):
             self.apply(Put(b"%d" % number, b""))
         old = self.machine._store
@@ -415,8 +410,8 @@ class RestoreTests(MachineTestCase):
         self.assertEqual(list(old.items()), [])
         self.assertEqual(len(self.machine), 1000)
 
-    def test_memory_depends_on_the_keys_alone(self) -> None:
-        """Not on how they came about: overwritten, deleted, rolled back, or restored."""
+    def test_memory_estimate_depends_only_on_the_current_keys(self) -> None:
+        """Overwrites, deletions, rollbacks and restores leave no trace in it."""
         self.apply(Put(b"a", b"x" * 1000))
         one = self.machine.memory_bytes
         self.apply(Put(b"a", b"y"))
@@ -424,20 +419,20 @@ class RestoreTests(MachineTestCase):
         self.assertRaises(DomainError, self.apply, Txn(success=(Put(b"c", b""), Range(b"b"), Range(b"b"))))
         self.apply(Put(b"a", b"y" * 1000))
         self.apply(Delete(b"b"))
-        pieces = self.machine.snapshot()
-        self.assertEqual([self.machine.memory_bytes, self.restored(list(pieces)).memory_bytes], [one, one])
+        chunks = self.machine.snapshot()
+        self.assertEqual([self.machine.memory_bytes, self.restored(list(chunks)).memory_bytes], [one, one])
         self.apply(Delete(b"a"))
         self.assertEqual(self.machine.memory_bytes, 0)
 
-    def test_index_is_in_the_snapshot(self) -> None:
+    def test_snapshot_contains_the_applied_index(self) -> None:
         self.machine.apply(encode(Put(b"a", b"")), ApplyContext(41, 0, 0))
-        pieces = self.machine.snapshot()
-        copy = self.restored(list(pieces))
+        chunks = self.machine.snapshot()
+        copy = self.restored(list(chunks))
         self.assertEqual((copy.index, copy.revision, copy.digest()), (41, 2, self.machine.digest()))
 
 
 class ReplacedStateTests(SynchronousTestCase):
-    """States of some thousand keys that make room for others."""
+    """Tests for freeing a state of several thousand keys when a snapshot replaces it."""
 
     def filled(self, mark: bytes) -> KeyValueMachine:
         machine = KeyValueMachine()
@@ -446,12 +441,12 @@ class ReplacedStateTests(SynchronousTestCase):
             machine.apply(encode(Txn((), puts)), ApplyContext(index + 1, 0, 0))
         return machine
 
-    def steps(self, debris: Iterator[None]) -> int:
+    def steps(self, cleanup: Iterator[None]) -> int:
         """Return the number of steps in which old states are freed."""
-        return sum(1 for _ in debris)
+        return sum(1 for _ in cleanup)
 
-    def test_restored_twice_in_a_row(self) -> None:
-        """Nothing of either old state goes in one step: a million keys at once would stop the loop for 0.1 s."""
+    def test_second_restore_does_not_free_the_first_old_state_at_once(self) -> None:
+        """Freeing a million keys in one step would block the reactor for 0.1 s."""
         machine, nothing = self.filled(b"old"), list(KeyValueMachine().snapshot())
         expected = self.steps(self.filled(b"old")._store.free_in_steps())
         self.assertGreater(expected, 2 * len(nothing))
@@ -459,18 +454,17 @@ class ReplacedStateTests(SynchronousTestCase):
             restored_into(machine, nothing)
         self.assertGreaterEqual(self.steps(machine._cleanup_steps), expected - 2 * len(nothing))
 
-    def test_replaced(self) -> None:
-        """The old state goes while the new one comes: little of it is left at the end, of its history neither."""
-        machine, pieces = self.filled(b"old"), list(self.filled(b"new").snapshot())
+    def test_old_state_and_history_are_freed_while_the_snapshot_loads(self) -> None:
+        machine, chunks = self.filled(b"old"), list(self.filled(b"new").snapshot())
         history = machine._store.history
         self.assertEqual(len(history), 4000)
 
-        async def chunks() -> AsyncIterator[bytes]:
-            for piece in pieces:
+        async def stream() -> AsyncIterator[bytes]:
+            for chunk in chunks:
                 self.assertEqual(len(machine), 0)
-                yield piece
+                yield chunk
 
-        self.successResultOf(restore_snapshot(machine, chunks()))
+        self.successResultOf(restore_snapshot(machine, stream()))
         self.assertEqual(len(machine), 4000)
         self.assertEqual(machine.get(b"key 000000").value, b"new")  # type: ignore[union-attr]
         self.assertEqual(self.steps(machine._cleanup_steps), 0)

@@ -45,7 +45,7 @@ class NewClusterTests(SynchronousTestCase):
     def start(self, *ids: int) -> list[ConsensusNode]:
         return [self.cluster.make(node_id) for node_id in ids]
 
-    def test_restore(self) -> None:
+    def test_restored_cluster_skips_to_a_new_revision_and_old_watches_fail(self) -> None:
         leader = self.cluster.bootstrap(1, 2, 3)
         saved = self.put()
         backup = back_up(self.cluster, leader)
@@ -59,7 +59,7 @@ class NewClusterTests(SynchronousTestCase):
         [event] = self.cluster.result(self.watch(nodes[0], NOW_US + 1).read()).events
         self.assertEqual((event.kv.create_revision, event.kv.version), (saved, 2))
 
-    def test_survivors_restored_twice_with_a_clock_that_goes_back(self) -> None:
+    def test_revision_increases_across_restores_even_if_the_clock_goes_back(self) -> None:
         self.cluster.bootstrap(1, 2, 3, 4, 5)
         self.put()
         self.cluster.settle()
@@ -71,7 +71,7 @@ class NewClusterTests(SynchronousTestCase):
         [node] = self.start(2)
         self.assertEqual((self.put(), node.machine.compacted_revision), (NOW_US + 3, NOW_US + 2))
 
-    def test_a_clock_in_the_far_future(self) -> None:
+    def test_revision_stays_below_2_to_the_53_if_the_clock_is_far_in_the_future(self) -> None:
         restore(self.cluster, back_up(self.cluster, self.cluster.bootstrap(1)), 1, time_ms=(1 << 63) - 1)
         self.start(1)
         self.assertTrue(NOW_US < self.put() < (1 << 53) - 10**14)

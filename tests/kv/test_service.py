@@ -1,4 +1,4 @@
-"""``KeyValueService``: rights, owners of leases, sessions, and reads in slices."""
+"""Tests for ``KeyValueService``: permissions, lease owners, sessions, and reads in slices."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class RightsTests(ServiceTestCase):
     def setUp(self) -> None:
         self.start()
 
-    def test_keys(self) -> None:
+    def test_request_outside_the_clients_permissions_is_refused_before_it_is_proposed(self) -> None:
         forbidden: list[kv.Operation] = [
             Put(b"r/k"),
             Put(b"w/k", prev_kv=True),
@@ -70,11 +70,11 @@ class RightsTests(ServiceTestCase):
         self.assertEqual(self.execute(Compact(self.execute(Put(b"k")).revision), writer).compacted, 2)
         self.assertEqual(self.execute(kv.ResizeHistory(2000), writer), "forbidden")
 
-    def test_client_without_rights_appends_nothing(self) -> None:
+    def test_client_without_permissions_cannot_append_to_the_log(self) -> None:
         for command in (Txn(), kv.TimeToLive(1)):
             self.assertEqual(self.execute(command, kv.Client("monitor", {})), "forbidden", command)
 
-    def test_lease_belongs_to_its_client(self) -> None:
+    def test_lease_can_be_used_only_by_its_owner_or_an_administrator(self) -> None:
         lease = self.execute(Grant(60), ALICE).lease
         self.cluster.wait(self.cluster.node().trigger("snapshot"))
         self.cluster.restart(1)
@@ -83,17 +83,19 @@ class RightsTests(ServiceTestCase):
             self.assertEqual([self.execute(command, each) for each in (BOB, READER)], ["forbidden"] * 2, command)
         self.assertEqual(self.execute(Grant(60), READER), "forbidden")
         self.execute(Txn((), (attach, Put(b"a/k", lease=lease))), ALICE)
-        self.assertEqual(self.execute(TimeToLive(lease, keys=True), BOB).keys, (b"a/k",), "only keys that he may read")
+        self.assertEqual(
+            self.execute(TimeToLive(lease, keys=True), BOB).keys, (b"a/k",), "only the keys that the client may read"
+        )
         self.assertEqual([self.execute(KeepAlive(lease), each).ttl for each in (ALICE, ADMIN)], [60, 60])
         self.assertEqual(self.result(self.at().leases()), (2, [lease]))
         self.assertEqual(self.execute(Revoke(lease), ADMIN).deleted, 2)
 
-    def test_lease_without_an_owner(self) -> None:
+    def test_lease_without_an_owner_can_be_revoked_by_any_writer(self) -> None:
         lease = self.execute(Grant(60)).lease
         self.assertEqual(self.execute(Revoke(lease), READER), "forbidden")
         self.assertEqual(self.execute(Revoke(lease), BOB).deleted, 0)
 
-    def test_sessions(self) -> None:
+    def test_session_deduplicates_grants_but_not_keepalives(self) -> None:
         session = self.cluster.wait(self.cluster.node().register_session(owner="alice"))
         first, again = (self.execute(Grant(60), ALICE, session=session, sequence=1) for _ in range(2))
         self.assertEqual((again, self.cluster.node().machine.leases), (first, 1))
@@ -121,24 +123,24 @@ class ReadTests(ServiceTestCase):
         self.start()
         self.execute(Txn((), tuple(Put(key, key) for key in KEYS)))
 
-    def test_random_reads_under_writes(self) -> None:
-        """A read shows the model's keys at the revision at which it began, whatever is written between its slices."""
+    def test_sliced_read_is_consistent_despite_concurrent_writes(self) -> None:
+        """A read returns the model's keys as of the revision at which it started."""
         self.small_slices()
         self.start()
         model = Model()
         draw = Requests(1, model)
-        turns: list[Any] = []
-        self.patch(self.service._reader._budget, "later", lambda work, caller: turns.append(work))
+        queued: list[Any] = []
+        self.patch(self.service._reader._budget, "later", lambda work, caller: queued.append(work))
         sliced = 0
         for _ in range(400):
             request = draw.range()
             expected, parts = model.apply(request), list[kv.RangeResult]()
             reading = self.service.range(ANYBODY, request, stale=True, on_part=draw.choice((None, parts.append)))
-            sliced += bool(turns)
-            while turns:
+            sliced += bool(queued)
+            while queued:
                 if draw.flag(0.4):
                     self.write(model, draw)
-                turns.pop()()
+                queued.pop()()
             found = self.result(reading)
             if not isinstance(found, str):
                 last = found.result
@@ -154,7 +156,7 @@ class ReadTests(ServiceTestCase):
         if not isinstance(command, Compact):
             self.assertEqual(self.execute(command), model.apply(command))
 
-    def test_page_ends_by_size_only_with_a_limit_and_in_the_order_of_the_keys(self) -> None:
+    def test_page_is_cut_by_size_only_for_limited_reads_in_key_order(self) -> None:
         self.fill()
         self.patch(_reads, "_PAGE_BYTES", 150)
 
@@ -168,7 +170,7 @@ class ReadTests(ServiceTestCase):
         for whole in (read(), read(limit=100, descending=True), read(paged=False, limit=100)):
             self.assertEqual(whole, (KEYS, False, len(KEYS)))
 
-    def test_compaction_succeeds_where_the_history_has_moved_on_by_itself(self) -> None:
+    def test_compaction_succeeds_for_a_revision_that_was_dropped_automatically(self) -> None:
         self.start(history_changes=2)
         for _ in range(6):
             self.execute(Put(b"k"))
@@ -176,8 +178,8 @@ class ReadTests(ServiceTestCase):
         self.assertEqual(self.execute(Compact(7)).compacted, 7)
         self.assertEqual(self.execute(Compact(3)), "compacted")
 
-    def test_reader_sets_the_pace(self) -> None:
-        """If the revision is compacted meanwhile, the read fails instead of mixing revisions."""
+    def test_paused_read_fails_if_its_revision_is_compacted(self) -> None:
+        """The consumer controls the pace of a read, and must never get keys from different revisions."""
         self.fill()
         written: Deferred[None] = Deferred()
         reading = self.service.range(ANYBODY, EVERYTHING, on_part=lambda _: written)
@@ -186,7 +188,7 @@ class ReadTests(ServiceTestCase):
         written.callback(None)
         self.assertEqual(self.result(reading), "compacted")
 
-    def test_memory_of_sorted_reads(self) -> None:
+    def test_sorted_read_is_refused_while_the_memory_for_sorting_is_used_up(self) -> None:
         self.fill()
         self.patch(_reads, "SORT_BYTES", 2000)
         self.patch(_reads, "_SMALL_SORT_BYTES", 0)
@@ -216,7 +218,7 @@ class ReadTests(ServiceTestCase):
         stalled.cancel()
         self.failureResultOf(stalled, CancelledError)
 
-    def test_restarted_node_catches_up_once(self) -> None:
+    def test_restarted_node_needs_a_leader_only_for_its_first_catch_up(self) -> None:
         self.start(3)
         follower = self.follower()
         self.execute(Put(b"k"))
@@ -231,8 +233,8 @@ class ReadTests(ServiceTestCase):
         self.assertEqual(self.result(service.range(ANYBODY, Range(b"k"), stale=True)).result.count, 1)
         self.assertRaises(ConsensusError, self.result, service.range(ANYBODY, Range(b"k"), timeout=0.5))
 
-    def test_node_that_was_ready_has_caught_up(self) -> None:
-        """Its first watch needs no leader, even if the node is no longer ready."""
+    def test_node_that_was_once_ready_needs_no_leader_to_catch_up(self) -> None:
+        """A watch can therefore start there even if the node is no longer ready."""
         self.start(3)
         follower = self.follower()
         node = self.cluster.node(follower)

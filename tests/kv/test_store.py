@@ -1,4 +1,4 @@
-"""The versioned store, against a model that keeps every state it ever had."""
+"""Tests for the versioned store, mostly by comparison with a model that keeps the state of every revision."""
 
 import gc
 import hashlib
@@ -21,11 +21,11 @@ from zlayer_consensus.testing.crashes._logs import outcome
 
 from .. import ROOT
 
-PIECE_BYTES = 256 << 10
+CHUNK_BYTES = 256 << 10
 
 
-class Known(NamedTuple):
-    """What the model knows of a key."""
+class ModelEntry(NamedTuple):
+    """The value and metadata of a key in the model."""
 
     value: bytes
     create: int
@@ -37,11 +37,11 @@ class Model:
     """Every state that the store had, by revision."""
 
     def __init__(self) -> None:
-        self.states: dict[int, dict[bytes, Known]] = {1: {}}
+        self.states: dict[int, dict[bytes, ModelEntry]] = {1: {}}
         self.revision = 1
 
     @property
-    def now(self) -> dict[bytes, Known]:
+    def now(self) -> dict[bytes, ModelEntry]:
         return self.states[self.revision]
 
     def change(self, puts: dict[bytes, bytes], deleted: set[bytes]) -> None:
@@ -49,12 +49,12 @@ class Model:
         revision = self.revision + 1
         for key, value in puts.items():
             old = self.now.get(key)
-            state[key] = Known(value, old.create if old else revision, revision, old.version + 1 if old else 1)
+            state[key] = ModelEntry(value, old.create if old else revision, revision, old.version + 1 if old else 1)
         if puts or deleted & set(self.now):
             self.revision = revision
             self.states[revision] = state
 
-    def range(self, revision: int, start: bytes, end: bytes | None) -> list[tuple[bytes, Known]]:
+    def range(self, revision: int, start: bytes, end: bytes | None) -> list[tuple[bytes, ModelEntry]]:
         state = self.states[revision]
         return [(key, state[key]) for key in sorted(state) if key >= start and (end is None or key < end)]
 
@@ -64,13 +64,13 @@ def value(machine: KeyValueMachine, key: bytes) -> bytes | None:
     return None if found is None else found.value
 
 
-def known(key: bytes, record: bytes) -> tuple[bytes, Known]:
+def known(key: bytes, record: bytes) -> tuple[bytes, ModelEntry]:
     kv = KeyValue.of(key, record)
-    return key, Known(kv.value, kv.create_revision, kv.mod_revision, kv.version)
+    return key, ModelEntry(kv.value, kv.create_revision, kv.mod_revision, kv.version)
 
 
-def content(store: Store, revision: int = 0) -> dict[bytes, Known]:
-    found: dict[bytes, Known] = {}
+def content(store: Store, revision: int = 0) -> dict[bytes, ModelEntry]:
+    found: dict[bytes, ModelEntry] = {}
     start: bytes | None = b""
     while start is not None:
         pairs, start = store.page(start, None, 7, revision)
@@ -78,8 +78,8 @@ def content(store: Store, revision: int = 0) -> dict[bytes, Known]:
     return found
 
 
-def digest(state: dict[bytes, Known]) -> bytes:
-    """The digest by its definition, from nothing but the content."""
+def digest(state: dict[bytes, ModelEntry]) -> bytes:
+    """Compute the digest from the content alone, as it is specified."""
     total = 0
     for key, each in state.items():
         numbers = b"".join(n.to_bytes(8, "little") for n in (each.create, each.mod, each.version, 0))
@@ -123,9 +123,9 @@ class Workload:
         model.change(puts, deleted)
 
 
-def restored(pieces: Iterator[bytes]) -> KeyValueMachine:
+def restored(chunks: Iterator[bytes]) -> KeyValueMachine:
     machine = KeyValueMachine(history_changes=100)
-    outcome(restore_snapshot(machine, pieces))
+    outcome(restore_snapshot(machine, chunks))
     return machine
 
 
@@ -139,25 +139,25 @@ class StoreTests(SynchronousTestCase):
         record = store.get(key)
         self.assertEqual(known(key, record)[1] if record is not None else None, model.now.get(key))
         start, end = sorted(draw.sample(work.keys, 2))
-        pairs, goes_on = store.page(start, end)
+        pairs, next_key = store.page(start, end)
         self.assertEqual([known(*pair) for pair in pairs], model.range(model.revision, start, end))
-        self.assertIsNone(goes_on)
+        self.assertIsNone(next_key)
 
     def check_past(self, work: Workload) -> None:
         store, model, draw = work.store, work.model, work.random
         revision = draw.randint(store.compacted, store.revision)
         self.assertEqual(content(store, revision), model.states[revision])
         start = draw.choice(work.keys)
-        pairs, goes_on = store.page(start, None, 3, revision)
+        pairs, next_key = store.page(start, None, 3, revision)
         expected = model.range(revision, start, None)
         self.assertEqual([known(*pair) for pair in pairs], expected[:3])
         if len(expected) > 3:
-            self.assertEqual(goes_on, expected[3][0])
+            self.assertEqual(next_key, expected[3][0])
         record = store.get(start, revision)
         self.assertEqual(known(start, record)[1] if record is not None else None, model.states[revision].get(start))
 
-    def test_random_changes(self) -> None:
-        """Content, ranges, history and digest are those of the model, also after rollbacks."""
+    def test_store_matches_the_model_under_random_changes(self) -> None:
+        """Content, ranges, history and digest are compared, also after rollbacks."""
         for seed in range(8):
             work = Workload(seed, Store(history_changes=60, history_bytes=1 << 20))
             for _ in range(400):
@@ -181,8 +181,7 @@ class StoreTests(SynchronousTestCase):
             store.commit()
         self.assertLess(len(store.history), 200)
 
-    def test_revisions_out_of_the_window(self) -> None:
-        """A revision that was compacted, or is not there yet, has its own error and no data."""
+    def test_read_of_compacted_or_future_revision_is_refused(self) -> None:
         store = Store(history_changes=0, history_bytes=0)
         for value in (b"1", b"2", b"3"):
             store.put(b"key", value)
@@ -194,8 +193,7 @@ class StoreTests(SynchronousTestCase):
             self.assertEqual(error.reason, reason)
         self.assertIsNotNone(store.get(b"key", 4))
 
-    def test_compaction(self) -> None:
-        """What is left of the history is as it was, and the rest is as if it had been out of the window."""
+    def test_compaction_drops_older_events_and_keeps_later_revisions_readable(self) -> None:
         for seed in range(4):
             work = Workload(seed, Store())
             for step in range(300):
@@ -214,8 +212,7 @@ class StoreTests(SynchronousTestCase):
             self.assertEqual({(store.revision, None)}, {(event[0], event[2]) for event in store.history.all()})
             self.check_now(work)
 
-    def test_events_lead_to_the_present(self) -> None:
-        """From a past revision on, the events lead from its content to the present one, in order."""
+    def test_replaying_events_from_a_past_revision_gives_the_current_state(self) -> None:
         work = Workload(11, Store(history_changes=50))
         for _ in range(200):
             work.step()
@@ -233,39 +230,38 @@ class StoreTests(SynchronousTestCase):
                     state[key] = KeyValue.of(key, after).value
             self.assertEqual(state, {key: each.value for key, each in model.now.items()})
 
-    def test_pages(self) -> None:
-        """A page ends at the limit, at the bound of keys or at the bound of bytes, and says where it goes on."""
+    def test_page_ends_at_the_key_or_byte_limit_and_returns_the_next_key(self) -> None:
         store = Store()
         for number in range(MAX_RANGE_KEYS + 10):
             store.put(b"%06d" % number, bytes(100))
         store.commit()
         for limit in (0, MAX_RANGE_KEYS, 10 * MAX_RANGE_KEYS):
-            pairs, goes_on = store.page(b"", None, limit)
-            self.assertEqual((len(pairs), goes_on), (MAX_RANGE_KEYS, b"%06d" % MAX_RANGE_KEYS))
-        pairs, goes_on = store.page(b"000005", b"000015", 10)
-        self.assertEqual((len(pairs), goes_on), (10, None))
-        pairs, goes_on = store.page(b"", None, max_bytes=1000)
+            pairs, next_key = store.page(b"", None, limit)
+            self.assertEqual((len(pairs), next_key), (MAX_RANGE_KEYS, b"%06d" % MAX_RANGE_KEYS))
+        pairs, next_key = store.page(b"000005", b"000015", 10)
+        self.assertEqual((len(pairs), next_key), (10, None))
+        pairs, next_key = store.page(b"", None, max_bytes=1000)
         self.assertTrue(3 < len(pairs) < 10)
-        self.assertEqual(goes_on, b"%06d" % len(pairs))
-        pairs, goes_on = store.page(b"", None, max_bytes=1)
-        self.assertEqual((len(pairs), goes_on), (1, b"000001"))
+        self.assertEqual(next_key, b"%06d" % len(pairs))
+        pairs, next_key = store.page(b"", None, max_bytes=1)
+        self.assertEqual((len(pairs), next_key), (1, b"000001"))
 
-    def test_page_of_the_past_looks_at_a_bounded_number_of_keys(self) -> None:
-        """Among keys that are all newer, a read of the past ends early and says where it goes on."""
+    def test_page_of_a_past_revision_scans_a_bounded_number_of_keys(self) -> None:
+        """If all scanned keys are newer than the revision, the page is empty and returns the next key."""
         store = Store(history_changes=100_000)
         store.put(b"\xff", b"old")
         store.commit()
         for number in range(12_000):
             store.put(b"%06d" % number, b"")
         store.commit()
-        pairs, goes_on = store.page(b"", None, revision=2)
+        pairs, next_key = store.page(b"", None, revision=2)
         self.assertEqual(pairs, [])
-        assert goes_on is not None
-        pairs, goes_on = store.page(goes_on, None, revision=2)
-        self.assertEqual(([key for key, _ in pairs], goes_on), ([b"\xff"], None))
+        assert next_key is not None
+        pairs, next_key = store.page(next_key, None, revision=2)
+        self.assertEqual(([key for key, _ in pairs], next_key), ([b"\xff"], None))
 
-    def test_collector_has_nothing_to_visit(self) -> None:
-        """However many keys there are, a full pass of the garbage collector does not look at them."""
+    def test_keys_are_not_tracked_by_the_garbage_collector(self) -> None:
+        """Otherwise a full collection would take longer as the store grows."""
         store = Store(history_changes=0, history_bytes=0)
         tracked = []
         for end in (1000, 20_000):
@@ -277,8 +273,7 @@ class StoreTests(SynchronousTestCase):
             self.assertEqual(len(store), end)
         self.assertLess(tracked[1] - tracked[0], 100)
 
-    def test_digest_knows_every_part(self) -> None:
-        """Content that differs in a key, a value, a version or a revision has another digest."""
+    def test_digest_covers_keys_values_versions_and_revisions(self) -> None:
 
         def after(*changes: tuple[bytes, bytes | None]) -> bytes:
             store = Store()
@@ -312,8 +307,8 @@ def keys_of(block: bytes) -> Iterator[bytes]:
 
 
 class SnapshotTests(SynchronousTestCase):
-    def test_snapshot_shows_one_moment(self) -> None:
-        """Whatever is applied or rolled back while it is read, a snapshot is of the revision that it was asked for."""
+    def test_snapshot_contains_the_revision_at_which_it_started(self) -> None:
+        """Changes that are applied or rolled back while the snapshot is read do not affect it."""
         for seed in range(30):
             machine = KeyValueMachine(history_changes=100)
             work = Workload(seed, machine._store)
@@ -323,12 +318,12 @@ class SnapshotTests(SynchronousTestCase):
             revision = model.revision
             compacted = work.store.compacted
             snapshot = machine.snapshot()
-            pieces = []
-            for piece in snapshot:
-                pieces.append(piece)
+            chunks = []
+            for chunk in snapshot:
+                chunks.append(chunk)
                 for _ in range(work.random.choice((0, 1, 40))):
                     work.step()
-            copy = restored(iter(pieces))
+            copy = restored(iter(chunks))
             self.assertEqual((copy.revision, len(copy)), (revision, len(model.states[revision])))
             self.assertEqual(copy.digest(), digest(model.states[revision]))
             self.assertEqual(copy.compacted_revision, compacted)
@@ -336,8 +331,8 @@ class SnapshotTests(SynchronousTestCase):
                 self.assertEqual(content(copy._store, past), model.states[past])
             self.assertEqual(content(work.store), model.now)
 
-    def test_changes_between_any_two_pieces(self) -> None:
-        """Keys before, at and behind the place that the snapshot has reached change, appear and vanish."""
+    def test_snapshot_ignores_changes_between_chunks_and_stays_sorted(self) -> None:
+        """Keys are changed, created and deleted before, at and after the snapshot's current position."""
         machine = KeyValueMachine(history_changes=10)
         store = machine._store
         for number in range(3000):
@@ -346,9 +341,9 @@ class SnapshotTests(SynchronousTestCase):
         expected, expected_digest = content(store), machine.digest()
         snapshot = machine.snapshot()
         draw = random.Random(5)
-        pieces = []
-        for piece in snapshot:
-            pieces.append(piece)
+        chunks = []
+        for chunk in snapshot:
+            chunks.append(chunk)
             for _ in range(300):
                 number = draw.randrange(6000)
                 if draw.random() < 0.3:
@@ -356,28 +351,28 @@ class SnapshotTests(SynchronousTestCase):
                 else:
                     store.put(b"%05d" % number, b"new")
                 store.commit()
-        self.assertGreater(len(pieces), 6)
-        keys = [key for piece in pieces if piece[:1] == b"K" for key in keys_of(piece)]
-        self.assertEqual(keys, sorted(expected), "they are not in order: that takes many times as long to load")
-        copy = restored(iter(pieces))
+        self.assertGreater(len(chunks), 6)
+        keys = [key for chunk in chunks if chunk[:1] == b"K" for key in keys_of(chunk)]
+        self.assertEqual(keys, sorted(expected), "unsorted keys take many times as long to load")
+        copy = restored(iter(chunks))
         self.assertEqual(content(copy._store), expected)
         self.assertEqual(copy.digest(), expected_digest)
 
-    def test_pieces_are_small(self) -> None:
-        """Values that are longer than a piece are cut, in the history too."""
+    def test_large_values_are_split_across_chunks(self) -> None:
+        """This also applies to values in the history."""
         machine = KeyValueMachine()
         store = machine._store
-        for size in (PIECE_BYTES - 100, PIECE_BYTES, 3 * PIECE_BYTES + 1, 1 << 20):
+        for size in (CHUNK_BYTES - 100, CHUNK_BYTES, 3 * CHUNK_BYTES + 1, 1 << 20):
             for _ in range(2):
                 store.put(b"%d" % size, random.Random(size).randbytes(size))
                 store.commit()
-        pieces = list(machine.snapshot())
-        self.assertLessEqual(max(map(len, pieces)), PIECE_BYTES + 1)
-        copy = restored(iter(pieces))
+        chunks = list(machine.snapshot())
+        self.assertLessEqual(max(map(len, chunks)), CHUNK_BYTES + 1)
+        copy = restored(iter(chunks))
         self.assertEqual(content(copy._store), content(store))
         self.assertEqual(content(copy._store, 2), content(store, 2))
 
-    def test_two_snapshots_at_once(self) -> None:
+    def test_concurrent_snapshots_each_keep_their_own_revision(self) -> None:
         machine = KeyValueMachine()
         store = machine._store
         copies = []
@@ -387,20 +382,19 @@ class SnapshotTests(SynchronousTestCase):
             copies.append((value, machine.snapshot()))
         store.put(b"key", b"3")
         store.commit()
-        for value, pieces in copies:
-            kv = restored(pieces).get(b"key")
+        for value, chunks in copies:
+            kv = restored(chunks).get(b"key")
             self.assertEqual(kv and kv.value, value)
 
-    def test_closed_snapshot_costs_nothing(self) -> None:
-        """Finished or given up, a snapshot is not told of changes any more."""
+    def test_finished_or_closed_snapshot_stops_observing_changes(self) -> None:
         machine = KeyValueMachine()
         machine._store.put(b"key", b"1")
         machine._store.commit()
-        given_up = machine.snapshot()
-        next(given_up)
-        given_up.close()  # type: ignore[attr-defined]
-        given_up.close()  # type: ignore[attr-defined]
-        self.assertRaises(StopIteration, next, given_up)
+        abandoned = machine.snapshot()
+        next(abandoned)
+        abandoned.close()  # type: ignore[attr-defined]
+        abandoned.close()  # type: ignore[attr-defined]
+        self.assertRaises(StopIteration, next, abandoned)
         list(machine.snapshot())
         self.assertEqual(machine._store._observers, [])
 
@@ -411,47 +405,46 @@ class DamagedSnapshotTests(SynchronousTestCase):
         for number in range(20):
             machine._store.put(b"key %d" % (number % 7), b"value %d" % number)
             machine._store.commit()
-        self.pieces = list(machine.snapshot())
+        self.chunks = list(machine.snapshot())
 
-    def load(self, pieces: list[bytes]) -> None:
-        restored(iter(pieces))
+    def load(self, chunks: list[bytes]) -> None:
+        restored(iter(chunks))
 
-    def test_whole(self) -> None:
-        self.assertEqual([piece[:1] for piece in self.pieces], [b"H", b"K", b"V", b"E"])
-        self.load(self.pieces)
+    def test_undamaged_snapshot_is_loaded(self) -> None:
+        self.assertEqual([chunk[:1] for chunk in self.chunks], [b"H", b"K", b"V", b"E"])
+        self.load(self.chunks)
 
-    def test_piece_is_missing_or_in_the_wrong_place(self) -> None:
-        for number in range(len(self.pieces)):
-            self.assertRaises(ValueError, self.load, self.pieces[:number] + self.pieces[number + 1 :])
+    def test_snapshot_with_missing_repeated_or_reordered_chunk_is_refused(self) -> None:
+        for number in range(len(self.chunks)):
+            self.assertRaises(ValueError, self.load, self.chunks[:number] + self.chunks[number + 1 :])
             self.assertRaises(
-                ValueError, self.load, self.pieces[:number] + self.pieces[number:] + [self.pieces[number]]
+                ValueError, self.load, self.chunks[:number] + self.chunks[number:] + [self.chunks[number]]
             )
-        self.assertRaises(ValueError, self.load, self.pieces[::-1])
-        self.assertRaises(ValueError, self.load, [self.pieces[0], self.pieces[1], *self.pieces[1:]])
+        self.assertRaises(ValueError, self.load, self.chunks[::-1])
+        self.assertRaises(ValueError, self.load, [self.chunks[0], self.chunks[1], *self.chunks[1:]])
 
-    def test_every_byte_of_the_keys_counts(self) -> None:
-        """Whatever byte of keys and records is changed, the snapshot is refused."""
-        block = self.pieces[1]
+    def test_snapshot_with_any_changed_byte_in_its_keys_is_refused(self) -> None:
+        block = self.chunks[1]
         for at in range(len(block)):
             damaged = block[:at] + bytes([block[at] ^ 1]) + block[at + 1 :]
-            self.assertRaises(ValueError, self.load, [self.pieces[0], damaged, *self.pieces[2:]])
+            self.assertRaises(ValueError, self.load, [self.chunks[0], damaged, *self.chunks[2:]])
 
-    def test_cut_blocks(self) -> None:
-        for number, block in enumerate(self.pieces):
+    def test_snapshot_with_truncated_block_is_refused(self) -> None:
+        for number, block in enumerate(self.chunks):
             for size in range(1, len(block)):
-                pieces = [*self.pieces[:number], block[:size], *self.pieces[number + 1 :]]
-                self.assertRaises(ValueError, self.load, pieces)
+                chunks = [*self.chunks[:number], block[:size], *self.chunks[number + 1 :]]
+                self.assertRaises(ValueError, self.load, chunks)
 
-    def test_format_of_a_later_version(self) -> None:
-        header = self.pieces[0].replace(b"format\x01", b"format\x03")
-        self.assertNotEqual(header, self.pieces[0])
-        error = self.assertRaises(ValueError, self.load, [header, *self.pieces[1:]])
+    def test_snapshot_in_a_newer_format_is_refused(self) -> None:
+        header = self.chunks[0].replace(b"format\x01", b"format\x03")
+        self.assertNotEqual(header, self.chunks[0])
+        error = self.assertRaises(ValueError, self.load, [header, *self.chunks[1:]])
         self.assertIn("format 3", str(error))
 
 
 class OrderedMapTests(SynchronousTestCase):
-    def test_random_changes(self) -> None:
-        """Thousands of keys, so that leaves split, shrink, merge and vanish."""
+    def test_map_matches_a_sorted_dict_under_random_changes(self) -> None:
+        """There are thousands of keys, so that leaves are split, merged and removed."""
         for seed in range(3):
             draw = random.Random(seed)
             ordered = OrderedMap()
@@ -472,12 +465,12 @@ class OrderedMapTests(SynchronousTestCase):
                     start, end = sorted((b"%d" % draw.randrange(9000), b"%d" % draw.randrange(9000)))
                     inside = sorted(item for item in expected.items() if start <= item[0] < end)
                     self.assertEqual(list(ordered.items(start, end)), inside)
-                    behind = [item for item in inside if item[0] != start]
-                    self.assertEqual(list(ordered.items(start, end, after=True)), behind)
+                    after_start = [item for item in inside if item[0] != start]
+                    self.assertEqual(list(ordered.items(start, end, after=True)), after_start)
             self.assertRaises(LookupError, ordered.remove, b"1")
 
-    def test_keys_in_order(self) -> None:
-        """As a snapshot brings them, upwards; and downwards, between the same bounds."""
+    def test_keys_inserted_in_ascending_or_descending_order_are_sorted(self) -> None:
+        """Loading a snapshot inserts keys in ascending order."""
         for keys in (range(5000), range(5000, 0, -1)):
             ordered = OrderedMap()
             for number in keys:
@@ -505,13 +498,13 @@ for index in range(1, 400):
     results.append(machine.apply(encode(command), ApplyContext(index, 1000 + index, index)))
 print(machine.digest().hex(), machine.revision, machine.compacted_revision)
 print(results)
-print([piece.hex() for piece in machine.snapshot()])
+print([chunk.hex() for chunk in machine.snapshot()])
 """
 
 
 class DeterminismTests(SynchronousTestCase):
-    def test_hash_seed_does_not_matter(self) -> None:
-        """H-80: the same log gives the same results, digest and snapshot under another PYTHONHASHSEED."""
+    def test_results_digest_and_snapshot_do_not_depend_on_the_hash_seed(self) -> None:
+        """Replicas run in processes with different values of PYTHONHASHSEED (H-80)."""
         outputs = {
             subprocess.run(
                 [sys.executable, "-c", DETERMINISM],

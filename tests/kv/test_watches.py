@@ -1,4 +1,4 @@
-"""Watches on real nodes: they show the committed history or end, and leave nothing behind."""
+"""Tests for watches on nodes: a watch reports the committed history or fails, and leaks nothing."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from zlayer_consensus.kv import (
 )
 
 
-class Follower:
-    """Reads from a watch when it is told to, and keeps what it gets."""
+class WatchReader:
+    """Reads from a watch on demand, and records the results."""
 
     def __init__(self, watcher: Watcher, request: Watch) -> None:
         self.watcher, self.request = watcher, request
@@ -81,58 +81,58 @@ class WatchTests(ServiceTestCase):
         self.assertEqual((self.service._watches.idle._filed, self.service._watches.idle._lengths), ({}, {}))
         self.assertEqual([call for call in self.cluster.clock.getDelayedCalls() if call.getTime() > 9000], [])
 
-    def test_random_watches(self) -> None:
-        """Fast and slow readers, with all options, in small slices and fragments, while the history is dropped."""
+    def test_random_watches_report_the_same_events_as_the_model(self) -> None:
+        """Fast and slow readers use all options, with small slices and fragments, while old history is dropped."""
         limits = {"_SCANNED": 3, "_FRAGMENT_BYTES": 250, "MAX_RESULT_BYTES": 200, "_WOKEN_PER_STEP": 2}
         for name, value in {**limits, "_LONGEST_PREFIX": 2}.items():
             self.patch(_watches, name, value)
         self.start(history_changes=25)
-        model, followers, compactions = Model(), list[Follower](), set[int]()
+        model, readers, compactions = Model(), list[WatchReader](), set[int]()
         draw = Requests(2, model)
         for _ in range(400):
             key, end = draw.bounds()
             if draw.flag(0.3) and (end in (b"", TO_THE_END) or key < end):
                 start = draw.choice((0, draw.revision(), model.revision + 5))
                 request = Watch(key, end, start, draw.flag(0.5), draw.flag(0.9), draw.flag(0.9), draw.sometimes(0.05))
-                followers.append(Follower(self.watch(request), request))
-            for number, follower in enumerate(followers):
+                readers.append(WatchReader(self.watch(request), request))
+            for number, reader in enumerate(readers):
                 if draw.flag((0.9, 0.3, 0.03)[number % 3]):
-                    follower.read()
+                    reader.read()
             command = draw.command(leases=False)
             model.apply(command)
             self.execute(command)
             model.compacted = self.cluster.node().machine.compacted_revision
             compactions.add(command.revision if isinstance(command, Compact) else 0)
         for _ in range(40):
-            for follower in followers:
-                follower.read()
+            for reader in readers:
+                reader.read()
             self.cluster.advance(0)
-        for follower in followers:
-            self.check(follower, model.watched(follower.request, follower.start), compactions)
-            follower.watcher.close()
-        self.assertTrue(10 < self.service.compacted_watches < len(followers) - 10)
-        self.assertTrue(any(changes.fragment for follower in followers for changes in follower.changes))
+        for reader in readers:
+            self.check(reader, model.watched(reader.request, reader.start), compactions)
+            reader.watcher.close()
+        self.assertTrue(10 < self.service.compacted_watches < len(readers) - 10)
+        self.assertTrue(any(changes.fragment for reader in readers for changes in reader.changes))
         self.assert_nothing_left()
 
-    def check(self, follower: Follower, expected: list[Event], compactions: set[int]) -> None:
-        events = follower.events
-        if follower.error:
-            self.assertEqual(follower.error.reason, "compacted")
+    def check(self, reader: WatchReader, expected: list[Event], compactions: set[int]) -> None:
+        events = reader.events
+        if reader.error:
+            self.assertEqual(reader.error.reason, "compacted")
         self.assertEqual(
             [event.kv for event in events],
-            [event.kv for event in expected[: len(events) if follower.error else None]],
-            follower.request,
+            [event.kv for event in expected[: len(events) if reader.error else None]],
+            reader.request,
         )
         for event, wanted in zip(events, expected, strict=False):
             self.assertTrue(event == wanted or (event.prev_kv is None and event.kv.mod_revision in compactions))
-        revision, count = follower.start - 1, 0
-        for changes in follower.changes:
-            self.assertGreaterEqual(changes.revision, revision, follower.request)
+        revision, count = reader.start - 1, 0
+        for changes in reader.changes:
+            self.assertGreaterEqual(changes.revision, revision, reader.request)
             revision, count = changes.revision, count + len(changes.events)
             complete = sum(event.kv.mod_revision <= revision for event in expected)
-            self.assertTrue(count > complete if changes.fragment else count == complete, follower.request)
+            self.assertTrue(count > complete if changes.fragment else count == complete, reader.request)
 
-    def test_other_keys_do_not_leave_a_watch_behind(self) -> None:
+    def test_writes_to_other_keys_do_not_make_a_watch_fall_behind_the_history(self) -> None:
         self.start(history_changes=2)
         watcher = self.watch(Watch(b"a/", b"a0"))
         self.execute(Put(b"a/"))
@@ -141,7 +141,7 @@ class WatchTests(ServiceTestCase):
             self.execute(Put(key))
         self.assertEqual(self.revisions(watcher.read()), [7])
 
-    def test_start_at_the_compacted_revision(self) -> None:
+    def test_watch_can_start_at_the_compacted_revision_but_not_before(self) -> None:
         self.start()
         for command in (Put(b"k"), Delete(b"k"), Compact(3)):
             self.execute(command)
@@ -151,7 +151,7 @@ class WatchTests(ServiceTestCase):
         [event] = self.cluster.wait(self.watch(Watch(b"k", start_revision=3, prev_kv=True)).read()).events
         self.assertEqual((event.deleted, event.kv.mod_revision, event.prev_kv), (True, 3, None))
 
-    def test_expiry_that_exceeds_the_history(self) -> None:
+    def test_watch_gets_all_events_of_a_lease_expiry_larger_than_the_history(self) -> None:
         self.start(history_changes=2)
         self.execute(Grant(2, 1))
         keys = [b"k%d" % number for number in range(9)]
@@ -160,8 +160,8 @@ class WatchTests(ServiceTestCase):
         self.assertEqual([event.prev_kv and event.prev_kv.value for event in changes.events], keys)
         self.assertEqual({(event.deleted, event.kv.mod_revision) for event in changes.events}, {(True, 3)})
 
-    def test_progress(self) -> None:
-        """It reaches the present without any event, and never falls below the start."""
+    def test_progress_notification_has_the_current_revision(self) -> None:
+        """For a watch that starts in the future, it has the revision just before the start."""
         self.start()
         for _ in range(3):
             self.execute(Put(b"k"))
@@ -169,7 +169,7 @@ class WatchTests(ServiceTestCase):
             request = Watch(b"k", start_revision=start, puts=False, progress_seconds=1)
             self.assertEqual(self.cluster.wait(self.idle(request)), Changes(revision))
 
-    def test_node_that_is_cut_off(self) -> None:
+    def test_watch_on_partitioned_node_fails_only_if_it_requires_a_leader(self) -> None:
         self.start(3)
         follower = self.follower()
         silent = self.idle(Watch(b"k"), follower)
@@ -197,18 +197,18 @@ class WatchTests(ServiceTestCase):
         self.assertEqual(type(self.cluster.wait_until(lambda: changes)[0]).__name__, "SnapshotRestored")
         return readings
 
-    def test_installed_snapshot_with_the_missed_events(self) -> None:
+    def test_watch_gets_missed_events_from_an_installed_snapshot(self) -> None:
         key, everything = self.miss_log(100, Watch(b"a"), Watch(b"", TO_THE_END))
         self.assertEqual((self.revisions(key), self.revisions(everything)), ([2, 4], [2, 3, 4, 5, 6, 7]))
 
-    def test_installed_snapshot_without_them(self) -> None:
+    def test_watch_fails_as_compacted_if_installed_snapshot_lacks_its_events(self) -> None:
         key, future = self.miss_log(2, Watch(b"a"), Watch(b"b", start_revision=9))
         self.assertEqual(self.oldest(key), 6)
         for _ in range(2):
             self.execute(Put(b"b"))
         self.assertEqual(self.revisions(future), [9])
 
-    def test_node_stops(self) -> None:
+    def test_watches_fail_when_the_node_stops(self) -> None:
         self.start()
         waiting, unread = self.idle(Watch(b"k", progress_seconds=10_000)), self.watch(Watch(b"k"))
         self.cluster.wait(self.cluster.node().shutdown())
@@ -246,13 +246,13 @@ class WatchTests(ServiceTestCase):
         self.cluster.advance(0.1)
         self.assertEqual([each.fragment for each in sent], [True, True, False] * 2)
 
-    def test_ended_at_every_point(self) -> None:
+    def test_watch_closed_or_cancelled_in_any_state_leaks_nothing(self) -> None:
         self.start()
         self.execute(Put(b"k"))
-        turns: list[Any] = []
-        self.patch(self.service._reader._budget, "later", lambda work, caller: turns.append(work))
-        steps = [lambda: turns.pop()(), lambda: self.execute(Put(b"k"))]
-        for count in range(3):  # waiting for a turn, idle, woken
+        queued: list[Any] = []
+        self.patch(self.service._reader._budget, "later", lambda work, caller: queued.append(work))
+        steps = [lambda: queued.pop()(), lambda: self.execute(Put(b"k"))]
+        for count in range(3):  # queued, idle, woken
             for cancels in (False, True):
                 watcher = self.watch(Watch(b"k", b"kk", progress_seconds=10_000))
                 reading = watcher.read()
@@ -264,8 +264,8 @@ class WatchTests(ServiceTestCase):
                 self.assert_nothing_left()
                 watcher.close()
                 self.assertRaises(RuntimeError, watcher.read)
-                while turns:
-                    turns.pop()()
+                while queued:
+                    queued.pop()()
         self.watch(Watch(b"k")).close()
         self.assert_nothing_left()
 
@@ -283,10 +283,10 @@ class WatchTests(ServiceTestCase):
         self.patch(_watches, "_WOKEN_PER_STEP", 2)
         self.start()
         readings = [self.idle(Watch(b"k")) for _ in range(20)]
-        turns: list[Any] = []
-        self.patch(self.service._reader._budget, "later", lambda work, caller: turns.append(work))
+        queued: list[Any] = []
+        self.patch(self.service._reader._budget, "later", lambda work, caller: queued.append(work))
         self.execute(Put(b"k"))
-        self.assertEqual(len(turns), 2 + 9)
-        while turns:
-            turns.pop()()
+        self.assertEqual(len(queued), 2 + 9)
+        while queued:
+            queued.pop()()
         self.assertEqual([self.revisions(each) for each in readings], [[2]] * 20)

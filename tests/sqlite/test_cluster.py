@@ -58,7 +58,7 @@ class ClusterTests(SynchronousTestCase):
         return cluster
 
     def hold_migration(self, cluster: Cluster[Any, Any, Database], *commands: str) -> HeldExecutor:
-        """Upgrade a cluster, and wait until the migration of node 1 is pending. It applies ``commands`` before."""
+        """Upgrade a cluster, and wait until the migration of node 1 is pending. ``commands`` are applied first."""
         threads, application = HeldExecutor(held=False), release(RENAME)
         for node_id in (1, 2, 3):
             cluster.restart(node_id, application)
@@ -147,7 +147,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(cluster.read(lambda db: (db.version, jobs(db)), at=1), (2, ["b"]))
         self.assertEqual(cluster.propose("c", at=1), 2)
 
-    def test_subscribers_are_told_to_read_again_after_a_migration(self) -> None:
+    def test_subscribers_are_notified_to_read_again_after_a_migration(self) -> None:
         cluster = self.start(release())
         threads = self.hold_migration(cluster)
         changes: list[Any] = []
@@ -156,7 +156,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.advance(1)
         self.assertEqual([type(change) for change in changes], [zc.SnapshotRestored])
 
-    def test_failed_migration_stops_the_node_and_a_corrected_release_goes_on(self) -> None:
+    def test_failed_migration_stops_the_node_until_a_corrected_release_starts(self) -> None:
         cluster = self.start(release(), 1)
         cluster.propose("a")
         with self.assertRaisesRegex(sqlite3.OperationalError, "no such table: typo"):
@@ -192,11 +192,11 @@ class SimulatorTests(SynchronousTestCase):
         simulate(release(), upgrade_to=release(migration), commands=commands, read=jobs, seeds=seeds)
 
     @pytest.mark.slow
-    def test_upgrade_with_a_migration_passes(self) -> None:
+    def test_simulator_accepts_an_upgrade_with_a_migration(self) -> None:
         self.simulate(RENAME, 1)
 
     @pytest.mark.slow
-    def test_migration_that_is_not_deterministic_is_found(self) -> None:
+    def test_simulator_detects_a_nondeterministic_migration(self) -> None:
         def migrate(db: Database, context: zc.ApplyContext) -> None:
             db.execute(RENAME)
             db.execute("INSERT INTO jobs (title) VALUES (?)", [os.urandom(8).hex()])
@@ -228,13 +228,13 @@ class ThreadTests(TestCase):
         await node.wait.ready(60)
         return node
 
-    async def until(self, condition: Callable[[], object]) -> None:
+    async def wait_until(self, condition: Callable[[], object]) -> None:
         while not condition():
             await deferLater(self.reactor, 0.01)
 
-    async def test_commands_and_snapshots_go_on_during_a_query_and_survive_a_restart(self) -> None:
-        directory, go_on, started = self.mktemp(), threading.Event(), threading.Event()
-        self.addCleanup(go_on.set)
+    async def test_commands_and_snapshots_proceed_during_a_query_and_survive_a_restart(self) -> None:
+        directory, resume, started = self.mktemp(), threading.Event(), threading.Event()
+        self.addCleanup(resume.set)
         names: list[str] = []
 
         def migrate(db: Database, context: zc.ApplyContext) -> None:
@@ -243,17 +243,17 @@ class ThreadTests(TestCase):
 
         def slow(db: Database, query: Jobs) -> list[str]:
             started.set()
-            go_on.wait(60)
+            resume.wait(60)
             return jobs(db)
 
         application: Any = SqliteApplication(add, migrations={2: migrate}, query=slow)
         node = await self.start(directory, application)
         await node.propose("a", timeout=60)
         reading = node.query(Jobs(), 60)
-        await self.until(started.is_set)
+        await self.wait_until(started.is_set)
         await node.propose("b", timeout=60)
         await node.trigger("snapshot")
-        go_on.set()
+        resume.set()
         self.assertEqual(await reading, ["a"])
         await node.shutdown()
         self.assertFalse(os.path.exists(f"{directory}/work"))
@@ -272,9 +272,9 @@ class ThreadTests(TestCase):
 
         node = await self.start(self.mktemp(), release(query=endless))
         await self.assertFailure(node.query(Jobs(), 0.05, linearizable=False), zc.DeadlineExceeded)
-        await self.until(lambda: "ended" in events)
+        await self.wait_until(lambda: "ended" in events)
         events.clear()
         reading: Deferred[Any] = self.assertFailure(node.query(Jobs(), 600), zc.NodeStopped)
-        await self.until(lambda: events)
+        await self.wait_until(lambda: events)
         await node.shutdown()
         await reading

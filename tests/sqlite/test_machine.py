@@ -48,7 +48,7 @@ class ContractTests(StateMachineContract, SynchronousTestCase):
         return rows(machine)
 
 
-class Base(SynchronousTestCase):
+class MachineTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.machine = self.make()
 
@@ -63,7 +63,7 @@ class Base(SynchronousTestCase):
         return sorted(name for name in os.listdir(self.machine._directory) if name.endswith(".sqlite"))
 
 
-class CommandTests(Base):
+class CommandTests(MachineTestCase):
     def test_domain_error_rolls_back(self) -> None:
         def refuse(db: Database) -> None:
             db.executescript("INSERT INTO t VALUES (1, 'a;b'); INSERT INTO t VALUES (2, 2) -- no commit;")
@@ -73,7 +73,7 @@ class CommandTests(Base):
         self.assertEqual(self.assertRaises(DomainError, self.apply, refuse).reason, "no")
         self.assertEqual(rows(self.machine), [])
 
-    def test_broken_constraint_rolls_back_and_is_a_refusal(self) -> None:
+    def test_constraint_violation_rolls_back_and_raises_domain_error(self) -> None:
         inserts = [f"INSERT {conflict} INTO t (id) VALUES (2), (1)" for conflict in ("", "OR ROLLBACK", "OR FAIL")]
         for statement in (*inserts, "INSERT INTO child VALUES (9)"):
             error = self.assertRaises(DomainError, self.apply, "INSERT INTO t (id) VALUES (1)", statement)
@@ -93,7 +93,7 @@ class CommandTests(Base):
                     error = self.assertRaises(DomainError, self.apply, statement.format(table))
                     self.assertIn("largest rowid", str(error))
 
-    def test_integer_parameter_that_is_too_large_is_a_refusal(self) -> None:
+    def test_integer_parameter_that_is_too_large_raises_domain_error(self) -> None:
         error = self.assertRaises(DomainError, self.apply, lambda db: db.execute("SELECT ?", [LARGEST + 1]))
         self.assertIn("too large", str(error))
 
@@ -109,7 +109,7 @@ class CommandTests(Base):
             command = partial(bind_after_an_error, value)
             self.assertEqual(self.apply(command), self.apply(command))
 
-    def test_command_cannot_go_on_after_sqlite_has_rolled_back(self) -> None:
+    def test_command_cannot_continue_after_sqlite_has_rolled_back(self) -> None:
         def persist(db: Database) -> None:
             for statement in ("INSERT OR ROLLBACK INTO t (id) VALUES (1), (1)", "INSERT INTO t (id) VALUES (2)"):
                 with contextlib.suppress(sqlite3.Error):
@@ -156,7 +156,7 @@ class CommandTests(Base):
         [first], [again], [other] = (self.apply(sql, index=index) for index in (2, 2, 3))
         self.assertEqual((first, len(first[2]), len({*first, *other})), (again, 9, 6))
 
-    def test_what_could_differ_between_members_is_refused(self) -> None:
+    def test_sql_that_could_differ_between_members_is_refused(self) -> None:
         self.apply("CREATE TABLE d (a, b DEFAULT (changes()))")
         for sql in (
             "SELECT last_insert_rowid()",
@@ -187,7 +187,7 @@ class CommandTests(Base):
         self.assertEqual(rows(self.machine), [(5, "parent")])
 
 
-class ReadTests(Base):
+class ReadTests(MachineTestCase):
     def test_reads_cannot_write(self) -> None:
         for sql in ("DROP TABLE child", "PRAGMA query_only = OFF", "BEGIN", "SAVEPOINT s", "VACUUM INTO 'copy'"):
             self.assertRaises(sqlite3.DatabaseError, self.machine.execute, sql)
@@ -199,7 +199,7 @@ class ReadTests(Base):
         self.apply("DELETE FROM t")
         self.assertEqual((rows(self.machine), len(unread.fetchall())), ([], 3))
 
-    def test_work_in_threads_sees_the_state_at_its_start(self) -> None:
+    def test_query_digest_and_snapshot_see_the_state_at_their_start(self) -> None:
         expected = self.successResultOf(self.machine.state_digest())
         other, threads = self.machine, HeldExecutor()
         self.machine = self.make(threads)
@@ -220,17 +220,17 @@ class ReadTests(Base):
         self.failureResultOf(query, CancelledError)
         self.assertEqual(found, [])
 
-    def test_log_cannot_start_over_while_a_thread_copies_it(self) -> None:
-        """SQLite before 3.51.3 could lose transactions then (J-115)."""
+    def test_wal_cannot_restart_during_a_checkpoint_in_another_thread(self) -> None:
+        """SQLite before 3.51.3 could lose transactions in that case (J-115)."""
         writer, busy = self.machine._writer, []
         writer.run("PRAGMA busy_timeout = 0")
 
-        def start_over(statement: str) -> None:
+        def restart_wal(statement: str) -> None:
             if "wal_checkpoint" in statement:
                 busy.append(writer.run("PRAGMA wal_checkpoint(RESTART)")[0][0])
 
         self.apply("INSERT INTO t VALUES (1, 1)")
-        self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(start_over)))
+        self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(restart_wal)))
         self.assertEqual(busy, [1])
 
     def test_number_of_queries_is_limited(self) -> None:
@@ -239,7 +239,7 @@ class ReadTests(Base):
             _ = self.machine.start_query(bool)
         self.assertRaises(Overloaded, self.machine.start_query, bool)
 
-    def test_overlapping_queries_are_refused_while_the_log_is_too_long(self) -> None:
+    def test_overlapping_queries_are_refused_while_the_wal_is_too_long(self) -> None:
         self.patch(_machine, "_MAX_LOG_PAGES", 10)
         self.machine._queries = [HeldExecutor(), HeldExecutor()]
         _ = self.machine.start_query(bool), self.machine.start_query(bool)
@@ -250,7 +250,7 @@ class ReadTests(Base):
         self.successResultOf(self.machine.start_query(bool))
 
 
-class SnapshotTests(Base):
+class SnapshotTests(MachineTestCase):
     def test_abandoned_snapshot_leaves_no_file(self) -> None:
         threads = HeldExecutor()
         self.machine = self.make(threads)
@@ -278,7 +278,7 @@ class SnapshotTests(Base):
         self.assertEqual((self.successResultOf(query), rows(self.machine), len(self.files())), ([(1, 1)], [], 1))
 
 
-class DigestTests(Base):
+class DigestTests(MachineTestCase):
     def digest(self, *statements: str) -> Any:
         self.machine = self.make()
         self.apply(*statements)
@@ -308,7 +308,7 @@ class DigestTests(Base):
         )
 
 
-class MigrationTests(Base):
+class MigrationTests(MachineTestCase):
     def upgrade(self, version: int) -> Deferred[None]:
         return Deferred.fromCoroutine(self.machine.on_version(ApplyContext(9, NOW_MS, 0, version)))
 
@@ -329,7 +329,7 @@ class MigrationTests(Base):
         self.assertEqual(self.apply("SELECT * FROM child"), [(1,)])
         self.assertEqual(self.apply("DELETE FROM t", "SELECT * FROM child"), [])
 
-    def test_broken_foreign_key_rolls_back_all_migrations(self) -> None:
+    def test_foreign_key_violation_rolls_back_all_migrations(self) -> None:
         self.machine = self.make(v2="INSERT INTO t VALUES (1, 1)", v3="INSERT INTO child VALUES (7)")
         failure = self.failureResultOf(self.upgrade(3), sqlite3.IntegrityError)
         self.assertEqual(failure.getErrorMessage(), "row 1 of child refers to a row that is missing in t")
