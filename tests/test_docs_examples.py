@@ -15,7 +15,7 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.client.test_client import ClientTestCase
+from tests.kits.fake_cluster import ClientTestCase
 from zlayer_consensus import Application
 from zlayer_consensus.errors import ConversionError, DomainError
 from zlayer_consensus.kv import APPLICATION

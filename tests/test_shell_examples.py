@@ -18,7 +18,7 @@ import pytest
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.machines import MISSING, Machines
+from tests.kits.machines import INIT, MISSING, Machines
 from zlayer_consensus._version import VERSION
 from zlayer_consensus.cli import program
 
@@ -31,18 +31,6 @@ ELSEWHERE = re.compile(
 """What needs more than these machines, or takes minutes. ``make compat`` runs the commands for etcd's programs."""
 FAILED = "(failed)"
 
-INIT = r"""
-start_nodes() {  # types the commands that "init" or "restore" has printed for other machines, and waits for the nodes
-    . <(sed -nE 's/^ +(start=|load=|tar )/\1/p' printed) >/dev/null
-    command zconsensus status --wait --config $1/node-1/node.toml >/dev/null
-}
-zconsensus() {
-    [[ "$1 $2" =~ ^(init\ (cluster|new)$|restore) ]] || { command zconsensus "$@"; return; }
-    command zconsensus "$@" >printed 2>&1
-    cat printed
-    [[ $1 == restore ]] || start_nodes $2
-}
-"""
 CLUSTER = f"""{INIT}
 zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 --token operator >/dev/null
 """

@@ -44,7 +44,7 @@ async def test_keys_leases_and_elections_work(client: aio.Client) -> None:
 
 
 @in_event_loop
-async def test_argument_that_is_changed_after_the_call_is_not_written(client: aio.Client) -> None:
+async def test_changing_an_argument_after_the_call_does_not_affect_the_write(client: aio.Client) -> None:
     operations = [kv.Put("before", "")]
     writing = asyncio.create_task(client.txn(success=operations))
     operations.append(kv.Put("after", ""))

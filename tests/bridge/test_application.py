@@ -30,7 +30,7 @@ def add(state: list[str], command: Add, context: ApplyContext) -> int:
 TYPES = declare_raft_types(Add, int, client_commands=Add, client_queries=Items)
 
 
-def test_commands_and_queries_are_sent_as_they_were_at_the_call() -> None:
+def test_blocking_and_aio_clients_send_typed_commands_and_queries() -> None:
     async def main() -> None:
         async with aio.ApplicationClient([address], "list", TYPES, timeout=60) as client:
             command = Add(["b"])

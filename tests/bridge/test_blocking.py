@@ -38,7 +38,7 @@ def test_threads_share_a_client_and_a_lock_excludes_them(client: blocking.Client
     assert [each.value for each in client.scan()] == [b"x" * 12]
 
 
-def test_block_of_a_lost_lock_or_lease_ends_with_an_error(client: blocking.Client) -> None:
+def test_with_block_raises_if_its_lock_or_lease_is_lost(client: blocking.Client) -> None:
     with pytest.raises(LockLost), client.lock("lock") as lock:
         assert assert_type(lock.held, bool)
         client.delete(lock.key)
@@ -49,7 +49,7 @@ def test_block_of_a_lost_lock_or_lease_ends_with_an_error(client: blocking.Clien
         assert not lease.alive
 
 
-def test_held_reads_the_clock_while_the_reactor_is_stuck(client: blocking.Client) -> None:
+def test_lock_is_no_longer_held_after_its_ttl_even_if_the_reactor_is_blocked(client: blocking.Client) -> None:
     reactor, stuck, resume = private_reactor(), threading.Event(), threading.Event()
     lock, seconds = client.lock("lock", ttl=60).acquire(), reactor.seconds
 
@@ -107,7 +107,7 @@ def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blockin
             limited.watch("key").start()
 
 
-def test_election_is_observed(client: blocking.Client) -> None:
+def test_observer_sees_campaign_and_resignation(client: blocking.Client) -> None:
     election = client.election("leader")
     leaders = (each and each.value for each in client.election("leader").observe())
     assert next(leaders) is None

@@ -53,7 +53,7 @@ def wait_for(condition: Callable[[], object]) -> None:
     raise TimeoutError
 
 
-class Site:
+class Deployment:
     """A directory with the examples, changed to use free ports, and the processes that run in it."""
 
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
@@ -121,15 +121,15 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def deployment(tmp_path: Path) -> Iterator[Deployment]:
     with ExitStack() as cleanup:
-        yield Site(tmp_path, cleanup)
+        yield Deployment(tmp_path, cleanup)
 
 
-def test_scripts_with_a_lock_use_each_number_once(site: Site) -> None:
-    site.nodes = [site.run("store.py", n) for n in (1, 2, 3)]
-    scripts = [site.run("invoices.py", stdout=subprocess.PIPE) for _ in range(2)]
-    site.wait_until_ready()
+def test_scripts_with_a_lock_use_each_number_once(deployment: Deployment) -> None:
+    deployment.nodes = [deployment.run("store.py", n) for n in (1, 2, 3)]
+    scripts = [deployment.run("invoices.py", stdout=subprocess.PIPE) for _ in range(2)]
+    deployment.wait_until_ready()
 
     def invoice(thread: int) -> int:
         script = scripts[thread]
@@ -137,20 +137,20 @@ def test_scripts_with_a_lock_use_each_number_once(site: Site) -> None:
         print("anna", file=script.stdin, flush=True)
         return int(script.stdout.readline().removesuffix(" anna\n"))
 
-    numbers = site.kill_leader_under_load(invoice, len(scripts))
+    numbers = deployment.kill_leader_under_load(invoice, len(scripts))
     assert sorted(numbers) == list(range(1, len(numbers) + 1))
     for script in scripts:
         assert (script.communicate(timeout=TIMEOUT)[0], script.returncode) == ("", 0)
 
 
-def test_fastapi_with_an_embedded_node_loses_no_acknowledged_write(site: Site) -> None:
-    for n, port in enumerate(site.web_ports, 1):
-        site.nodes.append(
-            site.run("-m", "uvicorn", "fastapi_counter:app", "--port", port, "--no-access-log", NODE=str(n))
+def test_fastapi_with_an_embedded_node_loses_no_acknowledged_write(deployment: Deployment) -> None:
+    for n, port in enumerate(deployment.web_ports, 1):
+        deployment.nodes.append(
+            deployment.run("-m", "uvicorn", "fastapi_counter:app", "--port", port, "--no-access-log", NODE=str(n))
         )
-    site.wait_until_ready()
-    wait_for(lambda: all(request(port) == (200, 0) for port in site.web_ports))
-    ports, unknown = itertools.cycle(site.web_ports), []
+    deployment.wait_until_ready()
+    wait_for(lambda: all(request(port) == (200, 0) for port in deployment.web_ports))
+    ports, unknown = itertools.cycle(deployment.web_ports), []
 
     def add(_thread: int) -> int | None:
         try:
@@ -164,9 +164,11 @@ def test_fastapi_with_an_embedded_node_loses_no_acknowledged_write(site: Site) -
             unknown.append(status)
         return int(count) if status == 200 else None
 
-    counts = site.kill_leader_under_load(add, 4)
+    counts = deployment.kill_leader_under_load(add, 4)
     assert len(set(counts)) == len(counts)
-    survivors = {port: node for port, node in zip(site.web_ports, site.nodes, strict=True) if node.poll() is None}
+    survivors = {
+        port: node for port, node in zip(deployment.web_ports, deployment.nodes, strict=True) if node.poll() is None
+    }
     for port in survivors:
         assert max(counts) <= request(port)[1] <= len(counts) + len(unknown)
     for node in survivors.values():
@@ -175,11 +177,13 @@ def test_fastapi_with_an_embedded_node_loses_no_acknowledged_write(site: Site) -
 
 
 @pytest.mark.parametrize("options", [[], ["--preload"]], ids=["plain", "preload"])
-def test_flask_under_gunicorn_applies_each_request_once(site: Site, options: list[str]) -> None:
+def test_flask_under_gunicorn_applies_each_request_once(deployment: Deployment, options: list[str]) -> None:
     """A hold that was applied twice would be refused, because its seat is taken."""
-    site.nodes, port = [site.run("seats.py", n) for n in (1, 2, 3)], site.web_ports[0]
-    server = site.run("-m", "gunicorn", "--workers", 4, "--bind", f"127.0.0.1:{port}", *options, "flask_seats:app")
-    site.wait_until_ready()
+    deployment.nodes, port = [deployment.run("seats.py", n) for n in (1, 2, 3)], deployment.web_ports[0]
+    server = deployment.run(
+        "-m", "gunicorn", "--workers", 4, "--bind", f"127.0.0.1:{port}", *options, "flask_seats:app"
+    )
+    deployment.wait_until_ready()
     wait_for(lambda: request(port, path="/0") == (200, {"customer": None}))
     numbers = itertools.count()
 
@@ -188,7 +192,7 @@ def test_flask_under_gunicorn_applies_each_request_once(site: Site, options: lis
         assert request(port, "POST", f"/{seat}/hold/guest{seat}") == (200, {"result": "held"})
         return seat
 
-    for seat in site.kill_leader_under_load(hold, 4):
+    for seat in deployment.kill_leader_under_load(hold, 4):
         assert request(port, path=f"/{seat}") == (200, {"customer": f"guest{seat}"})
     assert request(port, "POST", "/0/hold/other")[0] == 409
     server.terminate()

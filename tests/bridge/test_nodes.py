@@ -98,7 +98,7 @@ def test_start_raises_the_cause_of_its_failure(tmp_path: Path) -> None:
             blocking.Node(1, members(), tmp_path, ITEMS).start()
 
 
-def test_results_and_changes_are_not_parts_of_the_state(node: blocking.Node) -> None:
+def test_mutating_results_or_changes_does_not_affect_the_state(node: blocking.Node) -> None:
     changes = node.changes()
     node.propose([1])[0].append("from the result")
     change = next(changes)
@@ -108,7 +108,7 @@ def test_results_and_changes_are_not_parts_of_the_state(node: blocking.Node) -> 
     assert node.read_state(list) == [[1]]
 
 
-def test_read_of_a_class_is_copied(tmp_path: Path) -> None:
+def test_read_from_a_state_machine_class_returns_a_copy(tmp_path: Path) -> None:
     application: zc.Application = zc.Application(Machine)
     with blocking.Node(1, members(), tmp_path, application) as node:
         node.read_state(lambda machine: machine.items).append("from the read")
@@ -121,7 +121,9 @@ def test_blocking_call_from_a_function_that_the_node_runs_is_an_error(node: bloc
     assert node.query(Length()) == 0
 
 
-def test_reader_that_is_behind_is_told_to_read_the_state(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_reader_of_changes_gets_snapshot_restored_for_the_gap(
+    node: blocking.Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bridge, "_MAX_CHANGES", 2)
     changes = node.changes()
     with pytest.raises(zc.DomainError):
@@ -158,7 +160,7 @@ def test_node_that_stops_by_itself_reports_the_cause_everywhere(tmp_path: Path) 
                 call()
 
 
-def test_work_runs_in_a_thread_until_its_event_is_set(node: blocking.Node) -> None:
+def test_leader_work_runs_in_a_thread_until_leadership_ends(node: blocking.Node) -> None:
     steps: SimpleQueue[object] = SimpleQueue()
 
     def work(given: blocking.Node, leadership: blocking.Leadership) -> None:
@@ -179,7 +181,7 @@ def test_work_runs_in_a_thread_until_its_event_is_set(node: blocking.Node) -> No
     assert steps.get_nowait() == "refused", "the shutdown waits for the work"
 
 
-def test_work_that_raises_is_reported_and_started_again(node: blocking.Node) -> None:
+def test_leader_work_that_raises_is_reported_and_restarted(node: blocking.Node) -> None:
     calls = threading.Semaphore(0)
 
     def faulty(_node: object, _leadership: object) -> None:
@@ -220,7 +222,7 @@ def test_aio_start_that_is_cancelled_stops_the_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_aio_work_is_a_task_that_is_cancelled_when_the_majority_is_lost(tmp_path: Path) -> None:
+def test_aio_leader_work_is_cancelled_when_the_majority_is_lost(tmp_path: Path) -> None:
     async def main() -> None:
         cluster, caller = members(2), asyncio.get_running_loop()
         steps: asyncio.Queue[Any] = asyncio.Queue()
@@ -296,7 +298,7 @@ class Program:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("end", "code"), [("", 0), ("os.kill(os.getpid(), signal.SIGINT); node.when_stopped()", -2)])
-def test_program_that_ends_without_shutdown_stops_its_node_in_order(tmp_path: Path, end: str, code: int) -> None:
+def test_program_that_exits_without_shutdown_stops_its_node_gracefully(tmp_path: Path, end: str, code: int) -> None:
     text = f"""
 signal.signal(signal.SIGINT, signal.default_int_handler)
 node.start().while_leader(lambda node, leadership: leadership.ended.wait() and print("work has ended"))

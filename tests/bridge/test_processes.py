@@ -1,4 +1,4 @@
-"""Programs with a blocking client fork, are interrupted, and end."""
+"""Tests for programs with a blocking client that fork, are interrupted, or exit."""
 
 import signal
 import subprocess
@@ -33,14 +33,16 @@ def started(program: str, address: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def output_of(program: str, address: str) -> list[str]:
-    """Run a program, which must end by itself and without complaints, and return the lines that it prints."""
+    """Run a program, which must end by itself and without errors, and return the lines that it prints."""
     with started(program, address) as process:
         printed, errors = process.communicate(timeout=120)
     assert (process.returncode, errors) == (0, "")
     return printed.splitlines()
 
 
-def test_forked_child_uses_the_client_and_leaves_the_rest_to_the_parent(address: str, client: blocking.Client) -> None:
+def test_forked_child_can_use_the_client_but_not_inherited_locks_or_watches(
+    address: str, client: blocking.Client
+) -> None:
     program = """
         def sockets():
             links = [f"/dev/fd/{each}" for each in os.listdir("/dev/fd")]
@@ -88,7 +90,7 @@ def test_program_ends_without_close_and_its_lock_is_left_to_expire(address: str,
     assert [each.key[:5] for each in client.scan()] == [b"at ex", b"lock/", b"lock/"]
 
 
-def test_ctrl_c_ends_a_wait_and_a_block_and_leaves_no_key(address: str, client: blocking.Client) -> None:
+def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client: blocking.Client) -> None:
     program = """
         with client, client.lock("outer", ttl=600), client.lock("inner", ttl=600):
             pass

@@ -43,12 +43,12 @@ class CallTests(TestCase):
         asyncio.run(main())
         self.assertEqual(seen, ["cancelled", "undone"])
 
-    def test_only_the_events_of_its_own_thread_go_to_logging(self) -> None:
+    def test_only_log_events_from_the_private_reactor_are_forwarded_to_logging(self) -> None:
         log = Logger("zlayer_consensus.example")
         with self.assertLogs("zlayer_consensus", "INFO") as logs:
             private_reactor().call(lambda: log.warn("{share} % full", share=90))
             log.warn("from the program's own reactor")
         self.assertEqual(logs.output, ["WARNING:zlayer_consensus.example:90 % full"])
 
-    def test_its_thread_does_not_become_the_io_thread_of_twisted(self) -> None:
+    def test_private_reactor_does_not_become_the_io_thread_of_twisted(self) -> None:
         self.assertFalse(private_reactor().call(threadable.isInIOThread))

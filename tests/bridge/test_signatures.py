@@ -1,4 +1,4 @@
-"""The interfaces without Twisted have the names and parameters of the one with it."""
+"""Tests that the ``blocking`` and ``aio`` classes have the same methods and parameters as the Twisted ones."""
 
 import inspect
 from typing import Any
@@ -20,7 +20,7 @@ CLASSES: dict[str, tuple[type, set[str]]] = {
     "Election": (client.Election, set()),
     "Leadership": (Leadership, set()),
 }
-"""For each class its original, and what it leaves out."""
+"""For each class, the Twisted class that it wraps and the methods that it leaves out."""
 
 
 def parameters(function: Any, without: tuple[str, ...] = ()) -> list[tuple[object, ...]]:
@@ -30,7 +30,7 @@ def parameters(function: Any, without: tuple[str, ...] = ()) -> list[tuple[objec
 
 @pytest.mark.parametrize("module", [blocking, aio])
 @pytest.mark.parametrize("name", CLASSES)
-def test_class_has_the_methods_and_parameters_of_its_original(module: Any, name: str) -> None:
+def test_class_has_the_methods_and_parameters_of_the_twisted_class(module: Any, name: str) -> None:
     ours, (original, left_out) = getattr(module, name), CLASSES[name]
     if ours is blocking.Lock:
         left_out = {"run"}  # a thread cannot be cancelled
@@ -43,13 +43,13 @@ def test_class_has_the_methods_and_parameters_of_its_original(module: Any, name:
 
 @pytest.mark.parametrize("module", [blocking, aio])
 @pytest.mark.parametrize("name", [name for name in CLASSES if name.endswith("Client")])
-def test_client_takes_the_arguments_of_its_original(module: Any, name: str) -> None:
+def test_client_takes_the_same_arguments_as_the_twisted_client(module: Any, name: str) -> None:
     original, _ = CLASSES[name]
     assert parameters(getattr(module, name)) == parameters(original, without=("reactor", "clock", "agent"))
 
 
 @pytest.mark.parametrize("module", [blocking, aio])
-def test_node_takes_the_arguments_of_its_original(module: Any) -> None:
+def test_node_takes_the_same_arguments_as_the_twisted_node(module: Any) -> None:
     assert parameters(module.Node, without=("wait",)) == parameters(node_service, without=("reactor",))
     for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - {"changes"}:
         ours, original = getattr(module.Node, name), getattr(ConsensusNode, name)

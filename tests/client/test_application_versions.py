@@ -19,7 +19,7 @@ from zlayer_consensus.testing import Cluster
 
 
 def release(version: int) -> Any:
-    """Return a counter and its classes. Version 2 adds a field to each, which its results have from a count of 2 on."""
+    """Return a counter and its classes. Version 2 adds a field to each, and sets it once the count is 2."""
 
     def declare(name: str, *fields: Any, **options: Any) -> Any:
         return make_dataclass(name, [*fields, *[("new", bool, field(default=False))] * (version - 1)], **options)
@@ -66,7 +66,7 @@ def test_older_client_learns_that_a_command_with_an_unknown_result_was_applied()
         assert call(address, NEW, NEW.Get()).count == 2
 
 
-def test_newer_client_is_refused_only_what_the_node_does_not_know() -> None:
+def test_newer_client_is_refused_only_if_it_sets_an_unknown_field() -> None:
     with served(OLD.application) as address:
         for value in (NEW.Add(new=True), NEW.Get(new=True)):
             with pytest.raises(zc.ConversionError, match="unknown field 'new'"):
@@ -82,7 +82,7 @@ def test_client_of_another_application_is_refused_even_if_its_types_fit() -> Non
         assert call(address, OLD, OLD.Get()).count == 0
 
 
-def test_upgraded_node_answers_a_new_query_at_once_but_refuses_a_new_command() -> None:
+def test_upgraded_node_serves_a_new_query_at_once_but_refuses_a_new_command() -> None:
     with Cluster(OLD.application) as cluster:
         cluster.restart(1, NEW.application)
         calls = ApplicationCalls(cluster.node(1), NEW.application)

@@ -1,4 +1,4 @@
-"""Calls that share requests: each keeps its own result, error and timeout, and is applied once."""
+"""Tests for batching calls into one request. Each call keeps its own result, error and timeout, and is applied once."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class BatchTests(StoreTestCase):
         self.patch(self.home, "propose_with_index", holding)
         return held
 
-    def test_single_call_is_sent_at_once_and_those_that_wait_go_together(self) -> None:
+    def test_first_call_is_sent_at_once_and_later_calls_are_batched(self) -> None:
         calls: list[Deferred[Any]] = [self.client.get(b"first")]
         self.assertEqual(self.sizes(), [1])
         calls += [self.client.put(b"a", b""), self.client.get(b"none", stale=True), self.client.get(b"a", revision=99)]
@@ -62,7 +62,7 @@ class BatchTests(StoreTestCase):
         found, put, missing = self.result(gatherResults(calls))
         self.assertEqual((found.key, put.version, missing, self.sizes()), (b"first", 1, None, [1, 3]))
 
-    def test_callers_that_are_answered_together_stay_together(self) -> None:
+    def test_concurrent_callers_keep_sharing_batches(self) -> None:
         async def work() -> None:
             for _ in range(5):
                 await self.client.get(b"first")
@@ -83,19 +83,19 @@ class BatchTests(StoreTestCase):
     def test_timeout_and_cancellation_end_only_their_own_call(self) -> None:
         held = self.hold(lambda _: True)
         first, unsent = self.client.put(b"a", b""), self.client.put(b"unsent", b"")
-        hasty, cancelled, patient = (self.client.put(b"b", b"", timeout=each) for each in (0.5, 10, 10))
+        short_timeout, cancelled, long_timeout = (self.client.put(b"b", b"", timeout=each) for each in (0.5, 10, 10))
         unsent.cancel()
         self.wait(0.1)
         cancelled.cancel()
         for each in (unsent, cancelled):
             self.failureResultOf(each, CancelledError)
-        self.error(OutcomeUnknown, hasty, 0.5)
+        self.error(OutcomeUnknown, short_timeout, 0.5)
         for proposal in held:
             proposal.callback(None)
-        self.result(gatherResults([first, patient]), 0.2)
+        self.result(gatherResults([first, long_timeout]), 0.2)
         self.assertEqual((self.sizes()[:2], self.keys(b"unsent")), ([1, 3], []))
 
-    def test_call_that_expires_in_the_queue_fails_definitely(self) -> None:
+    def test_call_that_times_out_in_the_queue_is_never_sent(self) -> None:
         self.frozen = {self.home.node_id}
         first, late = self.client.get(b"first"), self.client.put(b"late", b"", timeout=0.002)
         self.clock.advance(0.003)
@@ -103,7 +103,7 @@ class BatchTests(StoreTestCase):
         self.result(first)
         self.assertEqual(self.keys(b"late"), [])
 
-    def test_large_call_and_keepalive_have_requests_of_their_own(self) -> None:
+    def test_large_calls_and_keepalives_are_not_batched(self) -> None:
         lease = self.result(self.client.lease(2).grant())
         self.frozen = {self.home.node_id}
         self.requests.clear()
@@ -115,12 +115,12 @@ class BatchTests(StoreTestCase):
         self.assertTrue(lease.alive)
         self.result(gatherResults(calls))
 
-    def test_call_that_is_too_large_fails_alone(self) -> None:
+    def test_oversized_call_fails_without_affecting_its_batch(self) -> None:
         calls = [self.client.put(b"a", bytes(size)) for size in (1, 1, 3 << 20, 1)]
         self.error(ProposalTooLarge, calls.pop(2))
         self.assertEqual(max(each.version for each in self.result(gatherResults(calls))), 3)
 
-    def test_only_unanswered_calls_are_repeated_with_the_same_session_number_and_bytes(self) -> None:
+    def test_only_calls_without_a_reply_are_retried_and_are_sent_unchanged(self) -> None:
         self.delay_results(kv.Delete, 1, count=1)
         calls: list[Deferred[Any]] = [self.client.get(b"a"), self.client.put(b"a", b""), self.client.delete(b"first")]
         self.result(calls[1])
@@ -130,7 +130,9 @@ class BatchTests(StoreTestCase):
         _, (_, deletion), (repeated,) = self.requests
         self.assertEqual(repeated._replace(timeout_ms=0), deletion._replace(timeout_ms=0))
 
-    def test_refusal_by_a_check_is_not_taken_for_a_result_with_the_same_reason(self) -> None:
+    def test_retry_refused_by_the_command_check_has_unknown_outcome(self) -> None:
+        """The refusal has the same reason as a real result, but the first attempt may still be applied."""
+
         def refuse(_node_id: int, _command: bytes) -> None:
             raise DomainError("key_not_found")
 
@@ -151,7 +153,7 @@ class BatchTests(StoreTestCase):
         held[0].callback(None)
         self.assertEqual(self.result(slow).version, 1)
 
-    def test_calls_do_not_queue_again_for_a_member_that_was_silent(self) -> None:
+    def test_queued_calls_are_not_sent_to_a_member_found_unresponsive(self) -> None:
         self.frozen = {self.home.node_id}
         calls = []
         for _ in range(100):  # more requests than the client has connections
@@ -160,7 +162,7 @@ class BatchTests(StoreTestCase):
         self.assertEqual(len(self.requests), 64)
         self.result(gatherResults(calls), 3.5)
 
-    def test_caller_may_close_the_client_while_its_batch_is_answered(self) -> None:
+    def test_client_can_be_closed_from_the_callback_of_a_batched_call(self) -> None:
         self.hold(lambda command: command.key == b"slow")
         first, slow = self.client.get(b"first"), self.client.put(b"slow", b"")
         self.result(self.client.put(b"a", b"").addCallback(lambda _: self.client.close()))

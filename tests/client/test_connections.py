@@ -1,4 +1,4 @@
-"""The client over connections that are slow, or that a NAT has forgotten."""
+"""Tests for the client on connections that are slow, or that a NAT has silently dropped."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class NarrowTransport(StringTransport):
 
 
 class SlowLinkTests(SynchronousTestCase):
-    """The test is the node, and moves a part of the bytes each second."""
+    """The test acts as the node, and transfers only a part of the bytes each second."""
 
     VALUE = bytes(1 << 20)
 
@@ -70,20 +70,20 @@ class SlowLinkTests(SynchronousTestCase):
             self.reactor.advance(1)
         return writing
 
-    def test_upload(self) -> None:
+    def test_slow_upload_succeeds_while_it_makes_progress(self) -> None:
         writing = self.upload(60)
         self.assertGreater(self.reactor.seconds(), 10)
         self.assertTrue(self.VALUE in self.transport.value())
         self.respond(frame_with(PutResult(2, 2, 1)))
         self.assertEqual(self.successResultOf(writing).revision, 2)
 
-    def test_timeout_holds_although_bytes_move(self) -> None:
-        """The node has not got the whole request, so the write has certainly not happened."""
+    def test_slow_upload_fails_at_the_timeout_of_the_call(self) -> None:
+        """The node has not received the whole request, so the write has certainly not happened."""
         error = self.failureResultOf(self.upload(5), ClusterUnreachable).value
         self.assertIn("the transfer was not complete within 5 s", str(error))
         self.assertEqual(self.reactor.seconds(), 5)
 
-    def test_download(self) -> None:
+    def test_slow_download_succeeds_while_it_makes_progress(self) -> None:
         reading: Deferred[Any] = self.client.get(b"a")
         self.accept()
         body = frame_with(RangeResult(2, (KeyValue(b"a", b"v" * 30, 2, 2, 1),)))
@@ -109,13 +109,13 @@ class SlowLinkTests(SynchronousTestCase):
         tokens.append("two\nlines")
         self.failureResultOf(client.get(b"a"), ValueError)
 
-    def test_redirect_of_a_proxy_is_no_result(self) -> None:
+    def test_redirect_from_a_proxy_is_reported_as_not_from_a_node(self) -> None:
         reading = self.client.get(b"a", timeout=0.05)
         self.accept()
         self.protocol.dataReceived(b"HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n")
         self.assertIn("302, and was not from a node", str(self.failureResultOf(reading, ClusterUnreachable).value))
 
-    def test_page_of_a_proxy_is_no_result(self) -> None:
+    def test_invalid_response_body_gives_a_write_an_unknown_outcome(self) -> None:
         for body in (b"<html>", b"\0\0\0\1\1", encode_frame([Reply(1, RESULT, b"", 0)]), b""):
             self.setUp()
             writing = self.client.put(b"a", b"", timeout=0.05)
@@ -126,21 +126,21 @@ class SlowLinkTests(SynchronousTestCase):
             self.respond(body)
             self.assertIn("was not from a node", str(self.failureResultOf(writing, OutcomeUnknown).value))
 
-    def test_call_that_is_cancelled_while_it_connects(self) -> None:
+    def test_call_cancelled_while_connecting_is_not_retried(self) -> None:
         writing = self.client.put(b"a", b"")
         writing.cancel()
         self.failureResultOf(writing, CancelledError)
         self.reactor.advance(1)
         self.assertEqual(len(self.reactor.tcpClients), 1)
 
-    def test_client_that_is_closed_while_it_connects(self) -> None:
+    def test_close_aborts_a_connection_attempt(self) -> None:
         writing = self.client.put(b"a", b"")
         _ = self.client.close()
         self.failureResultOf(writing, ClientClosed)
         self.assertTrue(self.reactor.connectors[0].stoppedConnecting)
 
 
-class ForgottenConnectionTests(TestCase):
+class DroppedConnectionTests(TestCase):
     timeout = 30
 
     def relay_to(self, node: FakeNode) -> Relay:
@@ -151,7 +151,7 @@ class ForgottenConnectionTests(TestCase):
         self.addCleanup(relay.close)
         return relay
 
-    async def test_only_the_first_one_costs_time(self) -> None:
+    async def test_one_timeout_discards_all_idle_connections_to_the_member(self) -> None:
         relay, clock = self.relay_to(FakeNode()), Clock()
         client = ConsensusClient(reactor, [relay.address], discover=False, clock=clock)
         self.addCleanup(client.close)
@@ -162,8 +162,8 @@ class ForgottenConnectionTests(TestCase):
         clock.pump([3, 0.05])
         self.assertEqual((await writing).version, 21)
 
-    async def test_those_to_other_members_are_suspect_too(self) -> None:
-        """Each would take twice as long as the one before, and the call would run out of time."""
+    async def test_one_timeout_also_discards_idle_connections_to_other_members(self) -> None:
+        """Otherwise each would take twice as long to time out as the one before, and the call would fail."""
         node, clock = FakeNode(), Clock()
         relays = [self.relay_to(node), self.relay_to(node)]
         client = ConsensusClient(reactor, [each.address for each in relays], discover=False, clock=clock)
@@ -177,8 +177,8 @@ class ForgottenConnectionTests(TestCase):
 
 
 class SocketTests(TestCase):
-    async def test_socket_does_not_hide_an_upload(self) -> None:
-        """The node reads nothing. The kernel would take the whole value, which would then count as sent."""
+    async def test_upload_that_the_node_never_reads_does_not_count_as_sent(self) -> None:
+        """With its default buffer size, the kernel would accept the whole value at once."""
         listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         clock = Clock()

@@ -1,4 +1,4 @@
-"""What every KeyValueClient does. Each test runs in process, and over HTTP, with real nodes on a manual clock."""
+"""Tests for the ``KeyValueClient`` interface, in process and over HTTP, with real nodes and a fake clock."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def collect(items: Any) -> tuple[list[Any], Deferred[Any]]:
 
 
 class KeyTests(StoreTestCase):
-    def test_put_get_delete(self) -> None:
+    def test_keys_can_be_put_read_and_deleted(self) -> None:
         client = self.client
         self.assertEqual(self.result(client.put(b"colour", b"red")), PutResult(2, 2, 1))
         self.assertEqual(self.result(client.put(b"colour", b"")), PutResult(3, 2, 2))
@@ -71,7 +71,7 @@ class KeyTests(StoreTestCase):
             self.assertEqual(self.result(client.range(key)).kvs[0].value, key[::-1])
         self.assertEqual((self.keys(), self.keys(b"\xff")), (keys, keys[-2:]))
 
-    def test_many_keys(self) -> None:
+    def test_range_scan_and_delete_prefix_handle_thousands_of_keys(self) -> None:
         self.patch(_machine, "MAX_DELETED_KEYS", 2000)
         keys = self.fill(2100)
         self.result(self.client.put(b"l", b""))
@@ -83,11 +83,11 @@ class KeyTests(StoreTestCase):
         self.cluster.until(lambda: bool(scanned))
         self.result(self.other.delete(keys[-1]))
         self.assertIsNone(self.result(scanning))
-        self.assertEqual([each.value for each in scanned], keys, "all of one revision")
+        self.assertEqual([each.value for each in scanned], keys, "the scan reads one revision")
         self.assertEqual(self.result(self.client.delete_prefix(b"k")).deleted, 2099)
         self.assertEqual(self.keys(), [b"l"])
 
-    def test_transactions_and_options(self) -> None:
+    def test_txn_and_execute_return_typed_results(self) -> None:
         new = Compare(b"a", Target.VERSION, Comparison.EQUAL, 0)
         nested = Txn((Compare(b"a", Target.VALUE, Comparison.LESS, b"2", b"b"),), (Delete(b"a", prev_kv=True),))
         one = KeyValue(b"a", b"1", 2, 2, 1)
@@ -107,7 +107,7 @@ class KeyTests(StoreTestCase):
         for command in (kv.KeepAlive(77), kv.TimeToLive(77)):
             self.assertEqual(self.result(self.client.execute(command)), kv.LeaseResult(6, 77, 0, -1))
 
-    def test_refusals(self) -> None:
+    def test_invalid_requests_fail_with_their_reason(self) -> None:
         error = self.error(RequestRefused, self.client.get(b"a", revision=9))
         self.assertEqual((error.reason, error.details), ("future_revision", {"revision": 1}))
         self.assertIn("revision 9 does not exist yet", str(error))
@@ -154,7 +154,7 @@ class KeyTests(StoreTestCase):
         self.delay_results(Delete, None, count=1)
         self.error(OutcomeUnknown, self.client.delete(b"b"))
 
-    def test_refusal_by_the_check_is_definite_only_without_an_earlier_attempt(self) -> None:
+    def test_refused_retry_has_unknown_outcome_but_refused_first_attempt_does_not(self) -> None:
         """The first attempt is in the leader's log, but not applied yet, when the check refuses the second one."""
         client = self.make(self.leader, alone=True)
         self.result(client.put(b"a", b"old"))
@@ -178,7 +178,7 @@ class KeyTests(StoreTestCase):
         self.assertEqual(self.result(self.other.range(b"a")).kvs[0].value, b"new")
         self.assertEqual(self.error(RequestRefused, self.client.put(b"a", b"")).reason, "frozen")
 
-    def test_lost_results(self) -> None:
+    def test_write_is_applied_once_when_its_results_are_lost(self) -> None:
         self.delay_results(Put, None, count=2)
         self.assertEqual(self.result(self.client.put(b"a", b"")).version, 1)
         self.delay_results(Put, None, count=1)
@@ -189,7 +189,7 @@ class KeyTests(StoreTestCase):
 
 
 class WatchTests(StoreTestCase):
-    def test_events_after_the_start(self) -> None:
+    def test_watch_delivers_only_events_after_its_start(self) -> None:
         self.result(self.other.put(b"a/1", b"old"))
         watch = self.result(self.client.watch(b"a/", prefix=True, prev_kv=True).start())
         self.result(self.other.txn(success=[Put(b"a/2", b"new"), Put(b"b"), Delete(b"a/1")]))
@@ -201,8 +201,8 @@ class WatchTests(StoreTestCase):
         watch.close()
         self.assertIsNone(self.successResultOf(iterating))
 
-    def test_no_gap_and_no_repetition(self) -> None:
-        """Connections are cut at any moment, also before the first event, and the leader is lost."""
+    def test_watch_delivers_each_event_once_across_reconnects(self) -> None:
+        """Connections are cut at various moments, also before the first event, and the leader crashes."""
         events, _ = collect(self.result(self.client.watch(b"a", progress_seconds=0.1).start()))
         later, _ = collect(self.client.watch(b"a", start_revision=12, progress_seconds=0.1))
         for number in range(20):
@@ -215,7 +215,7 @@ class WatchTests(StoreTestCase):
         self.assertEqual([each.kv.version for each in events], list(range(1, 21)))
         self.assertEqual(later, events[10:])
 
-    def test_reader_that_gives_up(self) -> None:
+    def test_cancelled_read_or_abandoned_iteration_loses_no_event(self) -> None:
         watch = self.result(self.client.watch(b"k", prefix=True).start())
         reading = watch.read()
         reading.cancel()
@@ -241,7 +241,7 @@ class WatchTests(StoreTestCase):
         self.result(self.client.close())
         self.assertEqual([each.revision for each in watches], [1, 1])
 
-    def test_large_revision_comes_whole(self) -> None:
+    def test_large_revision_is_delivered_whole_after_a_broken_connection(self) -> None:
         for number in range(7):
             self.result(self.other.put(b"k%d" % number, bytes(900_000)))
         watch = self.result(self.client.watch(b"k", prefix=True, prev_kv=True).start())
@@ -255,7 +255,7 @@ class WatchTests(StoreTestCase):
         result = self.result(self.client.execute(ResizeHistory(2000, 1 << 20)))
         self.assertEqual(result, HistoryResult(1, 2000, 1 << 20, 1))
 
-    def test_compaction_is_reported(self) -> None:
+    def test_watch_from_compacted_revision_fails_but_idle_watch_resumes(self) -> None:
         quiet, _ = collect(self.result(self.client.watch(b"quiet", progress_seconds=0.2).start()))
         self.fill(300)
         self.wait(0.5)
@@ -269,7 +269,7 @@ class WatchTests(StoreTestCase):
         self.result(self.other.put(b"quiet", b""))
         self.cluster.until(lambda: bool(quiet))  # it has resumed at its progress
 
-    def test_node_that_is_cut_off(self) -> None:
+    def test_watch_loses_no_event_when_its_node_is_partitioned(self) -> None:
         events, _ = collect(self.result(self.client.watch(b"a", progress_seconds=0.5).start()))
         self.wait(0.1)
         self.cluster.isolate(self.home)
@@ -287,7 +287,7 @@ class LeaseTests(StoreTestCase):
         """With the id 0, a put would make a key that never expires."""
         self.assertRaises(RuntimeError, lambda: self.client.lease(2).id)
 
-    def test_renewed_until_the_block_ends(self) -> None:
+    def test_lease_is_renewed_until_its_block_ends(self) -> None:
         async def run() -> None:
             async with self.client.lease(2) as lease:
                 await self.client.put(b"a", b"", lease=lease.id)
@@ -298,7 +298,7 @@ class LeaseTests(StoreTestCase):
         self.result(run())
         self.assertRaises(ValueError, self.client.lease, 1)
 
-    def test_revoked_by_another_client(self) -> None:
+    def test_lease_revoked_by_another_client_raises_lease_lost(self) -> None:
         async def run() -> None:
             async with self.client.lease(3) as lease:
                 await self.other.execute(kv.Revoke(lease.id))
@@ -306,7 +306,7 @@ class LeaseTests(StoreTestCase):
 
         self.assertIn("was revoked", str(self.error(LeaseLost, run(), 1.5)))
 
-    def test_time_counts_from_the_first_attempt(self) -> None:
+    def test_remaining_time_counts_from_the_first_keepalive_attempt(self) -> None:
         lease = self.result(self.client.lease(9).grant())
         self.delay_results(kv.KeepAlive, None, count=5)
         self.wait(2.5)
@@ -314,8 +314,8 @@ class LeaseTests(StoreTestCase):
         self.cluster.until(lambda: lease.remaining > before)
         self.assertLess(lease.remaining, 0.9 * 9 - 0.1)
 
-    def test_lost_without_a_timer(self) -> None:
-        """The holder's event loop is blocked. The keepalive that is on its way revives nothing."""
+    def test_lease_is_lost_even_if_the_event_loop_was_blocked(self) -> None:
+        """No timer has fired yet, and a late keepalive response must not revive the lease."""
         lease = self.result(self.client.lease(9).grant())
         self.delay_results(kv.KeepAlive, 0.5)
         self.wait(3.2)
@@ -325,7 +325,7 @@ class LeaseTests(StoreTestCase):
         self.assertFalse(lease.alive)
         self.assertIsInstance(self.successResultOf(lease.when_ended()), LeaseLost)
 
-    def test_slow_grant_is_not_used(self) -> None:
+    def test_grant_that_took_most_of_the_ttl_is_not_used(self) -> None:
         self.delay_results(kv.Grant, 1.9, count=1)
         self.assertGreater(self.result(self.client.lease(2).grant()).remaining, 1.5)
 
@@ -341,7 +341,7 @@ class LockTests(StoreTestCase):
         self.assertNoResult(acquiring)
         return lock, acquiring
 
-    def test_fair_and_exclusive(self) -> None:
+    def test_lock_is_exclusive_and_granted_in_order_of_arrival(self) -> None:
         first = self.acquire(self.client)
         self.assertEqual(self.keys(), [b"x/%x" % first.lease.id])
         waiters = [self.enqueue(each) for each in (self.client, self.other, self.client, self.other)]
@@ -361,7 +361,7 @@ class LockTests(StoreTestCase):
         self.assertEqual((tokens, self.keys()), (sorted(set(tokens)), []))
         self.error(RuntimeError, first.acquire())
 
-    def test_counter(self) -> None:
+    def test_lock_protects_concurrent_increments_of_a_counter(self) -> None:
         async def count(client: KeyValueClient) -> None:
             for _ in range(3):
                 async with client.lock(b"x"):
@@ -371,45 +371,45 @@ class LockTests(StoreTestCase):
         self.result(gatherResults([Deferred.fromCoroutine(count(each)) for each in (self.client, self.other) * 2]))
         self.assertEqual(self.result(self.client.range(b"count")).kvs[0].value, b"|" * 12)
 
-    def test_timeouts(self) -> None:
+    def test_acquire_times_out_and_leaves_no_key(self) -> None:
         holder = self.acquire(self.other, timeout=0)
         self.error(DeadlineExceeded, self.client.lock(b"x", timeout=0).acquire(), 0.5)
         self.error(DeadlineExceeded, self.client.lock(b"x", timeout=1).acquire(), 1.1)
         self.result(self.client.close())
         self.assertEqual(self.keys(), [holder.key])
 
-    def test_given_up_with_the_put_in_flight(self) -> None:
+    def test_acquire_that_times_out_during_its_put_does_not_block_others(self) -> None:
         self.delay_results(Txn, 2, count=1)
         self.error(DeadlineExceeded, self.client.lock(b"x", timeout=1).acquire())
         self.result(self.other.lock(b"x").acquire(), 0.5)
 
-    def test_release_that_fails_is_repeated(self) -> None:
+    def test_failed_release_is_retried(self) -> None:
         lock = self.acquire(self.make(alone=True), ttl=600)
         self.cluster.isolate(self.home)
         self.result(lock.release(), 11)
         self.cluster.network.heal()
         self.result(self.other.lock(b"x").acquire(), 10)
 
-    def test_names_are_independent(self) -> None:
+    def test_locks_whose_names_share_a_prefix_are_independent(self) -> None:
         self.fill(2001, b"a/data/")
         locks = [self.acquire(self.client, name, timeout=0) for name in (b"a/b", b"a", b"ab", b"a/", b"a/b/c")]
         for lock in locks:
             self.error(DeadlineExceeded, self.other.lock(lock.name, timeout=0).acquire())
         self.assertEqual(self.error(RequestRefused, self.client.lock(b"a/data").acquire()).reason, "not_a_lock")
 
-    def test_waiter_without_its_key(self) -> None:
+    def test_waiter_fails_with_lock_lost_if_its_key_is_deleted(self) -> None:
         holder = self.acquire(self.other)
         lock, acquiring = self.enqueue(self.client)
         self.result(self.other.execute(kv.Revoke(lock.lease.id)))
         self.error(LockLost, acquiring, 0.3)
-        # Before it has begun to watch its own key:
+        # The key is deleted before the waiter starts to watch it.
         lock = self.client.lock(b"x")
         acquiring = lock.acquire()
         self.cluster.until(lambda: len(self.leader.machine) == 2)
         self.result(self.other.txn(success=[Delete(holder.key), Delete(lock.key)]))
         self.error(LockLost, acquiring, 0.3)
 
-    def test_holder_without_its_key(self) -> None:
+    def test_holder_loses_the_lock_even_if_its_deleted_key_is_recreated(self) -> None:
         async def block(seconds: float) -> None:
             async with self.client.lock(b"x") as lock:
                 await self.other.delete(lock.key)
@@ -439,7 +439,7 @@ class LockTests(StoreTestCase):
         self.assertIsInstance(self.result(lock.when_ended()), LockLost)
         self.result(self.other.lock(b"x").acquire(), 2.2)
 
-    def test_survives_the_leader(self) -> None:
+    def test_holder_keeps_the_lock_when_the_leader_crashes(self) -> None:
         lock = self.acquire(self.client, ttl=5)
         _, rival = self.enqueue(self.other, ttl=5)
         self.wait(1.1)  # a keepalive is due
@@ -451,7 +451,7 @@ class LockTests(StoreTestCase):
         self.result(lock.release())
         self.result(rival, 1)
 
-    def test_compaction_between_the_read_and_the_watch(self) -> None:
+    def test_waiter_survives_a_compaction_between_its_read_and_its_watch(self) -> None:
         holder = self.acquire(self.other)
         self.delay_results(Txn, 1, count=1)
         lock, acquiring = self.enqueue(self.client)
@@ -464,7 +464,7 @@ class LockTests(StoreTestCase):
         self.result(self.other.delete(lock.key))
         self.assertIsInstance(self.result(lock.when_ended(), 1), LockLost)
 
-    def test_deletion_before_a_contender_joins_the_shared_watch(self) -> None:
+    def test_waiter_notices_a_deletion_from_before_it_joined_the_shared_watch(self) -> None:
         """The watch that the first waiter has opened reports the deletion before the second waits for it."""
         holder = self.acquire(self.other)
         _, first = self.enqueue(self.client)
@@ -477,7 +477,7 @@ class LockTests(StoreTestCase):
         self.result(holder.release())
         self.result(first, 1)
 
-    def test_close(self) -> None:
+    def test_close_fails_waiters_and_watches_and_lets_held_locks_expire(self) -> None:
         holder = self.acquire(self.client, ttl=3)
         _, waiting = self.enqueue(self.client)
         _, watching = collect(self.client.watch(b"a"))
@@ -493,7 +493,7 @@ class LockTests(StoreTestCase):
         self.wait(3)
         self.assertEqual(self.keys(), [])
 
-    def test_election(self) -> None:
+    def test_observer_sees_each_leader_and_proclaimed_value_in_order(self) -> None:
         anna, bert = self.client.election(b"x"), self.other.election(b"x")
         seen, observing = collect(self.make().election(b"x").observe())
         self.wait(0.2)
@@ -515,8 +515,8 @@ class LockTests(StoreTestCase):
         observing.cancel()
         self.assertIsInstance(self.successResultOf(observing), CancelledError)
 
-    def test_work_queue_example(self) -> None:
-        """One worker hangs in a job and loses its connection. Each job gets one result."""
+    def test_work_queue_example_completes_each_job_once(self) -> None:
+        """One worker hangs in a job and loses its connection."""
         example = runpy.run_path(str(ROOT / "examples" / "work_queue.py"))
         stuck: list[bytes] = []
 
@@ -567,7 +567,7 @@ class LocalTests(StoreTestCase):
         self.wait(20)
         self.assertEqual(sum("the watch of b'a' keeps failing" in each for each in lines), 1)
 
-    def test_closed_when_the_node_stops(self) -> None:
+    def test_local_client_is_closed_when_its_node_stops(self) -> None:
         lock = self.result(self.client.lock(b"x").acquire())
         _, watching = collect(self.client.watch(b"a"))
         self.wait(0.2)
@@ -583,7 +583,7 @@ class HttpKeyTests(KeyTests):
 class HttpWatchTests(WatchTests):
     over_http = True
 
-    def test_silent_and_stopping_nodes(self) -> None:
+    def test_watch_moves_to_another_node_if_its_node_hangs_or_stops(self) -> None:
         events, _ = collect(self.result(self.client.watch(b"a", progress_seconds=0.5).start()))
         self.wait(0.1)
         self.frozen.add(self.home.node_id)
@@ -596,7 +596,7 @@ class HttpWatchTests(WatchTests):
         self.result(self.other.put(b"a", b""))
         self.cluster.until(lambda: len(events) == 1, 1)
 
-    def test_any_end_of_the_response(self) -> None:
+    def test_watch_resumes_however_the_response_ends(self) -> None:
         events, _ = collect(self.result(self.make(alone=True).watch(b"a").start()))
         ends = (b'{"error":{"code":"x","message":"y"}}\n', b'{"result":{"header"', b"<html>\n", b"")
         for number, data in enumerate(ends, 1):
@@ -621,7 +621,7 @@ class HttpWatchTests(WatchTests):
 class HttpLeaseTests(LeaseTests):
     over_http = True
 
-    def test_short_lease_survives_a_bad_node(self) -> None:
+    def test_short_lease_survives_a_hung_or_partitioned_node(self) -> None:
         lease = self.result(self.client.lease(2).grant())
         self.frozen.add(self.home.node_id)
         self.wait(7)

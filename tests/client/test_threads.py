@@ -1,4 +1,4 @@
-"""The Twisted client belongs to its reactor's thread."""
+"""Tests that the Twisted client can be used only in its reactor's thread."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class WrongThreadTests(SynchronousTestCase):
         self.assertIn("zlayer_consensus.aio", str(self.assertRaises(RuntimeError, asyncio.run, put())))
         self.assert_nothing_was_done()
 
-    def test_a_local_client_refuses_another_thread_before_it_changes_anything(self) -> None:
+    def test_local_client_refuses_calls_from_another_thread_and_changes_nothing(self) -> None:
         with Cluster(kv.APPLICATION, 1) as cluster, ThreadPoolExecutor(1) as pool:
             client = LocalClient(cluster.node())
             lock = cluster.wait(client.lock("a").acquire())

@@ -395,7 +395,7 @@ class AbuseTests(SynchronousTestCase):
             self.assert_refused(412, append.replace(b"Content-Length: 0", length))
 
     def test_oversized_chunked_body_is_refused(self) -> None:
-        """The body comes in large chunks, in tiny chunks, or as a huge chunk that is announced but never sent (A-11)."""
+        """The chunks are large, or tiny, or announced as huge but never sent (A-11)."""
         head = self.message(REQUESTS["vote"], b"").replace(b"Content-Length: 0", b"Transfer-Encoding: chunked")
         self.assert_refused(413, head + b"8000\r\n%s\r\n" % bytes(0x8000) * 4)
         self.assert_refused(400, head + b"1\r\nx\r\n" * 20_000)
@@ -439,7 +439,7 @@ class AbuseTests(SynchronousTestCase):
         self.assertEqual([response.body for response in found[1::2]], wanted)
 
     def test_request_of_disconnected_client_is_executed_only_if_complete(self) -> None:
-        """A partial request is dropped. A complete request is executed once, although nobody reads the response (A-17)."""
+        """A complete request is executed once, although nobody reads the response (A-17)."""
         part = self.connect("client")
         # Close with a reset.
         part.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

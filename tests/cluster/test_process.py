@@ -207,7 +207,7 @@ class ProcessTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_read_only_file_system_exits_with_6_and_changes_nothing(self) -> None:
-        """The kernel remounts a file system read-only after an error. The node starts once it is writable again (S-20)."""
+        """The kernel remounts a file system read-only after a disk error (S-20)."""
         node, mount_point = self.node(), mount(self, 1 << 30)
         node.data.symlink_to(mount_point)
         with node.running():

@@ -28,7 +28,21 @@ from typing import Any
 
 from .namespaces import LIBC, MOUNTS, NETWORK, PROCESSES, USERS, setns, unshare
 
-__all__ = ["MISSING", "Machines"]
+__all__ = ["INIT", "MISSING", "Machines"]
+
+INIT = r"""
+start_nodes() {  # types the commands that "init" or "restore" has printed for other machines, and waits for the nodes
+    . <(sed -nE 's/^ +(start=|load=|tar )/\1/p' printed) >/dev/null
+    command zconsensus status --wait --config $1/node-1/node.toml >/dev/null
+}
+zconsensus() {
+    [[ "$1 $2" =~ ^(init\ (cluster|new)$|restore) ]] || { command zconsensus "$@"; return; }
+    command zconsensus "$@" >printed 2>&1
+    cat printed
+    [[ $1 == restore ]] || start_nodes $2
+}
+"""
+"""Shell functions that make ``zconsensus init`` and ``restore`` also start the nodes on their machines."""
 
 _CONTEXT = get_context("forkserver")
 _CONTEXT.set_forkserver_preload(["tests.kits.preloaded"])

@@ -1,4 +1,4 @@
-"""The commands for running clusters, against a node that does what the test says."""
+"""Tests for the commands that connect to a running cluster, against a fake node."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.client.test_client import ONE, THREE, TUNNEL, TWO, Cluster
 from tests.kits.cli import CliTestCase
+from tests.kits.fake_cluster import ONE, THREE, TUNNEL, TWO, FakeCluster
 from tests.kits.fake_node import FakeNode, member
 from zlayer_consensus._version import VERSION
 from zlayer_consensus.cli import program
@@ -40,13 +40,13 @@ from zlayer_consensus.status import DigestStatus, LogPosition, Problem, Status
 from zlayer_consensus.tls import CertificateAuthority
 
 
-class SteadyCluster(Cluster):
-    """Answers as soon as the event loop turns."""
+class AutoFlushingCluster(FakeCluster):
+    """Delivers each response in the next iteration of the event loop."""
 
     reactor: Any = None
 
     def request(self, *arguments: Any, **options: Any) -> Deferred[Any]:
-        """See :meth:`Cluster.request`."""
+        """See :meth:`FakeCluster.request`."""
         self.reactor.callLater(0, self.flush)
         return super().request(*arguments, **options)
 
@@ -55,7 +55,7 @@ class RemoteTestCase(CliTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.node = FakeNode()
-        self.cluster = SteadyCluster(self.node, Clock())
+        self.cluster = AutoFlushingCluster(self.node, Clock())
         self.remotes: list[_remote.Remote] = []
 
         def client(remote: _remote.Remote, reactor: Any) -> ConsensusClient:
@@ -70,7 +70,7 @@ class RemoteTestCase(CliTestCase):
         self.addCleanup(patcher.stop)
 
     def members_report(self, leader: int) -> None:
-        """Makes all members answer each other."""
+        """Makes every member report its status to the others."""
         self.node.leader_id = leader
         for node_id in (1, 2, 3):
             self.node.statuses[node_id] = Status(
@@ -89,7 +89,7 @@ class RemoteTestCase(CliTestCase):
 
 
 class KeyCommandTests(RemoteTestCase):
-    def test_value_comes_back_as_it_went_in(self) -> None:
+    def test_get_prints_exactly_the_bytes_that_were_put(self) -> None:
         value = bytes(range(256))
         self.run_program("put", "logo", input=value)
         self.assertEqual(self.run_program("get", "logo").stdout_bytes, value)
@@ -98,23 +98,23 @@ class KeyCommandTests(RemoteTestCase):
         [found] = self.run_json("get", "colour")
         self.assertEqual((found["key"], found["value"], found["version"]), ({"utf8": "colour"}, {"utf8": "red"}, 1))
 
-    def test_dash_is_standard_input(self) -> None:
+    def test_put_reads_standard_input_if_the_value_is_a_dash(self) -> None:
         self.run_program("put", "a", "-", input=b"piped")
         self.assertEqual(self.run_program("get", "a").stdout, "piped")
 
-    def test_standard_output_is_closed(self) -> None:
+    def test_only_get_fails_if_standard_output_is_closed(self) -> None:
         self.run_program("put", "a", "b")
         for arguments, exit_code in ((["get", "a"], 2), (["range"], 0), (["status"], 0), (["del", "a"], 0)):
             with patch.object(sys, "stdout", None), patch.object(sys, "stderr", StringIO()):
                 self.assertEqual(program.main(arguments, standalone_mode=False) or 0, exit_code)
 
-    def test_missing_key(self) -> None:
+    def test_get_and_del_of_a_missing_key_exit_with_1(self) -> None:
         self.assertIn("there is no key colour", self.run_program("get", "colour", exit_code=1).stderr)
         self.run_program("put", "colour", "red")
         found = self.run_program("del", "colour", "shape", exit_code=1)
         self.assertEqual(found.stdout, "colour is deleted\nshape does not exist\n")
 
-    def test_range(self) -> None:
+    def test_range_lists_selected_keys_and_escapes_control_characters(self) -> None:
         for key in ("a/1", "a/2", "b\x07"):
             self.run_program("put", key, "one\ntwo")
         self.assertEqual(self.run_program("range", "a/", "--keys-only").stdout, "a/1\na/2\n")
@@ -122,7 +122,7 @@ class KeyCommandTests(RemoteTestCase):
         self.assertEqual([each["key"]["utf8"] for each in self.run_json("range", "--limit", 2)], ["a/1", "a/2"])
         self.run_program("range", "a", "--end", "b", exit_code=2)
 
-    def test_transactions(self) -> None:
+    def test_txn_runs_the_matching_branch_and_rejects_invalid_syntax(self) -> None:
         take = ("txn", "--if", "version lock = 0", "--then", "put lock 'anna b'", "--else", "get lock")
         self.assertEqual(self.run_program(*take).stdout, "all conditions hold\nlock is set\n")
         self.assertEqual(self.run_program(*take, exit_code=1).stdout, "some condition does not hold\nlock  anna b\n")
@@ -137,7 +137,7 @@ class KeyCommandTests(RemoteTestCase):
         [shown] = self.run_json("history")
         self.assertEqual((shown["changes"], shown["size"]), (100_000, 256 << 20))
 
-    def test_keys_are_completed(self) -> None:
+    def test_shell_completion_offers_keys_and_member_ids(self) -> None:
         for key in ("colour", "color", "shape"):
             self.run_program("put", key, "")
         completion = ShellComplete(program, {}, "zconsensus", "_ZCONSENSUS_COMPLETE")
@@ -153,12 +153,12 @@ class DeleteCommandTests(RemoteTestCase):
         for key in ("a/1", "a/2", "b"):
             self.run_program("put", key, "")
 
-    def test_prefix(self) -> None:
+    def test_del_with_prefix_deletes_only_matching_keys(self) -> None:
         self.assertEqual(self.run_program("del", "--prefix", "a/").stdout, "2 keys deleted, revision 5\n")
         self.assertEqual(self.run_json("del", "--prefix", "a/", exit_code=1)[0]["deleted"], 0)
         self.assertEqual(self.run_program("range", "--keys-only").stdout, "b\n")
 
-    def test_everything_is_deleted_only_on_purpose(self) -> None:
+    def test_deleting_all_keys_requires_all_and_yes(self) -> None:
         """An unset shell variable gives an empty argument, or none."""
         for arguments in (["--prefix", ""], ["--prefix"], ["--prefix", "--yes"], ["--all"], ["--all", "--yes", "b"]):
             self.run_program("del", *arguments, exit_code=2)
@@ -168,17 +168,17 @@ class DeleteCommandTests(RemoteTestCase):
 class WatchCommandTests(RemoteTestCase):
     """``tests/cluster/test_command_line.py`` has the tests with events."""
 
-    def test_empty_key(self) -> None:
+    def test_watch_of_an_empty_key_is_a_usage_error(self) -> None:
         self.run_program("watch", "", exit_code=2)
 
-    def test_no_cluster(self) -> None:
+    def test_watch_exits_with_14_if_the_cluster_is_unreachable(self) -> None:
         self.cluster.down = {ONE}
         for arguments in ((), ("--revision", 2)):
             self.run_program("watch", "b", "--timeout", 0.1, *arguments, exit_code=14)
 
 
 class LeaseCommandTests(RemoteTestCase):
-    def test_from_grant_to_revocation(self) -> None:
+    def test_lease_can_be_granted_listed_renewed_and_revoked(self) -> None:
         lease = int(self.run_program("lease", "grant", 60).stdout)
         self.run_program("put", "a", "b", "--lease", lease)
         self.assertEqual(self.run_program("lease", "list").stdout, f"{lease}\n")
@@ -201,7 +201,7 @@ class LeaseCommandTests(RemoteTestCase):
         for arguments in (("list",), ("ttl", lease), ("keep-alive", lease, "--once"), ("revoke", lease)):
             self.assertEqual([each["id"] for each in self.run_json("lease", *arguments)], [lease])
 
-    def test_missing_lease(self) -> None:
+    def test_commands_report_a_missing_lease(self) -> None:
         for arguments, exit_code in (
             (["ttl"], 1),
             (["revoke"], 1),
@@ -211,7 +211,7 @@ class LeaseCommandTests(RemoteTestCase):
             self.assertIn("there is no lease 7", self.run_program("lease", *arguments, 7, exit_code=exit_code).stderr)
         self.assertIn("there is no lease 7", self.run_program("put", "a", "b", "--lease", 7, exit_code=14).stderr)
 
-    def test_keep_alive_until_the_lease_is_revoked(self) -> None:
+    def test_keep_alive_renews_the_lease_until_it_is_revoked(self) -> None:
         lease = int(self.run_program("lease", "grant", 60).stdout)
         pauses: list[float] = []
 
@@ -226,7 +226,7 @@ class LeaseCommandTests(RemoteTestCase):
 
 
 class ClockTests(SynchronousTestCase):
-    def test_commands_do_not_follow_the_time_of_day(self) -> None:
+    def test_reactor_time_of_commands_ignores_steps_of_the_system_clock(self) -> None:
         steps = [0.0]
         self.patch(ReactorBase, "seconds", staticmethod(lambda: sum(steps)))
 
@@ -241,7 +241,7 @@ class ClockTests(SynchronousTestCase):
 class LockCommandTests(RemoteTestCase):
     """``tests/cluster/test_command_line.py`` has the tests in which a command runs."""
 
-    def test_usage(self) -> None:
+    def test_lock_rejects_invalid_arguments(self) -> None:
         for arguments in (
             ["a"],
             ["", "--", "true"],
@@ -251,14 +251,14 @@ class LockCommandTests(RemoteTestCase):
             self.run_program("lock", *arguments, exit_code=2)
         self.assertIn("put -- between", self.run_program("lock", "a", "curl", "--timeout", 5, exit_code=2).stderr)
 
-    def test_no_cluster_is_not_a_busy_lock(self) -> None:
+    def test_lock_reports_an_unreachable_cluster_rather_than_a_busy_lock(self) -> None:
         self.cluster.down = {ONE}
         for arguments in (("--wait", 0, "--timeout", 0.1), ("--wait", 0.05)):
             self.run_program("lock", "a", *arguments, "--", "true", exit_code=14)
 
 
 class ClusterCommandTests(RemoteTestCase):
-    def test_status(self) -> None:
+    def test_status_lists_all_members_and_reports_the_one_that_is_down(self) -> None:
         self.node.applied = 1234
         self.node.snapshot = LogId(3, 1000)
         self.cluster.down = {TWO}
@@ -282,11 +282,11 @@ class ClusterCommandTests(RemoteTestCase):
         _, head, *rows = self.run_program("status").stdout.splitlines()
         return [row[head.index("LINK") :].split()[0] for row in rows[:3]]
 
-    def test_status_of_an_empty_log(self) -> None:
+    def test_status_shows_an_empty_log_and_no_snapshot(self) -> None:
         self.assertRegex(self.run_program("status").stdout, r"(?m)^1 .* leader +3 +0 +empty +none ")
 
-    def test_status_from_where_one_member_can_be_reached(self) -> None:
-        """The cluster works, whatever this machine reaches, for example through a tunnel."""
+    def test_status_only_warns_about_healthy_members_it_cannot_reach(self) -> None:
+        """The cluster works even if this machine reaches only one member, for example through a tunnel."""
         self.cluster.down = {TWO, THREE}
         self.members_report(leader=2)
         shown = self.run_program("status").stdout
@@ -295,7 +295,7 @@ class ClusterCommandTests(RemoteTestCase):
         for wrong in ("error", "majority", "recover"):
             self.assertNotIn(wrong, shown)
 
-    def test_status_of_a_voter_that_has_lost_its_data(self) -> None:
+    def test_status_shows_a_voter_that_has_lost_its_data(self) -> None:
         self.cluster.foreign = {TWO}
         problem = Problem("no_data", "error", "is not a member: it waits", exit_code=4)
         blank = Status(node_id=2, incarnation="77" * 16, role="learner", not_ready="it waits", problems=(problem,))
@@ -303,7 +303,7 @@ class ClusterCommandTests(RemoteTestCase):
         with patch.object(self.cluster.other, "metrics", lambda: blank):
             self.assertRegex(self.run_program("status", exit_code=4).stdout, r"(?m)^2 +node-2 +no data ")
 
-    def test_status_without_a_leader(self) -> None:
+    def test_status_exits_with_14_without_a_leader(self) -> None:
         self.node.leader_id = None
         self.node.not_ready = "no leader is known"
         shown = self.run_program("status", exit_code=14).stdout
@@ -340,7 +340,7 @@ class ClusterCommandTests(RemoteTestCase):
             self.assertEqual(notes, "note: waiting for the next comparison of the members' states\n")
         self.assertEqual(steps, [])
 
-    def test_status_when_nobody_answers(self) -> None:
+    def test_status_asks_whether_nodes_are_running_if_none_responds(self) -> None:
         self.cluster.down = {"127.0.0.1:8001"}
         self.assertIn("are the nodes running", self.run_program("status", exit_code=14).stderr)
 
@@ -356,7 +356,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertIn("\n  status ", commands)
         self.assertIn("COMMAND --help", hint)
 
-    def test_members(self) -> None:
+    def test_member_commands_add_move_replace_and_remove_members(self) -> None:
         added = self.run_program("member", "add", 4, "10.0.0.4:7000", "10.0.0.4:8000").stdout
         self.assertRegex(added, "(?m)^4 .* voter ")
         self.run_program("member", "move", 4, "10.0.0.5:7000", "--force")
@@ -374,8 +374,8 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertRegex(self.run_program("member", "add", "node-4", "10.0.0.4:7000").stdout, "(?m)^4   node-4  voter")
         self.assertIn("letters, digits", self.run_program("member", "add", "a/b", "10.0.0.5:7000", exit_code=2).stderr)
 
-    def test_changes_without_a_majority(self) -> None:
-        """They would wait for minutes. A pause in which a leader is elected is no reason to refuse them."""
+    def test_member_changes_fail_at_once_without_a_majority(self) -> None:
+        """They would otherwise wait for minutes."""
         self.node.leader_id, self.node.not_ready, self.cluster.down = None, "no leader is known", {TWO, THREE}
         for arguments in (("add", 4, "a:1"), ("replace", 3), ("remove", 3), ("promote", 3), ("move", 3, "a:1")):
             refused = self.run_program("member", *arguments, exit_code=14).stderr
@@ -383,8 +383,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.cluster.down = {"127.0.0.1:8001"}
         self.assertIn("are the nodes running", self.run_program("member", "add", 4, "a:1", exit_code=14).stderr)
 
-    def test_doctor(self) -> None:
-        """It asks those whom the first answers name."""
+    def test_doctor_also_checks_members_that_it_discovers(self) -> None:
         self.cluster.down = {TWO}
         shown = self.run_program("doctor", "--endpoints", ONE, exit_code=14).stdout
         self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not respond: .*[Rr]efused")
@@ -393,7 +392,7 @@ class ClusterCommandTests(RemoteTestCase):
         shown = self.run_program("doctor", "--endpoints", ONE, exit_code=14).stdout
         self.assertIn(f"{TUNNEL} is the address of node-3 ({TUNNEL}), but node-1 ({ONE}) responds there", shown)
 
-    def test_transfer_and_snapshot(self) -> None:
+    def test_transfer_and_snapshot_print_their_outcome(self) -> None:
         self.assertEqual(self.run_program("transfer", 2).stdout, "node 2 leads\n")
         self.assertIn("it lags behind", self.run_program("transfer", 3, exit_code=14).stderr)
         self.node.applied = 7
@@ -402,45 +401,45 @@ class ClusterCommandTests(RemoteTestCase):
 
 
 class SnapshotCommandTests(RemoteTestCase):
-    def test_member_that_is_down(self) -> None:
-        """It is not waited for, and the others save their state."""
+    def test_snapshot_skips_a_member_that_is_down(self) -> None:
+        """The other members still save their state."""
         self.cluster.down = {TWO}
         lines = self.run_program("snapshot", exit_code=14).stdout.splitlines()
         self.assertEqual([line[:14] for line in lines], ["node 1 has sav", "node 2 has not", "node 3 has sav"])
         self.assertIn("refused", lines[1])
 
-    def test_member_that_dies_meanwhile(self) -> None:
-        self.cluster.forgetful = {TWO}
+    def test_snapshot_reports_a_member_that_dies_during_the_request(self) -> None:
+        self.cluster.losing_responses = {TWO}
         self.assertEqual(["problem" in each for each in self.run_json("snapshot", exit_code=14)], [False, True, False])
 
 
 class TunnelTests(RemoteTestCase):
-    """At the addresses that the members advertise, this machine finds another cluster."""
+    """The members advertise addresses at which this machine reaches a different cluster."""
 
     def setUp(self) -> None:
         super().setUp()
         self.cluster.foreign = {ONE, TWO, THREE}
         self.members_report(leader=1)
 
-    def test_keys_of_the_other_cluster_stay(self) -> None:
+    def test_put_and_del_do_not_touch_the_other_cluster(self) -> None:
         keys = [f"k{each}" for each in range(9)]
         for key in keys:
             self.run_program("put", key, "", "--endpoints", TUNNEL)
         self.run_program("del", *keys, "--endpoints", TUNNEL)
         self.assertEqual(self.cluster.other.applied, 0)
 
-    def test_status(self) -> None:
-        """The first endpoint decides, although the other cluster's node calls itself a leader and responds."""
+    def test_status_shows_the_cluster_of_the_first_endpoint(self) -> None:
+        """The other cluster's node also responds, and calls itself the leader."""
         shown = self.run_program("status", "--endpoints", f"{TUNNEL},{ONE}").stdout
         self.assertIn(self.node.cluster_id.hex(), shown.splitlines()[0])
         self.assertIn(f"node-1 ({ONE}) cannot be reached from here: the node at this address belongs to another", shown)
 
-    def test_snapshot(self) -> None:
+    def test_snapshot_is_not_triggered_in_the_other_cluster(self) -> None:
         lines = self.run_program("snapshot", "--endpoints", TUNNEL, exit_code=14).stdout.splitlines()
         self.assertEqual(["another cluster" in line for line in lines], [False, True, True])
         self.assertEqual((self.node.calls, self.cluster.other.calls), ([("trigger", "snapshot")], []))
 
-    def test_only_the_endpoints(self) -> None:
+    def test_status_with_only_endpoints_contacts_no_other_member(self) -> None:
         options = "--endpoints", TUNNEL, "--only-endpoints"
         self.assertEqual(len(self.run_program("status", *options).stdout.splitlines()), 5)
         self.assertEqual(self.cluster.statuses, 1)
@@ -456,7 +455,7 @@ class TunnelTests(RemoteTestCase):
             shown = self.run_program("status", *options, exit_code=exit_code).stdout
             self.assertRegex(shown, rf"{severity} +node-3 \({THREE}\) is unwell\n +It limps.\n +-> help it")
 
-    def test_cluster_id(self) -> None:
+    def test_commands_refuse_a_cluster_with_another_id(self) -> None:
         options = "--endpoints", TUNNEL, "--cluster-id", "0" * 32
         for command in (("put", "a", "b"), ("status",), ("status", "--wait"), ("transfer",)):
             self.assertIn("a restore gives", self.run_program(*command, *options, exit_code=14).stderr)
@@ -468,14 +467,14 @@ class InterruptTests(SynchronousTestCase):
     """Ctrl-C and SIGTERM, with and without an event loop."""
 
     def setUp(self) -> None:
-        # A shell lets the jobs in its background ignore Ctrl-C.
+        # A shell makes its background jobs ignore SIGINT.
         self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
 
-    def test_connections_are_closed(self) -> None:
+    def test_signal_lets_a_running_command_clean_up(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM):
             closed: list[int] = []
 
-            async def story(reactor: Any, number: int = number, closed: list[int] = closed) -> None:
+            async def command(reactor: Any, number: int = number, closed: list[int] = closed) -> None:
                 try:
                     os.kill(os.getpid(), number)
                     await Deferred()
@@ -483,22 +482,22 @@ class InterruptTests(SynchronousTestCase):
                     await deferLater(reactor, 0)
                     closed.append(number)
 
-            self.assertRaises(KeyboardInterrupt, _remote.run, story)
+            self.assertRaises(KeyboardInterrupt, _remote.run, command)
             self.assertEqual(closed, [number])
 
-    def test_also_after_a_request(self) -> None:
-        """Such as while a backup is verified that has just arrived."""
+    def test_signal_after_the_event_loop_has_ended_exits_as_cancelled(self) -> None:
+        """The signal may arrive while a downloaded backup is being verified."""
 
-        async def story(_reactor: object) -> None:
+        async def command(_reactor: object) -> None:
             """Do nothing."""
 
         for number in (signal.SIGINT, signal.SIGTERM):
             with self.assertRaises(Exit) as raised, exit_codes():
-                _remote.run(story)
+                _remote.run(command)
                 signal.raise_signal(number)
             self.assertEqual(raised.exception.exit_code, ExitCode.CANCELLED)
 
-    def test_exit_code(self) -> None:
+    def test_signal_without_an_event_loop_exits_as_cancelled(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM):
             with self.assertRaises(Exit) as raised, exit_codes():
                 signal.raise_signal(number)
@@ -511,21 +510,21 @@ class AdviceTests(RemoteTestCase):
     def fail_with(self, *arguments: object, exit_code: int = 14) -> Result:
         return self.run_program("put", "a", "b", "--timeout", "0.2", *arguments, exit_code=exit_code)
 
-    def test_nobody_answers(self) -> None:
+    def test_error_for_unreachable_cluster_names_the_source_of_the_addresses(self) -> None:
         self.cluster.down = {ONE}
         self.assertIn("with --endpoints, or a node's configuration file with --config", self.fail_with().stderr)
         self.assertIn("is --endpoints right?", self.fail_with("--endpoints", "a:1").stderr)
         self.run_program("init", self.root, "a")
         config = self.root / "a" / "node.toml"
-        told = self.fail_with("--config", config).stderr
-        self.assertIn(f"Their addresses come from {config}, and may be old", told)
+        message = self.fail_with("--config", config).stderr
+        self.assertIn(f"Their addresses come from {config}, and may be old", message)
 
-    def test_no_leader(self) -> None:
+    def test_error_for_missing_leader_suggests_the_status_command(self) -> None:
         self.node.leader_id = None
         self.assertIn("zconsensus status shows who is missing", self.fail_with().stderr)
 
-    def test_a_node_that_starts_late(self) -> None:
-        """Adding it waits, unless that does not help."""
+    def test_member_add_waits_for_a_node_that_starts_late(self) -> None:
+        """It does not wait if the error is one that waiting cannot fix."""
         attempts = iter(["Connection refused", "Connection refused", ""])
         add = self.node.add_voter
 
@@ -545,8 +544,8 @@ class AdviceTests(RemoteTestCase):
                 found = self.run_program("member", "add", 5, "10.0.0.5:7000", exit_code=14)
             self.assertIn("start the node first", found.stderr)
 
-    def test_unknown_outcome(self) -> None:
-        self.cluster.forgetful = {ONE}
+    def test_error_for_unknown_outcome_advises_checking_before_a_retry(self) -> None:
+        self.cluster.losing_responses = {ONE}
         found = self.run_program("transfer", exit_code=14)
         self.assertIn("check whether it has taken effect before you try again", found.stderr)
 
@@ -560,12 +559,12 @@ class OptionsTests(RemoteTestCase):
         CertificateAuthority(str(self.root)).issue({"node-1": ["127.0.0.1"]}, ["alice"])
         yield from (self.root / "alice" / f"{kind}.pem" for kind in ("authority", "certificate", "key"))
 
-    def test_a_client_reads_the_variables_only_if_it_has_no_addresses(self) -> None:
+    def test_client_reads_environment_variables_only_if_given_no_addresses(self) -> None:
         with patch.dict(os.environ, ZCONSENSUS_ENDPOINTS="a:1", ZCONSENSUS_CLUSTER_ID="a" * 32):
             self.assertEqual(ConsensusClient(Clock(), agent=self.cluster).cluster_id, "a" * 32)
             self.assertEqual(ConsensusClient(Clock(), ["b:2"], agent=self.cluster).cluster_id, "")
 
-    def test_addresses_and_token(self) -> None:
+    def test_endpoints_option_overrides_the_environment_and_the_default(self) -> None:
         self.assertEqual(self.remote().addresses, ("127.0.0.1:8001",))
         variables = {"ZCONSENSUS_ENDPOINTS": "a:1, b:2", "ZCONSENSUS_TOKEN": "secret"}
         remote = self.remote(env=variables)
@@ -585,22 +584,21 @@ class OptionsTests(RemoteTestCase):
         path.unlink()
         self.assertEqual(token(), "new")
 
-    def test_token_from_a_pipe(self) -> None:
-        """As with --token-file <(pass show cluster)."""
+    def test_token_file_can_be_a_pipe(self) -> None:
+        """An example is ``--token-file <(pass show cluster)``."""
         reading, writing = os.pipe()
         self.addCleanup(os.close, reading)
         with open(writing, "w") as pipe:
             pipe.write("secret\n")
         self.assertEqual(self.remote("--token-file", f"/dev/fd/{reading}").token(), "secret")
 
-    def test_tls(self) -> None:
+    def test_https_endpoints_or_certificate_options_enable_tls(self) -> None:
         authority, certificate, key = self.files()
         self.assertIsNotNone(self.remote("--endpoints", "https://a:1").tls)
         self.assertIsNotNone(self.remote("--authority", authority, "--certificate", certificate, "--key", key).tls)
         self.assertIn("needs a key", self.run_program("get", "a", "--certificate", certificate, exit_code=2).stderr)
 
-    def test_revocation_list(self) -> None:
-        """It comes from the option, or from the node's configuration."""
+    def test_revocation_list_comes_from_the_option_or_the_node_configuration(self) -> None:
         self.run_program("init", self.root, "a", "b")
         self.run_program("certs", self.root, "--revoke", "b")
         folder = self.root / "a"
@@ -610,8 +608,8 @@ class OptionsTests(RemoteTestCase):
             self.assertEqual(tls and tls._revocations.count, 1)
         self.assertIn("needs the authority", self.run_program("get", "a", *given[2:], exit_code=2).stderr)
 
-    def test_configuration_of_a_node_that_does_not_start(self) -> None:
-        """Its key is that of another one, which callers do not need. The error names the command that makes a pair."""
+    def test_config_option_works_even_if_the_nodes_key_is_wrong(self) -> None:
+        """A client does not need that key. The node's own error names the command that makes a new one."""
         self.run_program("init", self.root, "a", "b")
         shutil.copy(self.root / "b" / "key.pem", self.root / "a")
         config = self.root / "a" / "node.toml"
@@ -619,7 +617,7 @@ class OptionsTests(RemoteTestCase):
         error = self.assertRaises(ConfigError, load_config, str(config))
         self.assertIn("make a pair with zconsensus certs DIRECTORY a, and copy", str(error))
 
-    def test_configuration_of_a_node(self) -> None:
+    def test_config_option_supplies_addresses_token_and_tls_unless_overridden(self) -> None:
         list(self.files())
         folder = self.root / "node-1"
         files = "\n".join(f'{kind} = "{kind}.pem"' for kind in ("certificate", "key", "authority"))
@@ -676,7 +674,7 @@ members = [
 
 class EventLoopTests(SynchronousTestCase):
     def test_no_descriptor_is_left_open(self) -> None:
-        """Else a process that runs many commands exceeds what ``select`` can watch."""
+        """Otherwise a process that runs many commands exceeds what ``select`` can watch."""
 
         async def wakers(reactor: Any) -> list[int]:
             return [each.fileno() for each in reactor.getReaders()]
