@@ -15,11 +15,14 @@ class Relay(Factory):
 
     noisy = False
 
-    def __init__(self, reactor: Any, target: str) -> None:
+    def __init__(self, reactor: Any, target: str, record: bool = False) -> None:
         self.reactor = reactor
         self.target = target
         self.ends: set[_End] = set()
         self.accepted = 0
+        self.record = record
+        self.recorded: list[tuple[bytearray, bytearray]] = []
+        """With ``record``: what the client and the target have sent over each connection."""
         self.received: Callable[[], object] = lambda: None
         """Called for all data that passes."""
         self._port = reactor.listenTCP(0, self, interface="127.0.0.1")
@@ -34,14 +37,18 @@ class Relay(Factory):
         for end in self.ends:
             end.forgotten = True
 
+    def disconnect(self) -> None:
+        """Close the connections that are open now."""
+        for end in list(self.ends):
+            end.socket.abortConnection()
+
     def close(self) -> Deferred[None]:
         """Stop listening, and close all connections."""
 
         async def close() -> None:
             await self._port.stopListening()
             while self.ends:
-                for end in list(self.ends):
-                    end.socket.abortConnection()
+                self.disconnect()
                 await deferLater(self.reactor, 0.001)
 
         return Deferred.fromCoroutine(close())
@@ -52,6 +59,7 @@ class _End(Protocol):
         self._relay = relay
         self._other = other
         self.forgotten = False
+        self.data = bytearray()
 
     @property
     def socket(self) -> Any:
@@ -62,6 +70,8 @@ class _End(Protocol):
         if self._other is None:
             self.socket.pauseProducing()
             self._other = _End(self._relay, self)
+            if self._relay.record:
+                self._relay.recorded.append((self.data, self._other.data))
             host, _, port = self._relay.target.rpartition(":")
             connecting = connectProtocol(TCP4ClientEndpoint(self._relay.reactor, host, int(port)), self._other)
             _ = connecting.addCallbacks(lambda _: self.socket.resumeProducing(), lambda _: self.socket.loseConnection())
@@ -69,6 +79,8 @@ class _End(Protocol):
     def dataReceived(self, data: bytes) -> None:
         if self._other is not None and not self.forgotten:
             self._relay.received()
+            if self._relay.record:
+                self.data += data
             self._other.socket.write(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:

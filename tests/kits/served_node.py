@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -13,13 +14,13 @@ from zlayer_consensus.demo._local_cluster import free_ports
 
 
 @contextmanager
-def served(application: Application[Any, Any, Any]) -> Iterator[str]:
-    """Run a node, and provide its client address."""
+def served(application: Application[Any, Any, Any], directory: Path | None = None, peer: str = "") -> Iterator[str]:
+    """Run a node, and provide its client address. By default, it has a new directory and any peer address."""
     reactor = private_reactor()
-    peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
-    with TemporaryDirectory() as directory:
-        members = [InitialMember(1, peer, client)]
-        service = reactor.call(lambda: node_service(1, members, directory, application, reactor=reactor))
+    free, client = (f"127.0.0.1:{port}" for port in free_ports(2))
+    with TemporaryDirectory() as new:
+        members = [InitialMember(1, peer or free, client)]
+        service = reactor.call(lambda: node_service(1, members, directory or new, application, reactor=reactor))
         reactor.call(service.startService)
         try:
             yield client

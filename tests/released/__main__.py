@@ -1,0 +1,194 @@
+"""Writes the test data of this version: ``python -m tests.released``. Run it once for each release."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import tarfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from shutil import copytree
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from twisted.internet.defer import DeferredList, gatherResults
+from twisted.internet.task import deferLater, react
+
+from tests.kits.relay import Relay
+from zlayer_consensus import ConsensusConfig, InitialMember, node_service
+from zlayer_consensus._version import VERSION
+from zlayer_consensus.client import ApplicationClient, ConsensusClient
+from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.network._codec import decode_reply, decode_request
+from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
+from zlayer_consensus.network.stream import _frames as frames
+
+from ._cases import CASES, RELEASES, TYPES, Case, Counts, as_text, fields_of
+
+_CONFIG = ConsensusConfig(election_timeout_min_ms=2000, election_timeout_max_ms=3000, digest_interval=0.5)
+_HEAD_END = b"\r\n\r\n"
+
+
+def _http_messages(data: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the head and the body of each request or response in one direction of a connection."""
+    while _HEAD_END in data:
+        head, _, data = data.partition(_HEAD_END)
+        body = b""
+        if length := re.search(rb"(?i)content-length: (\d+)", head):
+            body, data = data[: int(length[1])], data[int(length[1]) :]
+        elif b"chunked" in head:
+            size = -1
+            while size:
+                line, _, data = data.partition(b"\r\n")
+                size = int(line, 16)
+                body, data = body + data[:size], data[size + 2 :]
+        yield head + _HEAD_END, body
+
+
+def _frames(data: bytes, limits: frames.Limits, kind: int) -> dict[int, tuple[str, bytes, bytes]]:
+    """Return the RPC, the header and the body of the frames of one kind, by the number of the call."""
+    reader = frames.FrameReader(limits, lambda *_: True)
+    reader.feed(data.partition(_HEAD_END)[2])
+    return {
+        number: (frames.RPCS[rpc], frames.frame_header(found, rpc, status, number, len(body)), body)
+        for found, rpc, status, number, body in iter(reader.next, None)
+        if found == kind
+    }
+
+
+def _exchanges(sent: bytes, received: bytes) -> Iterator[tuple[str, str, Sequence[bytes], Sequence[bytes]]]:
+    """Yield the transport, the RPC, the request and the reply of each successful call over a connection."""
+    if sent.startswith(b"GET"):
+        replies = _frames(received, frames.reply_limits(), frames.REPLY)
+        requests = _frames(sent, frames.request_frame_limits(request_limits()), frames.REQUEST)
+        for number in sorted(requests.keys() & replies.keys()):
+            yield "stream", requests[number][0], requests[number][1:], replies[number][1:]
+        return
+    for request, reply in zip(_http_messages(sent), _http_messages(received), strict=False):
+        if reply[0].startswith(b"HTTP/1.1 200"):
+            yield "http", request[0].split()[1].decode().rpartition("/")[2], request, reply
+
+
+def _members_recording(relays: Sequence[Relay]) -> dict[str, Any]:
+    """Return the first and the largest call of each RPC and transport, and node 3's request to node 1 for a stream."""
+    found: dict[tuple[str, str], list[dict[str, Any]]] = {}
+    for sent, received in (each for relay in relays for each in relay.recorded):
+        for transport, rpc, request, reply in _exchanges(bytes(sent), bytes(received)):
+            call: dict[str, Any] = {"rpc": rpc, "transport": transport}
+            for name, (head, body), decode in (("request", request, decode_request), ("reply", reply, decode_reply)):
+                fields = fields_of(decode(rpc, body).message)
+                call[name] = {"head": as_text(head), "body": as_text(body), "fields": fields}
+            call["envelope"] = fields_of(decode_request(rpc, request[1]).envelope)
+            found.setdefault((rpc, transport), []).append(call)
+    if missing := ENDPOINTS.keys() - {rpc for rpc, _ in found}:
+        sys.exit(f"the members did not call {sorted(missing)}")
+    calls = []
+    for _, (first, *others) in sorted(found.items()):
+        largest = max(first, *others, first, key=lambda call: len(call["request"]["body"] + call["reply"]["body"]))
+        calls += [first] if largest is first else [first, largest]
+    upgrade = next(sent for sent, _ in relays[0].recorded if sent.startswith(b"GET") and b"-From: 3:" in sent)
+    return {"upgrade": as_text(upgrade.partition(_HEAD_END)[0] + _HEAD_END), "calls": calls}
+
+
+def _take_batches(relay: Relay) -> list[dict[str, str]]:
+    """Return a client's batches since the last call, with their responses. No request may be in progress."""
+    batches = []
+    for sent, received in relay.recorded:
+        requests, responses = _http_messages(bytes(sent)), _http_messages(bytes(received))
+        for (head, body), (_, response) in zip(requests, responses, strict=True):
+            if head.startswith(b"POST /v1/calls"):
+                batches.append({"head": as_text(head), "body": as_text(body), "response": as_text(response)})
+        sent.clear()
+        received.clear()
+    return batches
+
+
+def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    member.uid = member.gid = 0
+    member.uname = member.gname = ""
+    return member
+
+
+async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> None:
+    """Take a cluster through every RPC. Node 1 is its only voter in the end, so that its data runs alone."""
+    ports = free_ports(6)
+    relays = [Relay(reactor, f"127.0.0.1:{port}", record=True) for port in ports[:3]]
+    members = [InitialMember(at + 1, relays[at].address, f"127.0.0.1:{ports[3 + at]}") for at in range(3)]
+    services = [
+        node_service(
+            at + 1,
+            members[:2] if at < 2 else members[2:],
+            work / f"node-{at + 1}",
+            case.application,
+            reactor=reactor,
+            config=_CONFIG,
+            join=() if at < 2 else [relays[0].address],
+            listen={"peer": f"tcp:{ports[at]}:interface=127.0.0.1"},
+        )
+        for at in range(3)
+    ]
+    for service in services:
+        service.startService()
+    for service in services[:2]:
+        await service.node.wait.ready(timeout=60)
+    front = Relay(reactor, members[0].client_address, record=True)
+    admin = ConsensusClient(reactor, [members[0].client_address], discover=False, timeout=60)
+    second = admin.at(members[1].client_address)
+    client: Any = ConsensusClient(reactor, [front.address], discover=False, timeout=60)
+    if name != "kv":
+        client = ApplicationClient(reactor, [front.address], "stock", TYPES, discover=False, timeout=60)
+    propose = client.execute if name == "kv" else client.propose
+
+    def read() -> Any:
+        return client.range() if name == "kv" else client.query(Counts())
+
+    await admin.transfer(2)  # so that node 1 forwards
+    for command in case.in_snapshot:
+        await propose(command)
+    await read()
+    await second.snapshot()
+    await admin.add_member(3, relays[2].address, voter=False)
+    await admin.cluster()
+    relays[0].disconnect()  # node 1 probes its leader
+    await deferLater(reactor, 2)
+    await second.transfer(1)
+    await admin.remove_member(2)
+    await admin.snapshot()
+    for command in case.in_log:
+        await propose(command)
+    await deferLater(reactor, 2)  # the log records a digest, which a node checks at its start
+
+    # While the node runs, because it takes another snapshot when it stops.
+    (out / name).mkdir()
+    with tarfile.open(out / name / "data.tar.xz", "w:xz") as archive:
+        archive.add(work / "node-1", "data", filter=_without_owner)
+    with (out / name / "state.backup").open("wb") as file:
+        await admin.backup(file.write)
+    _take_batches(front)
+    await DeferredList([propose(command) for command in case.batch], consumeErrors=True)
+    batches = _take_batches(front)
+    await read()
+    batches += _take_batches(front)
+
+    await gatherResults([admin.close(), client.close(), *(service.stopService() for service in services)])
+    await gatherResults([relay.close() for relay in (front, *relays)])
+    (out / name / "calls.json").write_text(json.dumps(batches, indent=1) + "\n")
+    if name == "kv":
+        (out / "members.json").write_text(json.dumps(_members_recording(relays), indent=1) + "\n")
+
+
+async def main(reactor: Any) -> None:
+    """Write the data, unless this version has some."""
+    target = RELEASES / VERSION
+    if target.exists():
+        sys.exit(f"{target} exists; the data of a release is never written again")
+    with TemporaryDirectory() as out:
+        for name, case in CASES.items():
+            with TemporaryDirectory() as work:
+                await _write(reactor, name, case, Path(out), Path(work))
+        copytree(out, target).chmod(0o755)
+
+
+if __name__ == "__main__":
+    react(main)

@@ -1,0 +1,122 @@
+"""The applications whose data is kept, and what was written to them.
+
+A change here has to keep working with the data of every release.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+import zlayer_consensus as zc
+from zlayer_consensus import kv
+from zlayer_consensus.sqlite import SqliteApplication
+
+RELEASES = Path(__file__).parent
+
+
+@dataclass(frozen=True)
+class Add:
+    item: str
+    count: int
+
+
+@dataclass(frozen=True)
+class Counts(zc.Query[dict[str, int]]):
+    pass
+
+
+@dataclass
+class Stock:
+    counts: dict[str, int] = field(default_factory=dict)
+
+
+def _check(command: Add) -> None:
+    if command.count < 0:
+        raise zc.DomainError("negative", "the count is negative")
+
+
+def _add(state: Stock, command: Add) -> int:
+    _check(command)
+    state.counts[command.item] = state.counts.get(command.item, 0) + command.count
+    return state.counts[command.item]
+
+
+def _add_row(db: Any, command: Add, _context: zc.ApplyContext) -> int:
+    _check(command)
+    db.execute("INSERT INTO stock VALUES (?, ?)", [command.item, command.count])
+    return int(db.execute("SELECT sum(count) FROM stock WHERE item = ?", [command.item]).fetchone()[0])
+
+
+def _sum_rows(db: Any, _query: Counts) -> dict[str, int]:
+    return dict(db.execute("SELECT item, sum(count) FROM stock GROUP BY item").fetchall())
+
+
+class Case(NamedTuple):
+    """An application, and its commands.
+
+    :param in_snapshot, in_log: the commands before and after the snapshot of the data directory.
+    :param contents: the state after them, in the data directory and in the backup.
+    :param batch: the commands of the recorded batches, which came after that. The client sends the first one by
+        itself, so it may be applied before or after the others. It fails, and so its position does not matter.
+    """
+
+    application: zc.Application[Any, Any, Any]
+    in_snapshot: list[Any]
+    in_log: list[Any]
+    contents: Any
+    batch: list[Any]
+
+
+TYPES = zc.declare_raft_types(Add, int, client_commands=Add, client_queries=Counts)
+_STOCK = (
+    [Add("bolt", 1), Add("nut", 2)],
+    [Add("nut", 3), Add("écrou", 1 << 40)],
+    {"bolt": 1, "nut": 5, "écrou": 1 << 40},
+    [Add("pin", -1), Add("bolt", 6), Add("pin", 7)],
+)
+_IF_NEW = kv.Compare("c", kv.Target.VERSION, kv.Comparison.EQUAL, 0)
+CASES = {
+    "kv": Case(
+        kv.APPLICATION,
+        [kv.Grant(3600, 7), kv.Put("a", "old"), kv.Put("b", b"\0\xff", lease=7), kv.Put("gone", "soon")],
+        [
+            kv.Put("a", "new"),
+            kv.Delete("gone"),
+            kv.Grant(3600, 8),
+            kv.KeepAlive(7),
+            kv.Txn([_IF_NEW], [kv.Put("c", "created", lease=8)], [kv.Delete("a")]),
+            kv.Compact(3),
+        ],
+        [(b"a", b"new", 2, 5, 2, 0), (b"b", b"\0\xff", 3, 3, 1, 7), (b"c", b"created", 7, 7, 1, 8)],
+        [kv.Revoke(9), kv.Put("a", "newer", prev_kv=True), kv.Txn([_IF_NEW], [], [kv.Range("b")]), kv.Revoke(8)],
+    ),
+    "plain": Case(
+        zc.Application(Stock(), _add, name="stock", types=TYPES, query=lambda state, _query: state.counts), *_STOCK
+    ),
+    "sqlite": Case(
+        SqliteApplication(
+            _add_row,
+            name="stock",
+            migrations={1: "CREATE TABLE stock (item TEXT, count INTEGER)"},
+            types=TYPES,
+            query=_sum_rows,
+        ),
+        *_STOCK,
+    ),
+}
+
+
+def as_text(data: bytes) -> str:
+    """Return bytes as they are stored in a recording."""
+    return b64encode(data).decode()
+
+
+def fields_of(message: Any) -> dict[str, Any]:
+    """Return the fields of a decoded message or envelope by name, as JSON has them."""
+    fields: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(message))
+    return fields

@@ -1,0 +1,137 @@
+"""This version opens the data directories of released versions, restores their backups, and understands their messages.
+
+If one of these tests fails, a change would break users' upgrades. Correct the code, and not the data.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import tarfile
+import zlib
+from base64 import b64decode
+from http.client import HTTPResponse
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from tests.kits.cli import CliTestCase
+from tests.kits.served_node import served
+from zlayer_consensus import blocking
+from zlayer_consensus._encoding._calls import RESULT, decode_error, take_frames
+from zlayer_consensus._version import VERSION
+from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.network._codec import decode_reply, decode_request, encode_reply, encode_request
+from zlayer_consensus.network._endpoints import request_limits
+from zlayer_consensus.network.stream import _frames as frames
+from zlayer_consensus.status import Status
+
+from ._cases import CASES, RELEASES, TYPES, Counts, fields_of
+
+_TIMEOUT = 60.0
+
+
+def _contents(name: str, address: str) -> Any:
+    if name == "kv":
+        with blocking.Client([address], discover=False, timeout=_TIMEOUT) as store:
+            return list(store.range().kvs)
+    with blocking.ApplicationClient([address], "stock", TYPES, discover=False, timeout=_TIMEOUT) as client:
+        return client.query(Counts())
+
+
+def _send(address: str, request: bytes) -> tuple[int, bytes]:
+    """Send a recorded HTTP request; return the status and the body of the response."""
+    host, _, port = address.rpartition(":")
+    with socket.create_connection((host, int(port)), _TIMEOUT) as connection, HTTPResponse(connection) as response:
+        connection.sendall(request)
+        response.begin()
+        return response.status, response.read()
+
+
+def _outcomes(response: bytes) -> dict[int, object]:
+    """Return the encoded result, or the code of the error, of each call in a batch."""
+    replies = take_frames(bytearray(response))
+    return {each.position: each.data if each.status == RESULT else decode_error(each.data)["code"] for each in replies}
+
+
+class FirstReleaseTests(CliTestCase):
+    """For another release, add a subclass with its directory."""
+
+    release = RELEASES / "0.1.0"
+
+    def unpack(self, name: str) -> Path:
+        with tarfile.open(self.release / name / "data.tar.xz") as archive:
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # it is new in Python 3.11.4
+            archive.extractall(self.root / name)
+        return self.root / name / "data"
+
+    def recording(self, path: str) -> Any:
+        return json.loads((self.release / path).read_text())
+
+    def test_data_directory_is_verified_and_opened(self) -> None:
+        for name, case in CASES.items():
+            directory = self.unpack(name)
+            self.run_program("log", "verify", directory)
+            with served(case.application, directory) as address:
+                self.assertEqual(_contents(name, address), case.contents, name)
+
+    def test_backup_is_restored(self) -> None:
+        for name, case in CASES.items():
+            backup, member = self.release / name / "state.backup", "1=127.0.0.1:7001,127.0.0.1:8001"
+            self.run_program("restore", backup, "--out", self.root / name, "--member", member, "--yes")
+            with served(case.application, self.root / name / "node-1") as address:
+                self.assertEqual(_contents(name, address), case.contents, name)
+
+    def test_batches_of_a_client_get_the_recorded_results(self) -> None:
+        """The commands are in a session, which the data directory has."""
+        for name, case in CASES.items():
+            with served(case.application, self.unpack(name)) as address:
+                _contents(name, address)  # waits for the node
+                calls = 0
+                for batch in self.recording(f"{name}/calls.json"):
+                    status, response = _send(address, b64decode(batch["head"]) + b64decode(batch["body"]))
+                    self.assertEqual((status, _outcomes(response)), (200, _outcomes(b64decode(batch["response"]))))
+                    calls += len(_outcomes(response))
+                self.assertEqual(calls, len(case.batch) + 1, name)  # the commands, and a query
+
+    def test_messages_of_members_are_decoded_and_encoded_as_recorded(self) -> None:
+        for call in self.recording("members.json")["calls"]:
+            codecs: Any = (("request", decode_request, encode_request), ("reply", decode_reply, encode_reply))
+            for side, decode, encode in codecs:
+                body = b64decode(call[side]["body"])
+                version, envelope, number, message = decode(call["rpc"], body, 1)
+                for found, recorded in ((message, call[side]["fields"]), (envelope, call["envelope"])):
+                    self.assertEqual({name: fields_of(found)[name] for name in recorded}, recorded)
+                self.assertEqual(encode(envelope, message, number, version), (call["rpc"], body))
+
+    def test_frames_of_a_stream_name_the_recorded_rpcs(self) -> None:
+        calls = [call for call in self.recording("members.json")["calls"] if call["transport"] == "stream"]
+        for side, kind, limits in (
+            ("request", frames.REQUEST, frames.request_frame_limits(request_limits())),
+            ("reply", frames.REPLY, frames.reply_limits()),
+        ):
+            reader = frames.FrameReader(limits, lambda *_: True)
+            reader.feed(b"".join(b64decode(call[side][part]) for call in calls for part in ("head", "body")))
+            found = [(each[0], frames.RPCS[each[1]], each[4]) for each in iter(reader.next, None)]
+            self.assertEqual(found, [(kind, call["rpc"], b64decode(call[side]["body"])) for call in calls])
+
+    def test_status_of_a_member_is_understood(self) -> None:
+        call = next(call for call in self.recording("members.json")["calls"] if call["rpc"] == "status")
+        status = msgspec.json.decode(zlib.decompress(b64decode(call["reply"]["fields"]["status"])), type=Status)
+        self.assertEqual((status.node_id, status.application), (call["envelope"]["target_id"], "kv"))
+
+    def test_node_accepts_the_http_requests_of_a_member(self) -> None:
+        recording = self.recording("members.json")
+        identify = next(call for call in recording["calls"] if (call["rpc"], call["transport"]) == ("identify", "http"))
+        peer = f"127.0.0.1:{free_ports(1)[0]}"
+        with served(CASES["kv"].application, self.unpack("kv"), peer) as address:
+            _contents("kv", address)  # waits for the node
+            self.assertEqual(_send(peer, b64decode(recording["upgrade"]))[0], 101)
+            status, body = _send(peer, b"".join(b64decode(identify["request"][part]) for part in ("head", "body")))
+            self.assertEqual((status, decode_reply("identify", body, 1).message.node_id), (200, 1))
+
+
+class CurrentVersionTests(CliTestCase):
+    def test_current_version_has_test_data(self) -> None:
+        self.assertTrue((RELEASES / VERSION).is_dir(), "run python -m tests.released")
