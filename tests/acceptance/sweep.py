@@ -30,7 +30,7 @@ def _start(rounds: int, kind: str, share: int, shares: int) -> tuple[Counter[str
     directory = Directory(rounds)
     files = directory.busy() if kind == "busy" else directory.stopped()
     sweep = Sweep(directory, files)
-    for path, offset, value in islice(sweep.places(), share, None, shares):
+    for path, offset, value in islice(sweep.positions(), share, None, shares):
         for seed in _PATTERNS:
             sweep.flip(path, offset, flips(offset, value, seed))
     return sweep.tried, sweep.refused, sweep.unread
@@ -41,7 +41,7 @@ def _verify(rounds: int, share: int, shares: int) -> tuple[Counter[str], Counter
     verifier = Verifier(Directory(rounds).stopped())
     tried: Counter[str] = Counter()
     found: Counter[str] = Counter()
-    for path, offset, value in islice(verifier.places(), share, None, shares):
+    for path, offset, value in islice(verifier.positions(), share, None, shares):
         tried[kind_of(path)] += 1
         if verifier.verdict(path, offset, flips(offset, value, 2)) is ExitCode.OK:
             raise CrashViolation(f"{path}, byte {offset}: the tool has not noticed it")

@@ -32,7 +32,7 @@ def next_alarm(alarms: dict[str, int]) -> int | None:
 
 
 def ring(alarms: dict[str, int], context: ApplyContext) -> str:
-    """Remove only the earliest alarm, and return its name. This relies on the node to know that it is due."""
+    """Remove only the earliest alarm, and return its name. The node calls this only when an alarm is due."""
     name = min(alarms, key=lambda name: (alarms[name], name))
     del alarms[name]
     return name

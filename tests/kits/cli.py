@@ -1,4 +1,4 @@
-"""What the tests of the command line share: data directories on the real file system, and running the program."""
+"""Helpers for tests of the command line: data directories on the real file system, and running the program."""
 
 from __future__ import annotations
 
@@ -62,9 +62,10 @@ def noop(index: int, term: int = 1) -> Entry:
 
 
 def open_log(directory: Path, node_id: int = 1, cluster: bytes = CLUSTER, size: int = 16 << 10) -> FileLogStore:
-    """Opens a log on the real file system; a new one joins the cluster, if there is one. Calls complete at once.
+    """
+    Opens a log on the real file system, with segments of ``size`` bytes. Its calls complete at once.
 
-    ``size`` is the segments'.
+    A new log joins ``cluster``, unless that is empty.
     """
     made = not (directory / "identity").exists()
     log = FileLogStore(
@@ -90,7 +91,7 @@ def log_in(directory: Path, node_id: int = 1, cluster: bytes = CLUSTER, size: in
 
 
 def write(log: FileLogStore, *entries: Entry, commit: int = 0, term: int = 0, after: int | None = None) -> None:
-    """Appends entries, durably; ``after`` truncates before."""
+    """Appends entries durably, after truncating the log to the index ``after`` if that is given."""
     state = HardState(term or (entries[-1].term if entries else 1), 1, commit)
     result(log.write(LogWrite(truncate_after=after, entries=entries, hard_state=state)))
 
@@ -147,9 +148,10 @@ def flip(path: Path, offset: int) -> None:
 
 
 def tear_last_record(directory: Path) -> int:
-    """Takes the MARK and the first sector of the record before it back; returns where that record was.
+    """
+    Zeroes the last mark and the first sector of the record before it, and returns that record's position.
 
-    The rest of it stays: so the record has to be of several sectors.
+    The rest of the record stays, so it has to span several sectors.
     """
     path = segments(directory)[-1]
     last, mark = records(path)[-2:]
@@ -159,14 +161,14 @@ def tear_last_record(directory: Path) -> int:
 
 
 def add_torn_record(directory: Path, index: int = 61) -> int:
-    """Appends an entry to a log whose record a crash has torn; returns where the record is."""
+    """Appends a record that is torn as if by a crash, and returns its position."""
     with log_in(directory) as log:
         write(log, put(index, value=b"v" * 3000), commit=index - 1)
     return tear_last_record(directory)
 
 
 def fingerprint(directory: Path) -> dict[str, tuple[bytes, int, int]]:
-    """Returns content, time of change and mode of everything below a directory."""
+    """Returns the content, modification time and mode of everything below a directory."""
     found = {}
     for path in [directory, *sorted(directory.rglob("*"))]:
         status = os.stat(path)
@@ -176,7 +178,7 @@ def fingerprint(directory: Path) -> dict[str, tuple[bytes, int, int]]:
 
 
 class CliTestCase(SynchronousTestCase):
-    """Runs the program on a directory of the test's own."""
+    """Runs the program on a temporary directory."""
 
     def setUp(self) -> None:
         # Not below the checkout, which other users may not be allowed to enter.
@@ -184,7 +186,7 @@ class CliTestCase(SynchronousTestCase):
         self.data = self.root / "node-1"
 
     def give_away(self) -> None:
-        """Makes all files another user's; skips the test unless it runs as root."""
+        """Changes the owner of all files to another user. Skips the test unless it runs as root."""
         if os.geteuid() != 0:
             self.skipTest("needs root")
         if not all(path.stat().st_mode & stat.S_IXOTH for path in self.root.parents):
@@ -193,7 +195,7 @@ class CliTestCase(SynchronousTestCase):
             os.chown(path, NOBODY, NOBODY)
 
     def serve(self, handler: type[BaseHTTPRequestHandler], tls: ssl.SSLContext | None = None) -> str:
-        """Answers requests until the end of the test; returns the URL."""
+        """Serves HTTP requests until the end of the test, and returns the URL."""
         server = HTTPServer(("127.0.0.1", 0), handler)
         if tls is not None:
             server.socket = tls.wrap_socket(server.socket, server_side=True)

@@ -51,7 +51,7 @@ class Checks:
         assert core.purged.index <= max(snapshot, 0) <= core.commit_index <= core.last.index, (
             "the indexes are out of order"
         )
-        assert core.durable <= node.disk.safe(), f"node {node.id} takes entry {core.durable} for durable"
+        assert core.durable <= node.disk.safe(), f"node {node.id} wrongly considers entry {core.durable} durable"
         if core.role is not Role.LEADER:
             return
         if core.term not in self.leaders:

@@ -243,10 +243,10 @@ class Node:
         self._execute(effects)
         if verdict == "accept":
             self.disk.publish(transfer.point, transfer.data, installed=True)
-            news = self.core.needs_install(transfer.point)
+            needs_restore = self.core.needs_install(transfer.point)
             effects = self.core.install(transfer.point, self.cluster.now)
             self.cluster.on_step(self, "install", (), effects)
-            if news:
+            if needs_restore:
                 self.machine = list(transfer.data)
                 self.commit = max(self.commit, len(self.machine))
             self._execute(effects)
@@ -315,7 +315,9 @@ class CoreCluster(Checks):
         return node
 
     def fractions(self, node_id: int) -> Callable[[], float]:
-        """Return the randomness of a node: its timeouts are near a value of its own, lower ids first."""
+        """
+        Return a node's random source. Each node's timeouts are in a range of its own, and lower ids time out first.
+        """
         source = random.Random(node_id * 7919 + self.nodes[node_id].epoch if node_id in self.nodes else node_id)
         return lambda: ((node_id - 1) % 10 + source.random() / 2) / 10
 
@@ -461,7 +463,7 @@ class CoreCluster(Checks):
                 wake = node.core.next_wake if node.up else None
                 if wake is not None and wake <= self.now:
                     node.input("tick")
-        raise AssertionError("a node wants to be woken all the time")
+        raise AssertionError("a node asks for timers without ever letting the clock advance")
 
     def sleep(self, seconds: float) -> None:
         """Advance the clock without firing any timer."""

@@ -35,7 +35,7 @@ def recovered_state(
 ) -> RecoveredState:
     """Return what a node recovers from a log.
 
-    :param configs: its CONFIG entries, if not all of them are to be found.
+    :param configs: the CONFIG entries to report; by default all of those in ``entries``.
     """
     return RecoveredState(
         hard_state=hard_state,
@@ -103,7 +103,9 @@ class Image:
         if write.reset is not None:
             self.purged, self.entries = write.reset, []
         if write.truncate_after is not None:
-            assert write.truncate_after >= max(self.purged.index, self.hard_state.commit), "a committed entry would go"
+            assert write.truncate_after >= max(self.purged.index, self.hard_state.commit), (
+                "a committed entry is truncated"
+            )
             del self.entries[write.truncate_after - self.purged.index :]
         for entry in write.entries:
             assert entry.index == self.last.index + 1, f"entry {entry.index} after {self.last}"

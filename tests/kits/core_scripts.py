@@ -10,7 +10,7 @@ from zlayer_consensus.raft import AddLearner, ChangeVoters, LogId, VoteRequest
 __all__ = ["CONFIG", "add_learners", "cluster_with_commands", "elected_cluster", "numbers", "vote", "voters"]
 
 CONFIG = LogId(0, 1)
-"""Where the bootstrapped log ends."""
+"""The position at which the bootstrapped log ends."""
 
 
 def numbers(count: int) -> list[bytes]:

@@ -49,10 +49,11 @@ def fail_power(files: SimulatedFileSystem, nth: int) -> None:
 
 
 def power_failures(files: SimulatedFileSystem, work: Callable[[], object]) -> Iterator[tuple[str, SimulatedFileSystem]]:
-    """Do some work, and yield each different disk that a crash on the way can leave.
+    """
+    Call ``work``, and yield each distinct disk that a crash during the call can leave.
 
-    If the power fails, none, all, the older half or a random subset of the unsynced changes survive. Last, the process
-    alone dies.
+    For a power failure, none, all, the older half or a random subset of the unsynced changes survive. For a crash of
+    the process alone, all of them stay in the page cache.
     """
     moments: list[tuple[str, SimulatedFileSystem]] = []
     changes = -1
@@ -70,7 +71,7 @@ def power_failures(files: SimulatedFileSystem, work: Callable[[], object]) -> It
     for at in range(len(moments)):
         when, disk = moments.pop(0)
         keeps: tuple[Keep, ...] = ("none", "all", "prefix", random.Random(at))
-        for how, left in [*((f"keep {keep}", disk.crash(keep)) for keep in keeps), ("process alone", disk)]:
+        for how, left in [*((f"keep {keep}", disk.crash(keep)) for keep in keeps), ("process only", disk)]:
             image = left.image()
             if image not in seen:
                 seen.add(image)

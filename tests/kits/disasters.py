@@ -39,7 +39,7 @@ def back_up_directory(disk: SimulatedFileSystem, directory: str = "/data") -> by
 
 
 def restore(cluster: DiskCluster, backup: bytes | list[bytes], *ids: int, time_ms: int) -> None:
-    """End all nodes, and give those with these ids the disks of a new cluster. They are not started."""
+    """Stop all nodes, and restore a backup to the disks of the nodes with these ids, without starting them."""
     cluster.power_failure(*cluster.nodes)
     plan = RestorePlan([verified(each) for each in ([backup] if isinstance(backup, bytes) else backup)])
     disk = SimulatedFileSystem()
@@ -52,6 +52,6 @@ def restore(cluster: DiskCluster, backup: bytes | list[bytes], *ids: int, time_m
 
 
 def restore_survivors(cluster: DiskCluster, *ids: int, time_ms: int) -> None:
-    """End all nodes, and make a new cluster with these ids from their directories. They are not started."""
+    """Stop all nodes, and restore a new cluster from the directories of these ids, without starting it."""
     cluster.power_failure(*cluster.nodes)
     restore(cluster, [back_up_directory(cluster.disks[n]) for n in ids], *ids, time_ms=time_ms)

@@ -1,4 +1,4 @@
-"""A simulated cluster of the key-value store, and clients that speak etcd's protocol to it, byte by byte."""
+"""A simulated cluster of the key-value store, and clients that send it raw requests in etcd's JSON protocol."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def b64(value: bytes | str) -> str:
 
 
 class Wire(StringTransport):
-    """One request on a connection of its own, and what has arrived of its response."""
+    """A connection that carries one request, and records the response as it arrives."""
 
     producer: Any
 
@@ -143,7 +143,7 @@ class EtcdCase(SynchronousTestCase):
     def send(
         self, path: str, body: Any = b"", headers: dict[str, str] | None = None, node: ConsensusNode | None = None
     ) -> Wire:
-        """Start a request. A path without a slash at its start is below ``/v3``; without a body, it is a GET."""
+        """Start a request. A relative path is below ``/v3``. If ``body`` is None, the method is GET."""
         path = ("/store" if self.mounted else "") + (path if path.startswith("/") else f"/v3/{path}")
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         fields = {"Host": "localhost", "Content-Length": str(len(data)), **(headers or {})}

@@ -1,4 +1,4 @@
-"""An executor whose calls wait until a test releases them: a disk that is as slow as the test wants."""
+"""An executor whose calls wait until the test releases them, to simulate a slow disk."""
 
 from __future__ import annotations
 

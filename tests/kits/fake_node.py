@@ -1,4 +1,4 @@
-"""A node that leads, or does not, as a test says: the public interface of ``ConsensusNode`` without a cluster."""
+"""A fake with the public interface of ``ConsensusNode``, whose role the test controls."""
 
 from __future__ import annotations
 
@@ -47,10 +47,11 @@ def member(node_id: int) -> Member:
 _AnyNode: Any = object
 
 
-class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a ConsensusNode
-    """Node 1 of three; ``leader_id`` says who leads, and a follower forwards unless it is told not to.
+class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a ConsensusNode
+    """
+    Node 1 of three. ``leader_id`` is the leader, and a follower forwards calls unless ``forward`` is false.
 
-    Everything is applied at once, unless ``hold`` is set: then it waits for :meth:`release`.
+    Calls are executed at once, unless ``hold`` is set, in which case they wait for :meth:`release`.
     """
 
     def __init__(self, machine: Any = None, clock: Clock | None = None) -> None:
@@ -76,14 +77,14 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
         self.cluster_id = b"c" * 16
         self.cluster_name = "fake"
         self.statuses: dict[int, Status] = {}
-        """What members say, by id; others do not answer."""
+        """The status of each reachable member, by id."""
         self.readers: list[Any] = []
-        """What ``backup`` hands out, one after the other."""
+        """The readers that ``backup`` returns, in order."""
 
     # --- for tests
 
     def release(self) -> None:
-        """Let everything happen that was held back."""
+        """Execute all calls that were held back."""
         held, self._held = self._held, []
         for waiting, act in held:
             _fire(waiting, act)

@@ -1,6 +1,7 @@
-"""Nodes that start in a fraction of a second: they are forked from a process that has all modules.
+"""
+Nodes that start in a fraction of a second, because they are forked from a process that has imported all modules.
 
-Each imports more than a second's worth of them otherwise, which is most of what tests with real nodes would wait for.
+Otherwise each would spend more than a second on imports, which would dominate the tests with real nodes.
 """
 
 from __future__ import annotations
@@ -22,20 +23,20 @@ _CONTEXT.set_forkserver_preload(["tests.kits.preloaded"])
 
 
 class ForkedCluster(LocalCluster):
-    """Starts, stops and monitors nodes, as its base class does."""
+    """A :class:`LocalCluster` whose nodes are forked."""
 
     def _spawn(self, node: LocalNode, arguments: list[str]) -> subprocess.Popen[bytes]:
         return ForkedNode(node.directory, arguments, node.log_path, node.log_path)
 
 
 class ForkedNode(subprocess.Popen[bytes]):
-    """A ``twistd`` process that was forked elsewhere, with the interface of one that was started here.
+    """A ``twistd`` process started by the fork server, with the interface of ``subprocess.Popen``.
 
     :param directory: its working directory.
-    :param arguments: those of ``twistd``.
+    :param arguments: the arguments for ``twistd``.
     :param output: the file to which its standard output is appended.
-    :param errors: the same for its standard error.
-    :param prepare: is pickled, and called in the new process before ``twistd`` starts.
+    :param errors: the file to which its standard error is appended.
+    :param prepare: a picklable function that is called in the new process before ``twistd`` starts.
     """
 
     def __init__(
@@ -49,12 +50,12 @@ class ForkedNode(subprocess.Popen[bytes]):
 
     def poll(self) -> int | None:
         """Return the exit code, or None while the process runs."""
-        # Asked once only: the process may end at any moment.
+        # Read the exit code only once, because the process may exit at any moment.
         self.returncode = self._process.exitcode
         return cast("int | None", self.returncode)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for the end, and return the exit code."""
+        """Wait for the process to exit, and return its exit code."""
         self._process.join(timeout)
         code = self.poll()
         if code is None:
@@ -77,5 +78,5 @@ def _run(directory: str, arguments: list[str], output: str, errors: str, prepare
     try:
         run()
     finally:
-        # The interpreter does not get to its own end here, and there a node says how it ended.
+        # A forked process skips the exit handlers, but a node reports its exit status in one of them.
         atexit._run_exitfuncs()

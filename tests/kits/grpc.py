@@ -40,13 +40,13 @@ class ClientCall:
         self.partial = bytearray()
         """The start of the next message."""
         self.unsent = bytearray()
-        """What waits for the server's window."""
+        """Data that is waiting for the server's flow control window."""
         self.closing = False
         self._client = client
 
     @property
     def status(self) -> int | None:
-        """The status of gRPC; None until it has arrived."""
+        """The gRPC status code, or None until it has arrived."""
         return int(self.headers[b"grpc-status"]) if b"grpc-status" in self.headers else None
 
     @property
@@ -64,7 +64,7 @@ class ClientCall:
         self._client.pump()
 
     def close(self) -> None:
-        """Send nothing more."""
+        """Close the sending side of the call."""
         self.closing = True
         self._client.pump()
 

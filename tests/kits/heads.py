@@ -1,4 +1,4 @@
-"""Heads of requests, as the site's parser makes them."""
+"""Request heads, as the site's parser produces them."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ class Victim:
 
 
 def _run(work: Callable[[Callable[[bytes], None]], None], writer: int) -> NoReturn:
-    # Whatever happens, this process must not go on as a copy of the one that made it.
+    # This process must never return into the parent's code.
     code = 1
     try:
         work(lambda message: _report(writer, message))
@@ -101,24 +101,24 @@ class StoreKiller:
     A process runs a story on real files, and reports each step. The recovered state must be one that the story allows
     at that step. Half of the recoveries are killed too.
 
-    :param place: an empty directory.
+    :param directory: an empty directory.
     """
 
-    def __init__(self, place: str, seed: object) -> None:
+    def __init__(self, directory: str, seed: object) -> None:
         self.kills = self.steps = self.finished = 0
-        self._place = place
+        self._directory = directory
         self._random = random.Random(f"store killer {seed}")
 
     def round(self) -> None:
         """Let one process write, and kill it.
 
-        :raises CrashViolation: if what is found afterwards is not what was left.
+        :raises CrashViolation: if the recovered state is not one that the story allows.
         """
         subject, story = self._choose()
         expected = list(story(SimulatedFileSystem()))
-        place = tempfile.mkdtemp(dir=self._place)
-        disk = RealDisk.make(place)
-        steps = self._play(disk, story, self._random.randrange(len(expected) + 1))
+        directory = tempfile.mkdtemp(dir=self._directory)
+        disk = RealDisk.make(directory)
+        steps = self._run_story(disk, story, self._random.randrange(len(expected) + 1))
         self.steps += steps
         self.finished += steps == len(expected)
         # The process may have started the step after the last one that it reported.
@@ -126,9 +126,9 @@ class StoreKiller:
         what = f"killed after step {steps} of {len(expected)}"
         if self._random.random() < 0.5:
             self._kill(Victim(lambda report: _recover(subject, disk)), 0.0, self._random.expovariate(200))
-            what += ", and again in the opening"
+            what += ", and again during recovery"
         self._check(subject, disk, allowed, what)
-        shutil.rmtree(place)
+        shutil.rmtree(directory)
 
     def _choose(self) -> tuple[CrashSubject, Story]:
         seed = self._random.random()
@@ -141,7 +141,7 @@ class StoreKiller:
             script.snapshot(self._random.choice((None, 0, 3))) if self._random.random() < 0.6 else script.install(5)
         return NodeSubject(make_log, make_machine_store), node_story(make_log, make_machine_store, script)
 
-    def _play(self, disk: RealDisk, story: Story, enough: int) -> int:
+    def _run_story(self, disk: RealDisk, story: Story, enough: int) -> int:
         """Run the story in a process, kill it shortly after ``enough`` steps, and return how many it reported."""
 
         def work(report: Callable[[bytes], None]) -> None:
@@ -161,7 +161,7 @@ class StoreKiller:
         try:
             found = subject.recover(disk)
         except Exception as error:
-            raise CrashViolation(f"{disk.root}: {what}: it does not open: {error}") from error
+            raise CrashViolation(f"{disk.root}: {what}: recovery failed: {error}") from error
         if not any(subject.admits(each, found) for each in allowed):
             shown = "\n  or ".join(map(str, allowed))
             raise CrashViolation(f"{disk.root}: {what}: found\n  {found}\ninstead of\n  {shown}")
@@ -171,7 +171,9 @@ class StoreKiller:
         again = subject.recover(disk)
         disk.die()
         if again != wanted:
-            raise CrashViolation(f"{disk.root}: {what}, then it went on: found\n  {again}\ninstead of\n  {wanted}")
+            raise CrashViolation(
+                f"{disk.root}: {what}, then more was written: found\n  {again}\ninstead of\n  {wanted}"
+            )
 
 
 def _recover(subject: CrashSubject, disk: RealDisk) -> None:

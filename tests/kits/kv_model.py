@@ -51,8 +51,8 @@ class Model:
 
     def __init__(self) -> None:
         self.revision = self.compacted = 1
-        self.has_moved_on = False
-        """Whether the history has reached ``compacted`` by itself, and not by a compaction."""
+        self.compacted_automatically = False
+        """Whether the history reached ``compacted`` through its size limit, and not through a compaction."""
         self.states: dict[int, State] = {1: {}}
         self.events: list[kv.Event] = []
         self.leases: dict[int, tuple[int, int]] = {}
@@ -74,7 +74,7 @@ class Model:
         return result
 
     def expire(self, now_ms: int) -> None:
-        """Revoke the leases that have run out."""
+        """Revoke the leases that have expired."""
         for deadline, lease in sorted((deadline, lease) for lease, (deadline, _) in self.leases.items()):
             if deadline < now_ms:
                 self.apply(kv.Revoke(lease))
@@ -88,7 +88,7 @@ class Model:
             if (watch.deletes if event.deleted else watch.puts)
         ]
 
-    def _so_far(self) -> int:
+    def _current_revision(self) -> int:
         return self.revision + bool(self._pending)
 
     def _at(self, revision: int) -> State:
@@ -102,14 +102,14 @@ class Model:
                 return self._put(command)
             case kv.Delete():
                 old = self._delete(_select(self._state, command))
-                return kv.DeleteResult(self._so_far(), len(old), old if command.prev_kv else ())
+                return kv.DeleteResult(self._current_revision(), len(old), old if command.prev_kv else ())
             case kv.Range():
                 return self._range(command)
             case kv.Txn():
                 succeeded = all(_holds(self.states[self.revision], each) for each in command.compare)
                 results = tuple(map(self._execute, command.success if succeeded else command.failure))
-                return kv.TxnResult(self._so_far(), succeeded, results)
-            case kv.Compact() if self.has_moved_on and command.revision < self.compacted:
+                return kv.TxnResult(self._current_revision(), succeeded, results)
+            case kv.Compact() if self.compacted_automatically and command.revision < self.compacted:
                 return kv.CompactResult(self.revision, self.compacted)
             case kv.Compact():
                 self._at(command.revision)
@@ -148,7 +148,7 @@ class Model:
         field = "key" if request.sort is None else request.sort.name.lower()
         kept.sort(key=operator.attrgetter(field), reverse=request.descending)
         shown = [each._replace(value=b"") if request.keys_only else each for each in kept[: request.limit or None]]
-        return kv.RangeResult(self._so_far(), tuple(shown), len(shown) < len(kept), len(found))
+        return kv.RangeResult(self._current_revision(), tuple(shown), len(shown) < len(kept), len(found))
 
     def _lease(self, command: kv.Grant | kv.KeepAlive | kv.Revoke | kv.TimeToLive, now_ms: int) -> Any:
         lease = command.lease
@@ -161,7 +161,7 @@ class Model:
             if self.leases.pop(lease, None) is None:
                 raise DomainError("lease_not_found", "")
             self._delete(attached)
-            return kv.DeleteResult(self._so_far(), len(attached))
+            return kv.DeleteResult(self._current_revision(), len(attached))
         if lease not in self.leases:
             return kv.LeaseResult(self.revision, lease, 0, -1)
         deadline, ttl = self.leases[lease]
@@ -198,7 +198,7 @@ class Requests(Random):
         return self.sometimes((b"", kv.TO_THE_END), 0.15, (key, self.choice(ends)))  # type: ignore[no-any-return]
 
     def value(self) -> bytes:
-        """Return one of a few values, some of which begin alike."""
+        """Return one of a few values, some of which share a prefix."""
         return self.choice((b"", b"v", b"w")) * self.choice((1, 2, 90))
 
     def range(self) -> kv.Range:
@@ -271,7 +271,7 @@ class Replica:
         return kv.decode_result(kv.TYPES.decode_response(kv.TYPES.encode_response(result)))
 
     def timer(self) -> list[int]:
-        """Apply one timer entry; return the leases that it has ended."""
+        """Apply one timer entry, and return the leases that expired."""
         due = self.machine.next_timer()
         return [] if due is None or due > self.now_ms else list(self.machine.on_timer(self._context()))
 

@@ -15,13 +15,13 @@ from zlayer_consensus.testing.linearizability import (
     VersionedRegister,
 )
 
-# Does one thing to the value of one key at one moment, and returns what the client hears.
+# Executes one operation on one key atomically, and returns the result that the client receives.
 Do = Callable[[str, str, Any], Any]
 Choose = Callable[[random.Random, int], tuple[str, Any]]
 
 
 class PlainStore:
-    """Values without more: what registers and strings do."""
+    """A store of plain values, for the register and string models."""
 
     def __init__(self, initial: Any) -> None:
         self._initial = initial
@@ -40,18 +40,18 @@ class PlainStore:
 
 
 class RevisionStore:
-    """What the key-value store does, as its documentation says."""
+    """A store with revisions, which behaves as the key-value store is documented to."""
 
     def __init__(self) -> None:
         self._revision = 1
         self._keys: dict[str, KeyValue] = {}
 
     def do(self, key: str, function: str, argument: Any) -> Any:
-        now = self._keys.get(key)
+        current = self._keys.get(key)
         if function == "get":
-            return now
+            return current
         if function == "delete":
-            if now is None:
+            if current is None:
                 return DeleteResult(self._revision, 0)
             del self._keys[key]
             self._revision += 1
@@ -59,17 +59,17 @@ class RevisionStore:
         if function == "put":
             return self._put(key, argument)
         if function == "append":
-            return self._put(key, (now.value if now else b"") + argument)
-        met = (now.value if now else None) if function == "cas" else now.mod_revision if now else 0
-        if met == argument[0]:
+            return self._put(key, (current.value if current else b"") + argument)
+        actual = (current.value if current else None) if function == "cas" else current.mod_revision if current else 0
+        if actual == argument[0]:
             put = self._put(key, argument[1])
             return TxnResult(put.revision, True, (put,))
-        return TxnResult(self._revision, False, (RangeResult(self._revision, (now,) if now else ()),))
+        return TxnResult(self._revision, False, (RangeResult(self._revision, (current,) if current else ()),))
 
     def _put(self, key: str, value: bytes) -> PutResult:
         self._revision += 1
-        now = self._keys.get(key)
-        create, version = (now.create_revision, now.version + 1) if now else (self._revision, 1)
+        current = self._keys.get(key)
+        create, version = (current.create_revision, current.version + 1) if current else (self._revision, 1)
         self._keys[key] = KeyValue(key.encode(), value, create, self._revision, version)
         return PutResult(self._revision, create, version)
 
@@ -109,27 +109,28 @@ def generate(
     keys: int = 1,
     lost: float = 0.0,
 ) -> History:
-    """Run clients that really take effect at one moment each, between call and return, and record what they see.
+    """
+    Run clients whose operations each take effect atomically between call and return, and record the history.
 
-    The index of a change is the number of its turn, that of a read the number of turns before it. Of a lost operation
-    the client never hears; it takes effect at some time, or never.
+    The index of an operation is the number of changes up to and including it. A lost operation gets no response, and
+    takes effect at some later time or never.
     """
     history = History()
     clients: dict[int, list[Any]] = {}
     names = iter(range(10**9))
     free = [next(names) for _ in range(processes)]
     abandoned: list[tuple[str, str, Any]] = []
-    begun = turn = time = 0
-    while begun < operations or clients:
+    started = changes = time = 0
+    while started < operations or clients:
         time += rng.randrange(2)
         if abandoned and rng.random() < 0.2:
             do(*abandoned.pop(rng.randrange(len(abandoned))))
-            turn += 1
-        if begun < operations and free and (not clients or rng.random() < 0.5):
+            changes += 1
+        if started < operations and free and (not clients or rng.random() < 0.5):
             process = free.pop(rng.randrange(len(free)))
             key = f"k{rng.randrange(keys)}"
-            begun += 1
-            function, argument = choose(rng, begun)
+            started += 1
+            function, argument = choose(rng, started)
             handle = history.invoke(process, function, key, argument, time)
             clients[process] = [handle, (key, function, argument), False, None, 0]
             continue
@@ -140,8 +141,8 @@ def generate(
             if not done and rng.random() < 0.6:
                 abandoned.append(what)
         elif not done:
-            turn += what[1] not in ("read", "get")
-            client[2:] = True, do(*what), turn
+            changes += what[1] not in ("read", "get")
+            client[2:] = True, do(*what), changes
             continue
         else:
             history.ok(handle, result, time, index)
@@ -168,7 +169,7 @@ def orders(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
 
 
 def brute_force(operations: Sequence[Operation], kind: str, start: Any = None) -> bool:
-    """Say whether any order explains all results, with nothing of the checker's but the data."""
+    """Return whether any order explains all results. This shares no logic with the real checker."""
     explain = {"register": _explain_plain, "string": _explain_plain, "versioned": _explain_versioned}[kind]
     first = {"register": None, "string": "", "versioned": (None, 0, 0, 0, 0)}[kind] if start is None else start
     highest = 1 + len(operations) + max([_shown_revision(each) for each in operations], default=0)
@@ -201,7 +202,7 @@ def _shown_revision(each: Operation) -> int:
 
 
 def _explain_versioned(order: list[Operation], at: int, state: Any, highest: int) -> bool:
-    """Try every revision for a change of which no client was told the revision."""
+    """Return whether the order explains the results, trying every revision for a change whose revision is unknown."""
     if at == len(order):
         return True
     each = order[at]
@@ -211,21 +212,21 @@ def _explain_versioned(order: list[Operation], at: int, state: Any, highest: int
     shown = KeyValue(each.key.encode(), value, create, mod, version) if version else None  # type: ignore[attr-defined]
     if function == "get":
         return (each.unknown or result == shown) and _explain_versioned(order, at + 1, state, highest)
-    does = {"put": True, "append": True, "delete": version > 0}.get(function)
-    if does is None:
-        does = argument[0] == ((value if version else None) if function == "cas" else mod)
-    told: Any = result if isinstance(result, DeleteResult | PutResult | TxnResult) else None
-    if told is not None:
-        said = told.deleted == 1 if function == "delete" else getattr(told, "succeeded", True)
-        if said != does or told.revision < last:
+    takes_effect = {"put": True, "append": True, "delete": version > 0}.get(function)
+    if takes_effect is None:
+        takes_effect = argument[0] == ((value if version else None) if function == "cas" else mod)
+    response: Any = result if isinstance(result, DeleteResult | PutResult | TxnResult) else None
+    if response is not None:
+        succeeded = response.deleted == 1 if function == "delete" else getattr(response, "succeeded", True)
+        if succeeded != takes_effect or response.revision < last:
             return False
-        if function.startswith("cas") and not said and told.results[0].kvs != ((shown,) if shown else ()):
+        if function.startswith("cas") and not succeeded and response.results[0].kvs != ((shown,) if shown else ()):
             return False
-    elif not each.unknown and result is not None and bool(result) != does:
+    elif not each.unknown and result is not None and bool(result) != takes_effect:
         return False
-    if not does:
+    if not takes_effect:
         return _explain_versioned(order, at + 1, state, highest)
-    for revision in (told.revision,) if told is not None else range(last + 1, highest + 1):
+    for revision in (response.revision,) if response is not None else range(last + 1, highest + 1):
         if revision <= last:
             continue
         if function == "delete":
@@ -234,7 +235,7 @@ def _explain_versioned(order: list[Operation], at: int, state: Any, highest: int
             new = (value or b"") + argument if function == "append" else argument[1] if function != "put" else argument
             after = (new, create if version else revision, revision, version + 1, revision)
             put = result.results[0] if isinstance(result, TxnResult) else result
-            if told is not None and put != PutResult(revision, after[1], after[3]):
+            if response is not None and put != PutResult(revision, after[1], after[3]):
                 continue
         if _explain_versioned(order, at + 1, after, highest):
             return True
@@ -242,7 +243,7 @@ def _explain_versioned(order: list[Operation], at: int, state: Any, highest: int
 
 
 def proves(order: Sequence[Operation], operations: Sequence[Operation], model: Model, state: Any = None) -> bool:
-    """Say whether an order is a linearization of operations of one key."""
+    """Return whether an order is a linearization of the operations of one key."""
     missing = {id(each) for each in operations if not each.unknown} - {id(each) for each in order}
     if missing or len({id(each) for each in order}) != len(order):
         return False
@@ -288,7 +289,7 @@ class StringRegister(Model):
         return result == change.argument if change.function == "put" else result.endswith(change.argument)
 
     def leaves(self, operation: Operation) -> Hashable | None:
-        """The string, which gets and puts show."""
+        """Return the string after a get or a put, which determine it."""
         if operation.function == "get":
             return operation.result  # type: ignore[no-any-return]
         return operation.argument if operation.function == "put" else None
@@ -301,14 +302,14 @@ class StringRegister(Model):
 
 
 class OneKey(VersionedRegister):
-    """Without the rules across keys, which trying all orders of one key knows nothing of."""
+    """A model without the rules across keys, which the brute-force checker does not know."""
 
     def conflict(self, operations: Sequence[Operation]) -> None:
         return None
 
 
 def setting(kind: str, *, values: int = 0) -> tuple[Do, Choose, Model]:
-    """Return a store, what clients do with it, and its model."""
+    """Return a store's operation function, a generator of operations, and the store's model."""
     if kind == "register":
         return PlainStore(None).do, choose_register(values), CasRegister()
     if kind == "string":

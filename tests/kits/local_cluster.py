@@ -133,7 +133,7 @@ class LocalCluster:
         """Start a node's process with its existing data."""
         node = self.nodes[node_id]
         if node.running:
-            raise ClusterFailed(f"node {node_id} runs already")
+            raise ClusterFailed(f"node {node_id} is already running")
         node.process = self._spawn(node, ["-n", "--pidfile=", "zconsensus", "--config", "node.toml"])
 
     def _spawn(self, node: LocalNode, arguments: list[str]) -> subprocess.Popen[bytes]:
@@ -154,7 +154,7 @@ class LocalCluster:
         """Send a signal to a node's process; after SIGKILL, wait for its end."""
         process = self.nodes[node_id].process
         if process is None or process.poll() is not None:
-            raise ClusterFailed(f"node {node_id} does not run")
+            raise ClusterFailed(f"node {node_id} is not running")
         process.send_signal(sig)
         if sig == signal.SIGKILL:
             process.wait()
@@ -206,7 +206,7 @@ class LocalCluster:
         :raises Exception: the error of treq if there is no response.
         """
         # Not treq's own timeout, whose error is the same as for a cancellation by the caller.
-        asked = self.http.request(
+        requesting = self.http.request(
             method,
             self.nodes[node_id].url + path,
             data=body,
@@ -215,7 +215,7 @@ class LocalCluster:
             allow_redirects=False,
             unbuffered=True,
         )
-        response = await asked.addTimeout(timeout, self._reactor)
+        response = await requesting.addTimeout(timeout, self._reactor)
         names = {name.decode().lower(): values[0].decode() for name, values in response.headers.getAllRawHeaders()}
         return response.code, names, await response.content().addTimeout(timeout, self._reactor)
 

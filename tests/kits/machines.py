@@ -172,7 +172,7 @@ class Machines:
             )
             return done.stdout.decode()
         except subprocess.TimeoutExpired as error:
-            return f"{(error.output or b'').decode()}\nno end within {timeout:g} s"
+            return f"{(error.output or b'').decode()}\ntimed out after {timeout:g} s"
         finally:
             os.close(keyboard)
             os.close(terminal)

@@ -33,7 +33,7 @@ def issue(
     key: Any = None,
     serial: int | None = None,
 ) -> Holder:
-    """Make a member's certificate if the name is ``node-…``, and else an authority's. The extensions are critical."""
+    """Make a member's certificate if the name is ``node-…``, and a CA's otherwise. The extensions are critical."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
     builder = x509.CertificateBuilder(
@@ -57,7 +57,7 @@ def revocation_list(
     extensions: Sequence[x509.ExtensionType] = (),
     encoding: Encoding = Encoding.PEM,
 ) -> bytes:
-    """Make a list that has been out of date for a day."""
+    """Make a certificate revocation list that expired a day ago."""
     builder = x509.CertificateRevocationListBuilder().issuer_name(issuer.certificate.subject)
     builder = builder.last_update(in_days(-2)).next_update(in_days(-1))
     for each in revoked:
@@ -69,7 +69,7 @@ def revocation_list(
 
 
 def write(folder: Path, chain: Sequence[Holder], authorities: Sequence[Holder]) -> tuple[str, str, str]:
-    """Write certificate, key and authority; return their paths."""
+    """Write the certificate chain, the key and the CA certificates, and return their paths."""
     folder.mkdir(parents=True, exist_ok=True)
     certificate, key, authority = (folder / f"{kind}.pem" for kind in ("certificate", "key", "authority"))
     for path, holders in ((certificate, chain), (authority, authorities)):

@@ -1,6 +1,7 @@
-"""All modules that a node imports, for the process from which the nodes of tests are forked.
+"""
+Imports all modules that a node needs into the process from which the tests' nodes are forked.
 
-Klein imports the reactor, and each process needs its own. So Klein gets a stand-in here, which only ``Klein.run`` uses.
+Klein imports the reactor, but each process needs its own. So Klein gets a stand-in here, which only ``Klein.run`` uses.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def _preload() -> None:
         import_module("zlayer_consensus.network.http._resource")
     finally:
         del sys.modules[_REACTOR], internet.reactor
-    # The collector of a forked process need not visit, and thereby copy, what all of them share.
+    # Keep the garbage collector of a forked process from visiting, and thereby copying, the shared objects.
     gc.collect()
     gc.freeze()
 

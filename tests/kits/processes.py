@@ -17,7 +17,7 @@ from .local_cluster import LocalCluster
 __all__ = ["PATIENCE", "ProcessesTestCase", "peer_tls"]
 
 PATIENCE = 60.0
-"""Seconds for what takes a few on an idle machine."""
+"""A timeout in seconds for anything that takes a few seconds on an idle machine."""
 
 
 class ProcessesTestCase(TestCase):
@@ -25,12 +25,12 @@ class ProcessesTestCase(TestCase):
     cluster_type: ClassVar[type[LocalCluster]] = ForkedCluster
 
     def new_cluster(self, raft: Mapping[str, Any] | None = None, **options: Any) -> LocalCluster:
-        """Make a cluster without nodes, with small segments; its nodes end with the test."""
+        """Make an empty cluster with small segments. Its nodes are stopped at the end of the test."""
         from twisted.internet import reactor
 
         directory = tempfile.mkdtemp()
         self.addCleanup(shutil.rmtree, directory)
-        # Short, but long enough that a leader stays one on a busy machine.
+        # Short, but long enough to avoid spurious elections on a busy machine.
         fast = {"election_timeout_min_ms": 1000, "election_timeout_max_ms": 1500, "heartbeat_interval_ms": 100}
         storage = {"segment_bytes": 1 << 20}
         cluster = self.cluster_type(directory, reactor, raft={**fast, **(raft or {})}, storage=storage, **options)
@@ -40,5 +40,5 @@ class ProcessesTestCase(TestCase):
 
 
 def peer_tls(cluster: LocalCluster, node_id: int) -> PeerTls:
-    """Return the certificate and key of a node, to call others in its place."""
+    """Return a node's certificate and key, so that a test can call other nodes under its identity."""
     return PeerTls(*cluster._certificate_files(node_id).values())

@@ -21,15 +21,15 @@ __all__ = ["OnRealFiles", "RealDisk", "mount"]
 
 def mount(test: SynchronousTestCase, size: int) -> str:
     """Mount a tmpfs and return its path, or skip the test if that is not permitted."""
-    place = tempfile.mkdtemp()
-    test.addCleanup(os.rmdir, place)
+    directory = tempfile.mkdtemp()
+    test.addCleanup(os.rmdir, directory)
     done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "tmpfs", place], capture_output=True, check=False
+        ["mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "tmpfs", directory], capture_output=True, check=False
     )
     if done.returncode:
         raise SkipTest(f"cannot mount a tmpfs: {done.stderr.decode(errors='replace').strip()}")
-    test.addCleanup(subprocess.run, ["umount", place], check=True)
-    return place
+    test.addCleanup(subprocess.run, ["umount", directory], check=True)
+    return directory
 
 
 @implementer(IFileSystem)
@@ -39,14 +39,14 @@ class RealDisk(SimulatedFileSystem):
     Operations are recorded and can be made to fail, as on a simulated disk. A power failure cannot be simulated, so a
     crash acts like the death of the process and returns a complete copy.
 
-    :param place: an empty directory that will contain this disk and its copies.
+    :param directory: an empty directory that will contain this disk and its copies.
     """
 
-    def __init__(self, place: str, numbers: itertools.count[int] | None = None) -> None:
+    def __init__(self, directory: str, numbers: itertools.count[int] | None = None) -> None:
         super().__init__()
-        self.place = place
+        self.directory = directory
         self._numbers = itertools.count() if numbers is None else numbers
-        self.root = os.path.join(place, str(next(self._numbers)))
+        self.root = os.path.join(directory, str(next(self._numbers)))
         self._real = RealFileSystem()
         self._held: list[Callable[[], None]] = []
 
@@ -57,15 +57,15 @@ class RealDisk(SimulatedFileSystem):
             close()
 
     @classmethod
-    def make(cls, place: str) -> RealDisk:
+    def make(cls, directory: str) -> RealDisk:
         """Return an empty disk."""
-        disk = cls(place)
+        disk = cls(directory)
         os.mkdir(disk.root)
         return disk
 
     def crash(self, keep: Any = "none", process_only: bool = False) -> RealDisk:
         """Return a copy."""
-        other = RealDisk(self.place, self._numbers)
+        other = RealDisk(self.directory, self._numbers)
         other._held = self._held
         shutil.copytree(self.root, other.root, copy_function=shutil.copyfile)
         return other
@@ -164,9 +164,9 @@ class OnRealFiles(SynchronousTestCase):
 
     def make_disk(self) -> SimulatedFileSystem:
         """Return an empty disk, which is gone at the end of the test."""
-        place = tempfile.mkdtemp()
-        self.addCleanup(shutil.rmtree, place)
-        disk = RealDisk.make(place)
+        directory = tempfile.mkdtemp()
+        self.addCleanup(shutil.rmtree, directory)
+        disk = RealDisk.make(directory)
         self.addCleanup(disk.die)
         return disk
 

@@ -1,4 +1,4 @@
-"""A TCP relay on the loopback interface, which stands for a tunnel or a NAT."""
+"""A TCP relay on the loopback interface, which stands in for a tunnel or a NAT."""
 
 from collections.abc import Callable
 from typing import Any

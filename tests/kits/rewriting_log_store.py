@@ -127,7 +127,7 @@ class RewritingLogStore:
         return self._executor.run(self._save)
 
     def space(self, keep: int) -> Deferred[DiskSpace]:
-        """See ILogStore. It does not look, and fails when there is none."""
+        """See ILogStore. This store reserves no space, and fails when the disk is full."""
         return self._executor.run(self._files.free, _HOME).addCallback(DiskSpace)
 
     def purge(self, upto: LogId) -> Deferred[None]:

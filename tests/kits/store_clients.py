@@ -92,7 +92,7 @@ class End(StringTransport):
 
 
 class StoreTestCase(SynchronousTestCase):
-    """Makes clients of the kind that ``over_http`` chooses. They begin at a follower, ``self.home``."""
+    """Makes HTTP or local clients, depending on ``over_http``. They first contact the follower ``self.home``."""
 
     over_http = False
 
@@ -115,7 +115,7 @@ class StoreTestCase(SynchronousTestCase):
         self.other = self.make(self.away)
 
     def make(self, node: ConsensusNode | None = None, *, alone: bool = False) -> KeyValueClient:
-        """Return a client that begins at a node; ``alone`` if it must not use another one."""
+        """Return a client that first contacts ``node``. With ``alone``, it knows no other node."""
         node = node or self.home
         client: KeyValueClient
         if self.over_http:
@@ -157,7 +157,7 @@ class StoreTestCase(SynchronousTestCase):
         return succeed(client.protocol)
 
     def cut(self) -> None:
-        """Reset all connections of clients. What is on its way is lost."""
+        """Reset all client connections, and lose the data in transit."""
         connections, self.connections = self.connections, []
         for each in connections:
             each.peer.close()

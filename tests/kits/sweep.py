@@ -82,15 +82,15 @@ class Directory:
 
 
 class Sweep:
-    """Damages one byte at a time, and starts a node on that.
+    """Damages one byte at a time, and starts a node on the damaged directory.
 
     A start opens both stores, loads the newest snapshot, and reads every entry that the log says it has. What it never
     reads cannot change what it does: those bytes are counted, and left alone. A file with several names is damaged
     once, by the first of them.
 
-    :param tried: how many bytes were damaged, by kind of file.
-    :param refused: for how many of them the start was refused.
-    :param unread: how many bytes no start reads.
+    :ivar tried: how many bytes were damaged, by kind of file.
+    :ivar refused: for how many of them the start was refused.
+    :ivar unread: how many bytes no start reads.
     """
 
     def __init__(self, directory: Directory, files: SimulatedFileSystem) -> None:
@@ -119,7 +119,7 @@ class Sweep:
         with mock.patch.object(start, "read", noted):
             self.pristine = self._recover(start)
 
-    def places(self) -> Iterator[tuple[str, int, int]]:
+    def positions(self) -> Iterator[tuple[str, int, int]]:
         """Yield path, offset and value of each byte that a start reads."""
         self.unread = 0
         for path, size in self._sizes.items():
@@ -183,7 +183,7 @@ class Verifier:
         """Return the command's exit code for a directory."""
         return verify(_SimulatedDirectory(DIRECTORY, files=files, sleep=lambda _seconds: None), self._out)
 
-    def places(self) -> Iterator[tuple[str, int, int]]:
+    def positions(self) -> Iterator[tuple[str, int, int]]:
         """Yield path, offset and value of each byte that it claims to check."""
         for path, size in self._files.files():
             if kind_of(path) not in ("LOCK", "reserve", "run_ids") and not path.endswith(".tmp"):

@@ -1,4 +1,4 @@
-"""Hosts that are far apart: network namespaces, joined by links with delay, loss and a rate, for any IPv4 traffic.
+"""A simulated WAN: network namespaces, joined by links with delay, loss and a rate limit, for any IPv4 traffic.
 
 Many kernels for containers and virtual machines lack ``netem``. So each host has a TUN device, and a process carries
 the packets between them. The namespaces have no names, and disappear with the processes that use them. ::
@@ -55,13 +55,13 @@ def _network(descriptor: int | None) -> Iterator[None]:
 def _missing() -> str:
     try:
         with _network(None), open("/dev/net/tun", "r+b", buffering=0):
-            return "" if shutil.which("ip") else "long links need iproute2"
+            return "" if shutil.which("ip") else "a simulated WAN needs iproute2"
     except OSError as error:
-        return f"long links need Linux, root and /dev/net/tun: {error}"
+        return f"a simulated WAN needs Linux, root and /dev/net/tun: {error}"
 
 
 MISSING = _missing()
-"""Why there can be no such hosts here; empty if there can."""
+"""Why this machine cannot simulate a WAN; empty if it can."""
 
 
 class Wan:

@@ -58,7 +58,7 @@ class Router:
         elif start - now > link.queue:
             self.counters["overflowed"] += 1
         else:
-            # A packet that is lost on the way has used the link all the same.
+            # A lost packet has still used the link's bandwidth.
             sent = self._busy_until[addresses] = start + 8 * len(packet) / link.rate
             if self._random.random() < link.loss:
                 self.counters["lost"] += 1
@@ -98,7 +98,7 @@ def _main() -> None:
 
 
 def _read(device: int, router: Router, devices: dict[bytes, int]) -> None:
-    for _ in range(50):  # then the packets that are due get their turn
+    for _ in range(50):  # limited, so that packets that are due are not delayed
         try:
             packet = os.read(device, 1 << 16)
         except BlockingIOError:

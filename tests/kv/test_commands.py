@@ -56,7 +56,7 @@ class ModelTests(SynchronousTestCase):
             self.assertEqual((replica.machine.revision, replica.machine.leases), (model.revision, len(model.leases)))
         self.assertEqual(replicas[0].machine.state_digest(), replicas[1].machine.state_digest())
         history = replicas[0].machine.store.history
-        model.compacted, model.has_moved_on = history.compacted, history.compacted == history.dropped
+        model.compacted, model.compacted_automatically = history.compacted, history.compacted == history.dropped
         return expected
 
 

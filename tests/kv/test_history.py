@@ -92,6 +92,6 @@ class SizeTests(SynchronousTestCase):
             self.assertEqual(seen[0], seen[1])
             history = replicas[0].machine.store.history
             between_steps += any(event[0] <= history.dropped for event in history.all())
-            model.compacted, model.has_moved_on = history.compacted, history.compacted == history.dropped
+            model.compacted, model.compacted_automatically = history.compacted, history.compacted == history.dropped
             replicas[1].reload()
         self.assertGreater(between_steps, 20)

@@ -125,7 +125,7 @@ class RealFullDiskTests(SynchronousTestCase):
             found = subject.recover(disk)
             self.assertTrue(subject.admits(acknowledged, found), f"{found} instead of {acknowledged}")
         disk.die()
-        os.remove(f"{disk.place}/ballast")
+        os.remove(f"{disk.directory}/ballast")
         wanted = subject.go_on(disk)
         disk.die()
         self.assertEqual(wanted, subject.recover(disk))
@@ -153,7 +153,7 @@ class RealFullDiskTests(SynchronousTestCase):
         assert found is not None
         self.assertEqual((old.content.point, (b"old",)), (found.point, found.chunks))
         disk.die()
-        os.remove(f"{disk.place}/ballast")
+        os.remove(f"{disk.directory}/ballast")
         store = make_machine_store(disk, GatedExecutor())
         self.successResultOf(store.open())
         writer = store.writer(new.content.point)

@@ -27,8 +27,8 @@ from .. import ROOT
 @pytest.mark.slow
 class KillTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.place = tempfile.mkdtemp()
-        self.addCleanup(shutil.rmtree, self.place)
+        self.directory = tempfile.mkdtemp()
+        self.addCleanup(shutil.rmtree, self.directory)
 
     def test_killed_processes_lose_no_acknowledged_writes(self) -> None:
         """Stores and a node are killed while they append, truncate, purge, handle snapshots or start.
@@ -38,7 +38,7 @@ class KillTests(SynchronousTestCase):
         """
         # This process may have a reactor and must not fork, so the test runs in a subprocess.
         done = subprocess.run(
-            [sys.executable, "-m", "tests.acceptance.kill_writer", "--rounds", "12", "--directory", self.place],
+            [sys.executable, "-m", "tests.acceptance.kill_writer", "--rounds", "12", "--directory", self.directory],
             cwd=ROOT,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
             capture_output=True,
@@ -49,20 +49,20 @@ class KillTests(SynchronousTestCase):
         self.assertEqual(0, done.returncode, done.stdout + done.stderr)
         self.assertIn("12 rounds", done.stdout)
         self.assertIn("12 nodes killed", done.stdout)
-        self.assertEqual([], os.listdir(self.place))
+        self.assertEqual([], os.listdir(self.directory))
 
     def test_kill_checks_detect_lost_or_unexpected_data(self) -> None:
         """They reject a store state that the story does not allow, and a node that lacks acknowledged commands."""
-        disk = RealDisk.make(self.place)
+        disk = RealDisk.make(self.directory)
         self.addCleanup(disk.die)
         subject = LogSubject(make_log)
         found = subject.recover(disk)
         disk.die()
-        stores = StoreKiller(self.place, 1)
+        stores = StoreKiller(self.directory, 1)
         stores._check(subject, disk, [LogContent(), found], "nothing was written")
         with self.assertRaises(CrashViolation):
             stores._check(subject, disk, [LogContent()], "one entry was written by the earlier recovery")
-        node = NodeKiller(self.place, 1)
+        node = NodeKiller(self.directory, 1)
         node._check({"count": 0, "hash": ""})
         node._last_acknowledged = 1
         with self.assertRaises(CrashViolation):

@@ -53,7 +53,7 @@ class SweepTests(SynchronousTestCase):
         """
         directory = Directory()
         sweep = Sweep(directory, directory.stopped())
-        for number, (path, offset, value) in enumerate(sweep.places()):
+        for number, (path, offset, value) in enumerate(sweep.positions()):
             if not path.endswith(".seg") or number % 29 == 0:
                 sweep.flip(path, offset, flips(offset, value, 1 if number % 2 else None))
         self.check(sweep)
@@ -66,7 +66,7 @@ class SweepTests(SynchronousTestCase):
         newest = max(path for path, _ in files.files() if path.endswith(".seg"))
         used = len(files.read(newest, 0, 1 << 20).rstrip(b"\0"))
         there = range(used - 10 * SECTOR, used + SECTOR)
-        places = [place for place in sweep.places() if place[0] == newest and place[1] in there]
+        places = [place for place in sweep.positions() if place[0] == newest and place[1] in there]
         for path, offset, value in places:
             sweep.flip(path, offset, flips(offset, value, 1 if offset % 2 else None))
         self.assertGreater(sweep.refused["segment"], 9 * SECTOR)
@@ -113,7 +113,7 @@ class VerifierTests(SynchronousTestCase):
         verifier = Verifier(files)
         self.assertEqual(ExitCode.OK, verifier.verdict_on(files))
         kinds = set()
-        for path, offset, value in islice(verifier.places(), 5, None, 83):
+        for path, offset, value in islice(verifier.positions(), 5, None, 83):
             kinds.add(kind_of(path))
             code = verifier.verdict(path, offset, flips(offset, value, 2))
             self.assertIn(code, (ExitCode.HARMLESS, ExitCode.DATA_DAMAGED), f"{path}, byte {offset}")
