@@ -87,12 +87,12 @@ SECONDS ?= 120
 SEED ?= 1
 
 acceptance: venv ## Kill, stop and starve real nodes for several minutes, and see that nothing is lost
-	@$(BIN)/python -m tests.acceptance.answers --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.responses --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.kill_all --rounds 10 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.stopped follower --seconds 10 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.stopped leader --seconds 10 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.catch_up --entries 50000 --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.broken_off --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.interrupted_transfer --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.full_disks --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.snapshot_load --keys 200000 --rounds 3 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.memory --rounds 20 --seed $(SEED)

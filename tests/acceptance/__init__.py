@@ -1,4 +1,5 @@
-"""What has to be seen with real processes; ``python -m tests.acceptance.<name>`` tells a story in full.
+"""
+Acceptance tests with real processes. ``python -m tests.acceptance.<name>`` runs one scenario at full length.
 
-``test_stories`` tells the short ones among all other tests; ``make acceptance`` tells the long ones.
+``test_scenarios`` runs short versions with the other tests, and ``make acceptance`` runs the long ones.
 """

@@ -1,4 +1,4 @@
-"""Machines in a private network: containers of systemd-nspawn, which share the root that a container file makes."""
+"""Machines in a private network: systemd-nspawn containers that share a root directory built from a Containerfile."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-__all__ = ["Image", "Machine", "end_machines", "private_network", "until"]
+__all__ = ["Image", "Machine", "kill_machines", "private_network", "until"]
 
 SOURCE = Path(__file__).parents[2]
-AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
-"""Whom this machine trusts, perhaps a proxy before the package registry among them."""
-PATIENCE = 120.0
+CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
+"""The CAs that this machine trusts, which may include that of a proxy for the package registry."""
+WAIT_TIMEOUT = 120.0
 NEW_NAMESPACES = 0x40000000 | 0x00020000
 """CLONE_NEWNET and CLONE_NEWNS."""
 
@@ -28,7 +28,7 @@ _started: list[Machine] = []
 
 def until(step: Callable[[], T]) -> T:
     """Repeat a step until it succeeds."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while True:
         try:
             return step()
@@ -39,7 +39,9 @@ def until(step: Callable[[], T]) -> T:
 
 
 def private_network() -> None:
-    """Move this process into a network of its own, in which it is 10.0.0.254. It ends with the process."""
+    """
+    Move this process into a new network namespace, in which it is 10.0.0.254. The namespace ends with the process.
+    """
     if ctypes.CDLL(None, use_errno=True).unshare(NEW_NAMESPACES):
         raise OSError(ctypes.get_errno(), "cannot make a network")
     for command in (
@@ -52,14 +54,14 @@ def private_network() -> None:
         subprocess.run(command.split(), check=True)
 
 
-def end_machines() -> None:
-    """End all machines that still run."""
+def kill_machines() -> None:
+    """Kill all machines that are still running."""
     for machine in _started:
         machine.kill()
 
 
 class Image:
-    """A root directory that a container file fills. It also has systemd.
+    """A root directory built from a Containerfile, with systemd added.
 
     :param root: a directory that does not exist yet.
     """
@@ -90,18 +92,20 @@ class Image:
                     str(self.root),
                 ]
                 subprocess.run(bootstrap, check=True, stdout=subprocess.DEVNULL)
-                shutil.copy(AUTHORITIES, self.root / "authorities.pem")
+                shutil.copy(CA_BUNDLE, self.root / "authorities.pem")
             case "RUN":
                 self.run(rest)
             case "COPY":
                 *names, target = rest.split()
-                place = self.root / target[1:]
+                host_path = self.root / target[1:]
                 for name in names:
                     if (SOURCE / name).is_dir():
-                        shutil.copytree(SOURCE / name, place, ignore=shutil.ignore_patterns("__pycache__", "*.cache"))
+                        shutil.copytree(
+                            SOURCE / name, host_path, ignore=shutil.ignore_patterns("__pycache__", "*.cache")
+                        )
                     else:
-                        place.mkdir(parents=True, exist_ok=True)
-                        shutil.copy(SOURCE / name, place)
+                        host_path.mkdir(parents=True, exist_ok=True)
+                        shutil.copy(SOURCE / name, host_path)
             case "ENV":
                 name, _, self.environment[name] = rest.partition("=")
             case "CMD":
@@ -120,8 +124,8 @@ class Machine:
     :param command: what it runs as process 1, as the user of the image and with a read-only root. Without a command, it
         runs systemd, and can write everywhere.
     :param environment: the variables of the command.
-    :param mounts: directories of this machine, by their path in the other.
-    :param group: a further group of the command's user.
+    :param mounts: directories of the host, by their path in the container.
+    :param group: a supplementary group of the command's user.
     """
 
     def __init__(
@@ -142,9 +146,9 @@ class Machine:
         self._prefix = [*user, "env", "-i", *variables] if command else []
         options = ["--quiet", "--register=no", "--keep-unit", "--link-journal=no", "--console=pipe", "--timezone=off"]
         options += ["--resolv-conf=off", "--network-bridge=lan", f"--machine={name}", f"--directory={image.root}"]
-        for path, place in (mounts or {}).items():
+        for path, host_path in (mounts or {}).items():
             (image.root / path[1:]).mkdir(parents=True, exist_ok=True)  # the root is read-only afterwards
-            options.append(f"--bind={place}:{path}")
+            options.append(f"--bind={host_path}:{path}")
         hosts = "".join(f"10.0.0.{at} {each}\n" for at, each in enumerate(names, 1))
         (image.root / "etc" / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}", encoding="utf-8")
         options += ["--read-only", *self._prefix, *command] if command else ["--boot"]
@@ -155,36 +159,38 @@ class Machine:
 
     def _connect(self) -> None:
         if self._process.poll() is not None:
-            return  # it had little to do
+            return  # its command has already finished
         enter = ["nsenter", f"--target={self._leader}", "--net", "ip"]
         subprocess.run([*enter, "address", "replace", f"{self.address}/24", "dev", "host0"], check=True)
         subprocess.run([*enter, "link", "set", "host0", "up"], check=True)
 
     @property
     def _leader(self) -> int:
-        """Its process 1, as this machine numbers it."""
+        """The host's process id for the container's process 1."""
         children = subprocess.run(["pgrep", "--parent", str(self._process.pid)], check=True, stdout=subprocess.PIPE)
         return int(children.stdout.split()[0])
 
-    def entering(self, *command: str) -> list[str]:
-        """Return how to start a command beside process 1, with the same user and variables."""
+    def command_inside(self, *command: str) -> list[str]:
+        """Return the command line that runs a command in the container, with the user and environment of process 1."""
         return ["nsenter", f"--target={self._leader}", "--all", "--", *self._prefix, *command]
 
     def run(self, *command: str) -> str:
-        """Run a command beside process 1; return what it prints."""
-        return subprocess.run(self.entering(*command), check=True, stdout=subprocess.PIPE, text=True).stdout
+        """Run a command in the container, and return its output."""
+        return subprocess.run(self.command_inside(*command), check=True, stdout=subprocess.PIPE, text=True).stdout
 
     def wait(self) -> int:
-        """Wait until it ends; return the exit code."""
-        return self._process.wait(PATIENCE)
+        """Wait for the machine to exit, and return its exit code."""
+        return self._process.wait(WAIT_TIMEOUT)
 
     def kill(self) -> None:
-        """End it at once, if it runs. Nothing uses its files afterwards."""
+        """Kill the machine if it is running. Its files are no longer in use afterwards."""
         if self._process.poll() is None:
             os.kill(self._leader, signal.SIGKILL)
             self._process.wait()
 
     def stop(self) -> int:
-        """End its process 1 as ``docker stop`` does, with SIGTERM; return the exit code, and require one in 10 s."""
+        """
+        Send SIGTERM to process 1 as ``docker stop`` does, and return its exit code, which must arrive within 10 s.
+        """
         os.kill(self._leader, signal.SIGTERM)
         return self._process.wait(10)

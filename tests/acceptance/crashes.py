@@ -1,4 +1,5 @@
-"""Our file backends under crashes at every operation, with more ways to crash than the tests of every day look at.
+"""
+Crashes the file stores at every operation, in more ways than the ordinary tests do.
 
 ``python -m tests.acceptance.crashes --seeds 20``
 """
@@ -22,11 +23,10 @@ from zlayer_consensus.testing.crashes._snapshots import SNAPSHOT_STEPS, Snapshot
 
 __all__ = ["main"]
 
-_SIZES = (16 << 10, 64 << 10)
-"""Of segments."""
+_SEGMENT_SIZES = (16 << 10, 64 << 10)
 
 
-def _begun(*makers: Callable[[SimulatedFileSystem, IExecutor], ILogStore]) -> SimulatedFileSystem:
+def _initial_disk(*makers: Callable[[SimulatedFileSystem, IExecutor], ILogStore]) -> SimulatedFileSystem:
     files = SimulatedFileSystem()
     files.mkdir("/data")
     files.sync_dir("/")
@@ -42,40 +42,42 @@ def _explore(kind: str, name: str, depth: Depth) -> Explored:
     seed = f"{kind} {name}"
     if kind == "snapshots":
         story = snapshot_story(make_machine_store, SNAPSHOT_STEPS[name])
-        return explore_crashes(SnapshotSubject(make_machine_store), story, depth=depth, files=_begun(), seed=seed)
+        return explore_crashes(
+            SnapshotSubject(make_machine_store), story, depth=depth, files=_initial_disk(), seed=seed
+        )
     if kind == "node":
         story = node_story(make_log, make_machine_store, NODE_SCRIPTS[name]())
         subject = NodeSubject(make_log, make_machine_store)
-        return explore_crashes(subject, story, depth=depth, files=_begun(make_log), seed=seed)
+        return explore_crashes(subject, story, depth=depth, files=_initial_disk(make_log), seed=seed)
     size = int(kind.partition("/")[2])
 
     def make(files: IFileSystem, executor: IExecutor) -> ILogStore:
         return make_log(files, executor, size)
 
     steps = SCRIPTS[name]().steps if name in SCRIPTS else random_script(name, 30).steps
-    files = _begun() if name == "identity" else _begun(make)
+    files = _initial_disk() if name == "identity" else _initial_disk(make)
     return explore_crashes(LogSubject(make), log_story(make, steps), depth=depth, files=files, seed=seed)
 
 
 def _tasks(seeds: int) -> list[tuple[str, str]]:
     found = [("node", name) for name in NODE_SCRIPTS]
-    found += [(f"log/{size}", name) for size in _SIZES for name in SCRIPTS]
+    found += [(f"log/{size}", name) for size in _SEGMENT_SIZES for name in SCRIPTS]
     found += [("snapshots", name) for name in SNAPSHOT_STEPS]
-    return found + [(f"log/{_SIZES[0]}", str(seed)) for seed in range(1, seeds + 1)]
+    return found + [(f"log/{_SEGMENT_SIZES[0]}", str(seed)) for seed in range(1, seeds + 1)]
 
 
 def main() -> int:
-    """Explore everything; return 1 if something was found."""
+    """Explore all scripts, and return 1 if a violation was found."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=20, help="random scripts beside the written ones")
-    parser.add_argument("--levels", type=int, default=1, help="openings that are cut off, one after the other")
-    parser.add_argument("--further", type=int, default=4, help="ways of each crash whose opening is cut off")
-    parser.add_argument("--samples", type=int, default=6, help="ways of each class")
+    parser.add_argument("--seeds", type=int, default=20, help="random scripts in addition to the fixed ones")
+    parser.add_argument("--levels", type=int, default=1, help="how many recoveries in a row are interrupted")
+    parser.add_argument("--further", type=int, default=4, help="outcomes per crash whose recovery is interrupted")
+    parser.add_argument("--samples", type=int, default=6, help="outcomes sampled from each class")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     options = parser.parse_args()
     depth = Depth(5, options.samples, options.samples, options.further, options.levels)
     total, found = Explored(), 0
-    began = time.monotonic()
+    started = time.monotonic()
     with ProcessPoolExecutor(options.jobs) as pool:
         running = {pool.submit(_explore, kind, name, depth): (kind, name) for kind, name in _tasks(options.seeds)}
         for done in as_completed(running):
@@ -87,12 +89,12 @@ def main() -> int:
                 print(f"{kind} {name}: {error}", flush=True)
             else:
                 total += seen
-                print(f"{kind} {name}: {_told(seen)}", flush=True)
-    print(f"{_told(total)}, in {time.monotonic() - began:.0f} s; {found or 'no'} violations", flush=True)
+                print(f"{kind} {name}: {_summary(seen)}", flush=True)
+    print(f"{_summary(total)}, in {time.monotonic() - started:.0f} s; {found or 'no'} violations", flush=True)
     return 1 if found else 0
 
 
-def _told(seen: Explored) -> str:
+def _summary(seen: Explored) -> str:
     return f"{seen.moments} moments, {seen.openings} openings, {seen.torn} of torn disks"
 
 

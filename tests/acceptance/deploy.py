@@ -1,4 +1,4 @@
-"""The ways to deploy a cluster that the documentation shows, carried out on machines that are containers.
+"""The ways to deploy a cluster that the documentation shows, tested on containers that stand in for machines.
 
 ``python -m tests.acceptance.deploy`` needs root, ``debootstrap`` with a mirror of Debian, and ``systemd-nspawn``, but
 neither Docker nor Kubernetes: this program reads their files, and does what they would do.
@@ -21,7 +21,7 @@ from typing import Any
 
 import yaml
 
-from ._machines import SOURCE, Image, Machine, end_machines, private_network, until
+from ._machines import SOURCE, Image, Machine, kill_machines, private_network, until
 
 DEPLOY = SOURCE / "docs" / "deploy"
 CONFIG = ("--config", "/etc/zconsensus/node.toml")
@@ -52,10 +52,10 @@ def systemd(image: Image) -> None:
     machine = Machine(image, "node-1", 1)
     until(lambda: machine.run("systemctl", "is-active", "multi-user.target"))
     steps = [line for line in zconsensus("init", "cluster", "node-1=10.0.0.1").splitlines() if line.startswith("  ")]
-    typed = "\n".join(steps[:-1])
-    print(typed, flush=True)
+    commands = "\n".join(steps[:-1])
+    print(commands, flush=True)
     for _ in range(2):  # they can be repeated
-        start, copy = typed.split("\n")
+        start, copy = commands.split("\n")
         copy = copy.replace("ssh root@10.0.0.1", shlex.join(machine.entering("sh", "-c")))
         subprocess.run(["bash", "-c", f"{start}\n{copy}"], check=True)
     config = ("--config", "cluster/node-1/node.toml")
@@ -94,11 +94,11 @@ def compose(image: Image) -> None:
     for number, (name, service) in enumerate(services.items(), 1):
         mounts = {}
         for volume in service["volumes"]:
-            place, path, *_ = volume.split(":")
-            mounts[path] = Path(place).resolve()
-            if not place.startswith("."):  # a new volume has the owner and the mode of the image's directory
-                shutil.copytree(image.root / path[1:], place)
-                shutil.chown(place, USER)
+            path_on_host, path, *_ = volume.split(":")
+            mounts[path] = Path(path_on_host).resolve()
+            if not path_on_host.startswith("."):  # a new volume has the owner and the mode of the image's directory
+                shutil.copytree(image.root / path[1:], path_on_host)
+                shutil.chown(path_on_host, USER)
         machines[name] = Machine(image, name, number, services, image.command, mounts=mounts)
     for name, service in services.items():
         until(lambda name=name, test=service["healthcheck"]["test"]: machines[name].run(*test[1:]))  # type: ignore[misc]
@@ -108,7 +108,7 @@ def compose(image: Image) -> None:
 
 
 def kubernetes(image: Image) -> None:
-    """The pods of a StatefulSet, with the Secrets of the page; one comes later, one loses its volume."""
+    """Run the pods of the StatefulSet with the documented Secrets. One pod is added later, and one loses its volume."""
     objects = {each["kind"]: each for each in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text("utf-8"))}
     page = (SOURCE / "docs" / "deploy.rst").read_text(encoding="utf-8")
     certificates, tokens = (
@@ -150,21 +150,21 @@ def pod(image: Image, objects: Mapping[str, Any], names: Sequence[str], ordinal:
     name, group = f"zconsensus-{ordinal}", spec["securityContext"]["fsGroup"]
     volumes = [{"name": "data", "emptyDir": {}}, *spec["volumes"]]
     for volume in volumes:
-        place = Path(name, volume["name"])
-        place.mkdir(parents=True, exist_ok=True)
+        path_on_host = Path(name, volume["name"])
+        path_on_host.mkdir(parents=True, exist_ok=True)
         if "secret" in volume:
-            shutil.copytree(Path("secrets", volume["secret"]["secretName"]), place, dirs_exist_ok=True)
+            shutil.copytree(Path("secrets", volume["secret"]["secretName"]), path_on_host, dirs_exist_ok=True)
         elif "configMap" in volume:
             for file, text in objects["ConfigMap"]["data"].items():
-                (place / file).write_text(text, encoding="utf-8")
-        os.chown(place, 0, group)
-        place.chmod(0o2777 if "emptyDir" in volume else 0o2755)
-        for file in place.iterdir() if "emptyDir" not in volume else ():
+                (path_on_host / file).write_text(text, encoding="utf-8")
+        os.chown(path_on_host, 0, group)
+        path_on_host.chmod(0o2777 if "emptyDir" in volume else 0o2755)
+        for file in path_on_host.iterdir() if "emptyDir" not in volume else ():
             os.chown(file, 0, group)
             file.chmod(volume.get("secret", {}).get("defaultMode", 0o644) | 0o440)
 
     def start(container: Mapping[str, Any]) -> Machine:
-        environment = {each["name"]: name for each in container.get("env", ())}  # the name is all that it is told
+        environment = {each["name"]: name for each in container.get("env", ())}  # each variable is the pod's name
         mounts = {each["mountPath"]: Path(name, each["name"]).resolve() for each in container["volumeMounts"]}
         command = container.get("command", image.command)
         return Machine(image, name, ordinal + 1, names, command, environment, mounts, group)
@@ -185,7 +185,7 @@ def probe(objects: Mapping[str, Any], machine: Machine) -> None:
 
 
 def scrape(machine: Machine) -> None:
-    """Ask for metrics as Prometheus does: by address, with the certificate's name for the machine itself."""
+    """Fetch the metrics as Prometheus does, by address and without checking the host name."""
     context = ssl.create_default_context(cafile="members/zconsensus-0/authority.pem")
     context.check_hostname = False
     token = Path("tokens", "prometheus").read_text(encoding="ascii").strip()
@@ -199,15 +199,15 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         image = Image(Path(directory, "root"), DEPLOY / "Containerfile")
         private_network()
-        for story in (compose, kubernetes, systemd):
-            print(f"\n--- {story.__doc__}", flush=True)
-            place = Path(directory, story.__name__)
-            place.mkdir()
-            os.chdir(place)
+        for scenario in (compose, kubernetes, systemd):
+            print(f"\n--- {scenario.__doc__}", flush=True)
+            path_on_host = Path(directory, scenario.__name__)
+            path_on_host.mkdir()
+            os.chdir(path_on_host)
             try:
-                story(image)
+                scenario(image)
             finally:
-                end_machines()
+                kill_machines()
 
 
 if __name__ == "__main__":

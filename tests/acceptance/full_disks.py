@@ -1,8 +1,9 @@
-"""Three nodes, each on a small file system of its own, written to until nothing goes any more; then cleared (S-10).
+"""
+Three nodes on small file systems are written to until the disks are full, and recover by deleting keys (S-10).
 
-In the end somebody else takes all that is left, at once, and the nodes are killed and started on that.
+Finally another process takes all the remaining space at once, and the nodes are killed and restarted on full disks.
 
-``python -m tests.acceptance.full_disks --megabytes 24``; only who may mount file systems can tell it.
+``python -m tests.acceptance.full_disks --megabytes 24`` needs the permission to mount file systems.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from typing import Any
 
 from zlayer_consensus.demo._local_cluster import ClusterFailed
 
-from ._scene import PATIENCE, QUICK, Scene, tell, together
-from ._watch import Violation
-from ._wire import Answer, NoAnswer
+from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
+from ._http import NoResponse, Response
+from ._monitor import Violation
 
 __all__ = ["RAFT", "FullDisks", "SmallDisks", "main"]
 
 RAFT = {
-    **QUICK,
+    **SHORT_TIMEOUTS,
     "snapshot_logs_since_last": 40,
     "max_in_snapshot_log_to_keep": 4,
     "low_space_bytes": 4 << 20,
@@ -36,15 +37,15 @@ RAFT = {
 _VALUE_BYTES = 50_000
 _WRITERS = 8
 _ENOUGH = 200
-"""Values that make enough space when they are deleted."""
+"""The number of values whose deletion frees enough space."""
 _BATCH = 20
-"""Values that are deleted before the nodes are asked whether that is enough."""
+"""The number of values to delete before checking whether writes succeed again."""
 
 
 class SmallDisks:
-    """File systems in memory, each of a fixed size, that are mounted where nodes are about to live.
+    """In-memory file systems of a fixed size, mounted at the nodes' directories before the nodes start.
 
-    :param directory: the cluster's.
+    :param directory: the cluster's directory.
     :raises PermissionError: if this process may not mount.
     """
 
@@ -62,61 +63,61 @@ class SmallDisks:
             self._mounted.append(path)
 
     def unmount(self) -> None:
-        """Give them back. The processes that use them have ended."""
+        """Unmount the file systems. The processes that use them must have exited."""
         while self._mounted:
             subprocess.run(["umount", self._mounted.pop()], check=True)
 
 
 class FullDisks:
-    """The story.
+    """Fills the nodes' disks, and checks that reads continue and that deleting keys restores writes.
 
-    :param rounds: how often the disks are written full.
+    :param rounds: how often the disks are filled.
     """
 
-    def __init__(self, scene: Scene, rounds: int = 2) -> None:
-        self._scene = scene
+    def __init__(self, harness: Harness, rounds: int = 2) -> None:
+        self._harness = harness
         self._rounds = rounds
-        self._there: dict[str, bytes] = {}
-        """What was acknowledged."""
+        self._acknowledged: dict[str, bytes] = {}
+        """The keys and values whose writes were acknowledged."""
         self._count = 0
 
     async def run(self) -> None:
-        """Tell it."""
-        scene = self._scene
-        await scene.start()
+        """Run the scenario."""
+        harness = self._harness
+        await harness.start()
         pids = self._pids()
         for round_number in range(self._rounds):
             await self._fill()
             await self._read_everything("full")
             deleted, seconds = await self._delete()
-            scene.say(f"after {deleted} deletions, {seconds:.1f} s later, writes go on")
-            await self._put_one(f"again{round_number}", scene.running[0])
+            harness.report(f"after {deleted} deletions, {seconds:.1f} s later, writes go on")
+            await self._put_one(f"again{round_number}", harness.running[0])
         await self._read_everything("again")
         await self._clear()
-        await scene.agree()
+        await harness.wait_for_agreement()
         if self._pids() != pids:
-            raise Violation("a node was started again")
-        await self._suddenly()
-        await scene.agree()
-        scene.nothing_in_the_logs(besides=scene.running)  # that a disk is full is worth a critical line
+            raise Violation("a node was restarted")
+        await self._fill_from_outside()
+        await harness.wait_for_agreement()
+        harness.check_logs(besides=harness.running)  # a full disk is logged as critical
 
     def _pids(self) -> list[int]:
-        processes = [node.process for node in self._scene.cluster.nodes.values()]
+        processes = [node.process for node in self._harness.cluster.nodes.values()]
         return [process.pid for process in processes if process is not None and process.poll() is None]
 
     async def _call(
         self, node_id: int, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] | None = None
-    ) -> Answer | None:
-        self._scene.all_well()
+    ) -> Response | None:
+        self._harness.check_running()
         try:
-            return await self._scene.caller.call(node_id, method, path, body, headers, timeout=20)
-        except NoAnswer:
+            return await self._harness.http.call(node_id, method, path, body, headers, timeout=20)
+        except NoResponse:
             return None
 
     async def _fill(self) -> None:
         """Write until every writer has been refused for several seconds."""
-        scene = self._scene
-        began = time.monotonic()
+        harness = self._harness
+        started = time.monotonic()
         last_success = time.monotonic()
         refused = 0
 
@@ -125,144 +126,151 @@ class FullDisks:
             while time.monotonic() - last_success < 4.0:
                 self._count += 1
                 key = f"key{self._count}"
-                code = await self._put_one(key, scene.running[writer % len(scene.running)])
+                code = await self._put_one(key, harness.running[writer % len(harness.running)])
                 if code == 200:
                     last_success = time.monotonic()
                 else:
                     refused += code == 507
-                    await scene.sleep(0.2)
-                if time.monotonic() - began > 4 * PATIENCE:
+                    await harness.sleep(0.2)
+                if time.monotonic() - started > 4 * WAIT_TIMEOUT:
                     raise ClusterFailed("the disks never filled up")
 
-        await together(map(write, range(_WRITERS)))
-        status = [await scene.watch.status(node_id) for node_id in scene.running]
+        await run_concurrently(map(write, range(_WRITERS)))
+        status = [await harness.monitor.status(node_id) for node_id in harness.running]
         full = [each["id"] for each in status if each["full"]]
         if len(full) < 2 or not refused:
             raise Violation(f"writes are refused ({refused} with 507), and only the disks of {full} are full")
-        megabytes = sum(map(len, self._there.values())) / 1e6
-        scene.say(f"{len(self._there)} values, {megabytes:.1f} MB, until nodes {full} were full; {refused} refusals")
+        megabytes = sum(map(len, self._acknowledged.values())) / 1e6
+        harness.report(
+            f"{len(self._acknowledged)} values, {megabytes:.1f} MB, until nodes {full} were full; {refused} refusals"
+        )
 
     async def _put_one(self, key: str, node_id: int) -> int:
-        """Put a new key; return the status, 0 if there is none."""
+        """Put a new key, and return the response's status, or 0 if there is no response."""
         value = key.encode().ljust(_VALUE_BYTES, b".")
-        answer = await self._call(node_id, "PUT", f"/v1/kv/{key}", value)
-        if answer is not None and answer.code == 200:
-            self._there[key] = value
-        return 0 if answer is None else answer.code
+        response = await self._call(node_id, "PUT", f"/v1/kv/{key}", value)
+        if response is not None and response.code == 200:
+            self._acknowledged[key] = value
+        return 0 if response is None else response.code
 
     async def _read_everything(self, when: str) -> None:
-        """Read every key at some node, linearizably; at the leader, where a full one says that it lacks entries."""
-        scene = self._scene
-        keys = list(self._there)
+        """
+        Read every key linearizably at some node, or at the leader if a full node refuses because it lacks entries.
+        """
+        harness = self._harness
+        keys = list(self._acknowledged)
 
         async def read(reader: int) -> None:
             for at in range(reader, len(keys), _WRITERS):
                 key = keys[at]
-                node_id = scene.running[at % len(scene.running)]
-                end = time.monotonic() + PATIENCE
-                while (answer := await self._call(node_id, "GET", f"/v1/kv/{key}")) is None or answer.code >= 421:
-                    if answer is not None and answer.code == 421:
-                        node_id = await scene.leader()
+                node_id = harness.running[at % len(harness.running)]
+                end = time.monotonic() + WAIT_TIMEOUT
+                while (response := await self._call(node_id, "GET", f"/v1/kv/{key}")) is None or response.code >= 421:
+                    if response is not None and response.code == 421:
+                        node_id = await harness.leader()
                     if time.monotonic() > end:
-                        raise Violation(f"{when}: node {node_id} answers no read: {answer}")
-                    await scene.sleep(0.2)
-                if answer.code != 200 or answer.body != self._there[key]:
-                    raise Violation(f"{when}: {key} was acknowledged, and node {node_id} says {answer.code}")
+                        raise Violation(f"{when}: node {node_id} serves no reads: {response}")
+                    await harness.sleep(0.2)
+                if response.code != 200 or response.body != self._acknowledged[key]:
+                    raise Violation(f"{when}: {key} was acknowledged, and node {node_id} says {response.code}")
 
-        await together(map(read, range(_WRITERS)))
+        await run_concurrently(map(read, range(_WRITERS)))
 
     async def _compact(self) -> None:
-        """Forget the past: the values that were deleted are in the history until then."""
-        node_id = await self._scene.leader()
-        revision = (await self._scene.watch.status(node_id))["store"]["revision"]
+        """Compact the history, which still holds the deleted values."""
+        node_id = await self._harness.leader()
+        revision = (await self._harness.monitor.status(node_id))["store"]["revision"]
         body = json.dumps({"revision": revision}).encode()
-        answer = await self._call(node_id, "POST", "/v3/kv/compaction", body, {"X-ZLayer-Errors": "native"})
-        if answer is not None and answer.code not in (200, 410, 421, 503, 504):
-            raise Violation(f"a compaction was refused: {answer.code} {answer.body!r}")
+        response = await self._call(node_id, "POST", "/v3/kv/compaction", body, {"X-ZLayer-Errors": "native"})
+        if response is not None and response.code not in (200, 410, 421, 503, 504):
+            raise Violation(f"a compaction was refused: {response.code} {response.body!r}")
 
     async def _delete_oldest(self, count: int) -> None:
-        """Delete the oldest keys, and forget that they ever were: until then they take as much space as before."""
+        """Delete the oldest keys, and compact the history so that their space is freed."""
 
         async def delete(key: str, node_id: int) -> None:
-            answer = await self._call(node_id, "DELETE", f"/v1/kv/{key}")
-            if answer is not None and answer.code == 507:
-                raise Violation(f"a deletion was refused for lack of space: {answer.body!r}")
-            del self._there[key]
+            response = await self._call(node_id, "DELETE", f"/v1/kv/{key}")
+            if response is not None and response.code == 507:
+                raise Violation(f"a deletion was refused for lack of space: {response.body!r}")
+            del self._acknowledged[key]
 
-        keys = list(self._there)[:count]
+        keys = list(self._acknowledged)[:count]
         for at in range(0, count, _WRITERS):
-            await together(map(delete, keys[at : at + _WRITERS], cycle(self._scene.running)))
+            await run_concurrently(map(delete, keys[at : at + _WRITERS], cycle(self._harness.running)))
         await self._compact()
-        await self._scene.sleep(0.5)
+        await self._harness.sleep(0.5)
 
     async def _delete(self) -> tuple[int, float]:
-        """Delete, oldest first, until writes are taken again; return how much it took."""
-        began, before = time.monotonic(), len(self._there)
+        """Delete the oldest keys until writes succeed again. Return the number of deletions and the seconds taken."""
+        started, before = time.monotonic(), len(self._acknowledged)
         while True:
             await self._delete_oldest(_BATCH)
-            deleted = before - len(self._there)
+            deleted = before - len(self._acknowledged)
             self._count += 1
-            if await self._put_one(f"key{self._count}", await self._scene.leader()) == 200:
-                return deleted, time.monotonic() - began
-            if time.monotonic() - began > 2 * PATIENCE:
+            if await self._put_one(f"key{self._count}", await self._harness.leader()) == 200:
+                return deleted, time.monotonic() - started
+            if time.monotonic() - started > 2 * WAIT_TIMEOUT:
                 raise Violation(f"after {deleted} deletions there still is no space")
 
     async def _clear(self) -> None:
-        """Delete most of it, and go on until no disk is full and nobody lags: one that was full needs more space.
-
-        With just enough, the next snapshot may fill it again.
         """
-        scene, end = self._scene, time.monotonic() + 2 * PATIENCE
-        await self._delete_oldest(len(self._there) * 3 // 4)
+        Delete most keys, and continue until no disk is full and no node lags.
+
+        With only just enough free space, the next snapshot could fill a disk again.
+        """
+        harness, end = self._harness, time.monotonic() + 2 * WAIT_TIMEOUT
+        await self._delete_oldest(len(self._acknowledged) * 3 // 4)
         while True:
-            found = [await scene.watch.status(node_id) for node_id in scene.running]
+            found = [await harness.monitor.status(node_id) for node_id in harness.running]
             if not any(each["full"] for each in found) and len({each["last_applied"] for each in found}) == 1:
                 return
             if time.monotonic() > end:
-                raise Violation("a disk stays full though next to nothing is left")
+                raise Violation("a disk stays full although almost all keys are deleted")
             await self._delete_oldest(_BATCH)
 
-    async def _suddenly(self) -> None:
-        """Take all space while the nodes write, kill and start them: nothing is lost, and no start needs space.
-
-        Then delete: it is the nodes' own reserves that this has to do with.
+    async def _fill_from_outside(self) -> None:
         """
-        scene = self._scene
-        taken = [os.path.join(node.directory, "taken") for node in scene.cluster.nodes.values()]
+        Take all free space while the nodes write, then kill and restart them.
+
+        No data may be lost, and starting must not need space. The deletions that follow have only the nodes' reserves
+        to work with.
+        """
+        harness = self._harness
+        taken = [os.path.join(node.directory, "taken") for node in harness.cluster.nodes.values()]
 
         async def write(writer: int) -> None:
             for _ in range(32):
                 self._count += 1
-                await self._put_one(f"key{self._count}", scene.running[writer % len(scene.running)])
+                await self._put_one(f"key{self._count}", harness.running[writer % len(harness.running)])
 
         async def take() -> None:
-            # With less, there would be next to nothing to delete. A small disk is full before.
-            there = -1
-            while there < len(self._there) < _ENOUGH:
-                there = len(self._there)
-                await scene.sleep(2.0)
+            # Wait until there is enough to delete, or until a small disk is already full.
+            stored = -1
+            while stored < len(self._acknowledged) < _ENOUGH:
+                stored = len(self._acknowledged)
+                await harness.sleep(2.0)
             for _ in range(4):
                 for path in taken:
                     _take_all(path)
-                await scene.sleep(0.5)
+                await harness.sleep(0.5)
 
-        await together([*map(write, range(_WRITERS)), take()])
+        await run_concurrently([*map(write, range(_WRITERS)), take()])
         for path in taken:
             _take_all(path)
-        nodes = scene.running
-        scene.kill(nodes)
-        scene.restart(nodes)
-        await scene.cluster.wait_ready(timeout=PATIENCE)
+        nodes = harness.running
+        harness.kill(nodes)
+        harness.restart(nodes)
+        await harness.cluster.wait_ready(timeout=WAIT_TIMEOUT)
         await self._read_everything("started on a full disk")
         deleted, seconds = await self._delete()
-        scene.say(f"all space was taken at once; after {deleted} deletions, {seconds:.1f} s later, writes go on")
+        harness.report(f"all space was taken at once; after {deleted} deletions, {seconds:.1f} s later, writes go on")
         for path in taken:
             os.remove(path)
-        end = time.monotonic() + PATIENCE
-        while await self._put_one(f"key{self._count}", await scene.leader()) != 200:
+        end = time.monotonic() + WAIT_TIMEOUT
+        while await self._put_one(f"key{self._count}", await harness.leader()) != 200:
             if time.monotonic() > end:
-                raise Violation("with space again there still are no writes")
-            await scene.sleep(0.2)
+                raise Violation("writes still fail although there is space again")
+            await harness.sleep(0.2)
 
 
 def _take_all(path: str) -> None:
@@ -275,28 +283,28 @@ def _take_all(path: str) -> None:
 
 
 def main() -> int:
-    """Run it at full length."""
+    """Run the scenario at full length."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=48, help="size of each node's file system")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
 
-    def story(scene: Scene) -> Coroutine[Any, Any, None]:
-        return _on_small_disks(scene, options.megabytes << 20)
+    def scenario(harness: Harness) -> Coroutine[Any, Any, None]:
+        return _on_small_disks(harness, options.megabytes << 20)
 
-    return tell("full disks", story, raft=RAFT, seed=options.seed, deadline=1800)
+    return run_scenario("full disks", scenario, raft=RAFT, seed=options.seed, deadline=1800)
 
 
-async def _on_small_disks(scene: Scene, size: int) -> None:
+async def _on_small_disks(harness: Harness, size: int) -> None:
     try:
-        disks = SmallDisks(scene.cluster.directory, 3, size)
+        disks = SmallDisks(harness.cluster.directory, 3, size)
     except PermissionError as error:
-        scene.say(f"not told: {error}")
+        harness.report(f"skipped: {error}")
         return
     try:
-        await FullDisks(scene).run()
+        await FullDisks(harness).run()
     finally:
-        scene.kill(scene.running)
+        harness.kill(harness.running)
         disks.unmount()
 
 

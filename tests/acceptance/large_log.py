@@ -1,4 +1,5 @@
-"""A node whose log is much larger than its memory: how soon it starts, how much memory it takes, and that it works.
+"""
+Checks the start time, memory use and operation of a node whose log is much larger than its memory.
 
 ``python -m tests.acceptance.large_log --entries 10000000``
 """
@@ -22,24 +23,24 @@ from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Members
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor
 from zlayer_consensus.testing.crashes._logs import outcome
 
-from ._scene import PATIENCE, QUICK, Scene, tell
-from ._watch import Violation
+from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_scenario
+from ._monitor import Violation
 
 __all__ = ["APPLICATION", "RAFT", "STORAGE", "LargeLog", "fill", "fill_stopped", "main", "open_unsealed"]
 
 APPLICATION = "tests.kits.application:total"
-RAFT = {**QUICK, "snapshot_policy": "never", "max_in_snapshot_log_to_keep": 1 << 40}
+RAFT = {**SHORT_TIMEOUTS, "snapshot_policy": "never", "max_in_snapshot_log_to_keep": 1 << 40}
 STORAGE = {"segment_bytes": 16 << 20}
 ENTRY_BYTES = 128
-"""Of a command as it is encoded."""
+"""The encoded size of a command."""
 MEGABYTES = 150
-"""What the process of a node may take at the most, as the design says."""
+"""The most memory that a node's process may use."""
 UNSEALED_SECONDS = 2.0
-"""Within which a million entries that no seal describes have to be opened."""
+"""The time limit for opening a million entries in an unsealed segment."""
 _BATCH = 10_000
 _ELAPSED_MS = 3_600_000
 _RECORD = 300
-"""Entries of one write, as many as travel in one message."""
+"""The number of entries in one write, which is as many as fit in one message."""
 
 
 def fill(log: FileLogStore, start: RecoveredState, entries: int, batch: int = _BATCH) -> Total:
@@ -47,8 +48,8 @@ def fill(log: FileLogStore, start: RecoveredState, entries: int, batch: int = _B
 
     Memory does not grow with their number.
     """
-    chance = Random(1)
-    payload = _cbor.dumps(chance.randbytes(ENTRY_BYTES - 2))
+    random = Random(1)
+    payload = _cbor.dumps(random.randbytes(ENTRY_BYTES - 2))
     assert len(payload) == ENTRY_BYTES
     total = Total()
     term, index = start.hard_state.term, start.last.index
@@ -86,7 +87,7 @@ def fill_stopped(directory: str, entries: int, segment_bytes: int) -> tuple[int,
 
 
 def open_unsealed(directory: str, entries: int) -> float:
-    """Make a log of one segment that is never sealed, and return how many seconds its opening takes, at best."""
+    """Make a log with one unsealed segment, and return the best of three times for opening it, in seconds."""
 
     def store() -> FileLogStore:
         return FileLogStore(directory, 1, executor=InlineExecutor(), segment_bytes=max(1 << 20, 256 * entries))
@@ -99,9 +100,9 @@ def open_unsealed(directory: str, entries: int) -> float:
     seconds = []
     for _ in range(3):
         log = store()
-        began = time.perf_counter()
+        started = time.perf_counter()
         found = outcome(log.open())
-        seconds.append(time.perf_counter() - began)
+        seconds.append(time.perf_counter() - started)
         outcome(log.close())
         if found.last.index != entries:
             raise Violation(f"the log has {found.last.index} entries instead of {entries}")
@@ -109,63 +110,63 @@ def open_unsealed(directory: str, entries: int) -> float:
 
 
 class LargeLog:
-    """The story.
+    """Fills the log of a stopped node, and starts the node twice.
 
     :param entries: commands in the log.
-    :param segment_bytes: as the node is told.
+    :param segment_bytes: the segment size that the node is configured with.
     """
 
-    def __init__(self, scene: Scene, entries: int, segment_bytes: int = STORAGE["segment_bytes"]) -> None:
-        self._scene = scene
+    def __init__(self, harness: Harness, entries: int, segment_bytes: int = STORAGE["segment_bytes"]) -> None:
+        self._harness = harness
         self._entries = entries
         self._segment_bytes = segment_bytes
         self.peak = 0.0
-        """Megabytes that the node took at the most."""
+        """The node's peak memory use in megabytes."""
 
     async def run(self) -> None:
-        """Tell it."""
-        scene = self._scene
-        await scene.start(1)
-        await scene.stop([1])
-        data = os.path.join(scene.cluster.nodes[1].directory, "data")
-        began = time.monotonic()
+        """Run the scenario."""
+        harness = self._harness
+        await harness.start(1)
+        await harness.stop([1])
+        data = os.path.join(harness.cluster.nodes[1].directory, "data")
+        started = time.monotonic()
         count, length = fill_stopped(data, self._entries, self._segment_bytes)
         size = sum(os.path.getsize(os.path.join(data, "wal", name)) for name in os.listdir(f"{data}/wal"))
-        scene.say(
+        harness.report(
             f"{self._entries} entries of {ENTRY_BYTES} bytes, {size / 1e6:.0f} MB, written in "
-            f"{time.monotonic() - began:.0f} s"
+            f"{time.monotonic() - started:.0f} s"
         )
         for number in range(1, 3):
-            began = time.monotonic()
-            scene.restart([1])
-            await scene.cluster.wait_ready([1], timeout=PATIENCE)
-            ready = time.monotonic() - began
+            started = time.monotonic()
+            harness.restart([1])
+            await harness.cluster.wait_ready([1], timeout=WAIT_TIMEOUT)
+            ready = time.monotonic() - started
             if await self._total("POST", bytes(10)) != count + number:
-                raise Violation("a command was not carried out on what was there")
+                raise Violation("a command was not applied to the recovered state")
             if await self._total("GET") != [count + number, length + 10 * number]:
-                raise Violation("the state is not what was there")
-            status = (await scene.caller.call(1, "GET", "/v1/status")).value
+                raise Violation("the recovered state is wrong")
+            status = (await harness.http.call(1, "GET", "/v1/status")).value
             if status["purged"] or status["last"]["index"] < self._entries:
                 raise Violation(f"the log is from {status['purged']} to {status['last']}")
             self.peak = max(self.peak, self._peak())
-            began = time.monotonic()
-            await scene.stop([1])
-            scene.say(
+            started = time.monotonic()
+            await harness.stop([1])
+            harness.report(
                 f"start {number}: ready after {ready:.1f} s with {status['last']['index']} entries, at most "
-                f"{self.peak:.0f} MB of memory, stopped within {time.monotonic() - began:.1f} s"
+                f"{self.peak:.0f} MB of memory, stopped within {time.monotonic() - started:.1f} s"
             )
-        scene.nothing_in_the_logs()
+        harness.check_logs()
         if self.peak > MEGABYTES:
             raise Violation(f"the node took {self.peak:.0f} MB, and {MEGABYTES} are allowed")
 
     async def _total(self, method: str, body: bytes | None = None) -> Any:
-        answer = await self._scene.caller.call(1, method, "/app/total", body, timeout=60)
-        if answer.code != 200:
-            raise ClusterFailed(f"{method} /app/total: {answer.code} {answer.body!r}")
-        return answer.value
+        response = await self._harness.http.call(1, method, "/app/total", body, timeout=60)
+        if response.code != 200:
+            raise ClusterFailed(f"{method} /app/total: {response.code} {response.body!r}")
+        return response.value
 
     def _peak(self) -> float:
-        process = self._scene.cluster.nodes[1].process
+        process = self._harness.cluster.nodes[1].process
         assert process is not None
         with open(f"/proc/{process.pid}/status", encoding="ascii") as file:
             [line] = [line for line in file if line.startswith("VmHWM:")]
@@ -173,7 +174,7 @@ class LargeLog:
 
 
 def main() -> int:
-    """Run it at full length."""
+    """Run the scenario at full length."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--entries", type=int, default=10_000_000)
     parser.add_argument("--unsealed", type=int, default=1_000_000, help="entries of a log that is not sealed")
@@ -184,16 +185,16 @@ def main() -> int:
         print(f"{needed >> 20} MiB are needed in {tempfile.gettempdir()}, and {free >> 20} are free", file=sys.stderr)
         return 1
 
-    async def story(scene: Scene) -> None:
-        await LargeLog(scene, options.entries).run()
-        directory = os.path.join(scene.cluster.directory, "unsealed")
+    async def scenario(harness: Harness) -> None:
+        await LargeLog(harness, options.entries).run()
+        directory = os.path.join(harness.cluster.directory, "unsealed")
         seconds = open_unsealed(directory, options.unsealed)
-        scene.say(f"a log of {options.unsealed} entries that is not sealed was opened in {seconds:.2f} s")
+        harness.report(f"a log of {options.unsealed} entries that is not sealed was opened in {seconds:.2f} s")
         if seconds > UNSEALED_SECONDS * options.unsealed / 1_000_000:
             raise Violation(f"that is more than {UNSEALED_SECONDS:g} s for a million")
 
     deadline = 600 + options.entries / 2000
-    return tell("large-log", story, raft=RAFT, storage=STORAGE, application=APPLICATION, deadline=deadline)
+    return run_scenario("large-log", scenario, raft=RAFT, storage=STORAGE, application=APPLICATION, deadline=deadline)
 
 
 if __name__ == "__main__":

@@ -26,17 +26,17 @@ from tests.kits.local_cluster import LocalNode
 from zlayer_consensus.daemon.process import _gc
 from zlayer_consensus.demo._local_cluster import ClusterFailed
 
+from ._harness import LONG_TIMEOUTS, WAIT_TIMEOUT, Harness, run_scenario
 from ._members import Members
-from ._scene import CALM, PATIENCE, Scene, tell
-from ._watch import Violation
+from ._monitor import Violation
 
 __all__ = ["RAFT", "FreezingCluster", "MemorySoak", "main"]
 
-RAFT = {**CALM, "snapshot_logs_since_last": 200, "max_in_snapshot_log_to_keep": 20}
+RAFT = {**LONG_TIMEOUTS, "snapshot_logs_since_last": 200, "max_in_snapshot_log_to_keep": 20}
 GROWTH_MEGABYTES = 40
 """How much a node's peak may grow after the first round. Responses that are never read take 60 MB in each round."""
 _CONNECTIONS = 40
-"""Of each kind, in one round."""
+"""The number of connections of each kind in one round."""
 _VALUE_BYTES = 1_500_000
 _LARGE = b"GET /v1/kv/large HTTP/1.1\r\nHost: localhost\r\n\r\n"
 _PAGE = b"GET /ui/uplot.js HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -72,41 +72,41 @@ def _freeze_often() -> None:
 class MemorySoak:
     """Clients use node 1, with TLS. Members are changed through the other two nodes."""
 
-    def __init__(self, scene: Scene, rounds: int) -> None:
-        self._scene = scene
+    def __init__(self, harness: Harness, rounds: int) -> None:
+        self._harness = harness
         self._rounds = rounds
-        self._members = Members(scene, 3)
+        self._members = Members(harness, 3)
         self._members.ids.remove(1)
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
 
     async def run(self) -> None:
         """Run all rounds, and compare the peak memory after each with that after the first."""
-        scene = self._scene
+        harness = self._harness
         await self._start()
         first: dict[int, float] = {}
         for number in range(1, self._rounds + 1):
             await self._round()
             sizes = {node_id: self._megabytes(node_id) for node_id in (1, 2, 3)}
             first = first or sizes
-            scene.say(f"round {number}: " + ", ".join(f"{size:.0f} MB" for size in sizes.values()))
+            harness.report(f"round {number}: " + ", ".join(f"{size:.0f} MB" for size in sizes.values()))
             for node_id, size in sizes.items():
                 if size > first[node_id] + GROWTH_MEGABYTES:
                     raise Violation(
                         f"node {node_id} has grown from {first[node_id]:.0f} to {size:.0f} MB in {number} rounds"
                     )
-        scene.nothing_in_the_logs(besides=self._members.removed)
+        harness.check_logs(besides=self._members.removed)
 
     async def _start(self) -> None:
-        cluster = self._scene.cluster
+        cluster = self._harness.cluster
         cluster.prepare(3)
         own = os.path.join(os.path.abspath(cluster.certificates), "node-1")
         with open(os.path.join(cluster.nodes[1].directory, "node.toml"), "a", encoding="utf-8") as config:
             config.write(f'[tls.client]\ncertificate = "{own}/certificate.pem"\nkey = "{own}/key.pem"\n')
         self._context.load_verify_locations(f"{own}/authority.pem")
-        self._scene.restart([1, 2, 3])
-        await cluster.wait_ready([2, 3], timeout=PATIENCE)
-        await self._scene.until(self._is_ready, "node 1 is ready")
+        self._harness.restart([1, 2, 3])
+        await cluster.wait_ready([2, 3], timeout=WAIT_TIMEOUT)
+        await self._harness.until(self._is_ready, "node 1 is ready")
         self._call("kv/put", {"key": b64("large"), "value": b64(bytes(_VALUE_BYTES))})
 
     async def _round(self) -> None:
@@ -125,23 +125,23 @@ class MemorySoak:
                 self._call("lease/revoke", {"ID": lease})
             await self._members.shrink(await self._members.grow())
         while self._call("lease/leases", {}).get("leases"):
-            if time.monotonic() > started + 5 * PATIENCE:
+            if time.monotonic() > started + 5 * WAIT_TIMEOUT:
                 raise ClusterFailed("the leases do not expire")
-            await self._scene.sleep(0.2)
+            await self._harness.sleep(0.2)
 
     def _connect(self) -> socket.socket:
         """Open a connection that takes little data unless it is read."""
-        host, _, port = self._scene.cluster.nodes[1].client_address.partition(":")
+        host, _, port = self._harness.cluster.nodes[1].client_address.partition(":")
         with socket.socket() as plain:
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)  # else the kernel buffers megabytes
-            plain.settimeout(PATIENCE)
+            plain.settimeout(WAIT_TIMEOUT)
             plain.connect((host, int(port)))
             return self._context.wrap_socket(plain)
 
     def _request(self, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
-        address = self._scene.cluster.nodes[1].client_address
-        connection = HTTPSConnection(address, timeout=PATIENCE, context=self._context)
+        address = self._harness.cluster.nodes[1].client_address
+        connection = HTTPSConnection(address, timeout=WAIT_TIMEOUT, context=self._context)
         try:
             connection.request(method, path, body)
             response = connection.getresponse()
@@ -162,7 +162,7 @@ class MemorySoak:
         return json.loads(body)
 
     def _megabytes(self, node_id: int) -> float:
-        process = self._scene.cluster.nodes[node_id].process
+        process = self._harness.cluster.nodes[node_id].process
         assert process is not None
         with open(f"/proc/{process.pid}/status", encoding="ascii") as file:
             [line] = [line for line in file if line.startswith("VmHWM:")]
@@ -175,9 +175,9 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
-    return tell(
+    return run_scenario(
         "memory",
-        lambda scene: MemorySoak(scene, options.rounds).run(),
+        lambda harness: MemorySoak(harness, options.rounds).run(),
         raft=RAFT,
         deadline=300 + 60 * options.rounds,
         seed=options.seed,

@@ -1,7 +1,8 @@
-"""Processes that are stopped by a signal for a while, and go on without knowing it.
+"""
+Nodes are suspended with SIGSTOP for a while, and resume without knowing it.
 
-A follower that was away leaves the term as it was (H-10). A leader that was away, while the others elected another one
-and wrote new values, never answers a linearizable read with an old one.
+A follower that resumes must not change the term (H-10). A leader that resumes after the others have elected a new
+leader and written new values must never return an old value to a linearizable read.
 
 ``python -m tests.acceptance.stopped follower --seconds 10``
 """
@@ -19,207 +20,216 @@ from typing import Any
 from zlayer_consensus.demo._local_cluster import ClusterFailed
 
 from ._clients import Client, Register
-from ._scene import CALM, PATIENCE, QUICK, Scene, tell, together
-from ._watch import Violation
-from ._wire import NoAnswer
+from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
+from ._http import NoResponse
+from ._monitor import Violation
 
 __all__ = ["StoppedFollower", "StoppedLeader", "main"]
 
-# How often a story is begun anew if the machine was too slow to keep the leader that it began with.
+# How often the scenario is retried if the machine is so slow that the leader changes anyway.
 _TRIES = 5
-# The node with endless election timeouts.
-_PATIENT = 1
+# The node whose election timeouts are practically infinite.
+_NEVER_TIMES_OUT = 1
 
 
-async def write_on(scene: Scene, client: Client, register: Register) -> None:
-    """Count a key up, until the story is over."""
-    while not scene.over:
+async def keep_writing(harness: Harness, client: Client, register: Register) -> None:
+    """Increment a key until the scenario is finished."""
+    while not harness.finished:
         await client.put(register)
-        await scene.sleep(0.005)
+        await harness.sleep(0.005)
 
 
 class StoppedFollower:
-    """The story, with writes going on all the time.
+    """Suspends a follower while writes continue, and checks that the term and the leader stay the same.
 
     :param seconds: how long it is stopped.
     """
 
-    def __init__(self, scene: Scene, seconds: float) -> None:
-        self._scene = scene
+    def __init__(self, harness: Harness, seconds: float) -> None:
+        self._harness = harness
         self._seconds = seconds
         self._register = Register("count")
 
     async def run(self) -> None:
-        """Tell it."""
-        scene = self._scene
-        await scene.start()
-        client = Client(scene)
+        """Run the scenario."""
+        harness = self._harness
+        await harness.start()
+        client = Client(harness)
         await client.open()
-        await together([self._go(), write_on(scene, client, self._register)])
-        for node_id in scene.running:
+        await run_concurrently([self._suspend(), keep_writing(harness, client, self._register)])
+        for node_id in harness.running:
             await client.read(self._register, node_id)
-        await scene.agree()
-        scene.nothing_in_the_logs()
+        await harness.wait_for_agreement()
+        harness.check_logs()
 
-    async def _go(self) -> None:
-        scene = self._scene
+    async def _suspend(self) -> None:
+        harness = self._harness
         for _ in range(_TRIES):
-            leader = await scene.leader()
-            term = (await scene.watch.status(leader))["term"]
+            leader = await harness.leader()
+            term = (await harness.monitor.status(leader))["term"]
             before = self._register.acknowledged
-            follower = next(node_id for node_id in scene.running if node_id != leader)
-            scene.pause(follower)
-            await scene.sleep(self._seconds)
-            # If the others lost their leader meanwhile, that was not the doing of the one that could not do anything.
-            alone = (await scene.watch.status(leader))["term"] == term
+            follower = next(node_id for node_id in harness.running if node_id != leader)
+            harness.pause(follower)
+            await harness.sleep(self._seconds)
+            # If the leader has changed already, the suspended follower cannot have caused it.
+            same_leader = (await harness.monitor.status(leader))["term"] == term
             during = self._register.acknowledged
-            scene.unpause(follower)
-            if not alone:
-                scene.say("the machine was so slow that another leader was elected meanwhile; once more")
+            harness.unpause(follower)
+            if not same_leader:
+                harness.report("the machine was so slow that another leader was elected meanwhile; once more")
                 continue
-            await self._stays(follower, leader, term)
-            scene.say(
+            await self._check_leader_is_stable(follower, leader, term)
+            harness.report(
                 f"follower {follower} was stopped for {self._seconds:g} s: {during - before} writes meanwhile, "
                 f"{self._register.acknowledged - during} after; node {leader} leads in term {term} as before"
             )
             break
         else:
             raise ClusterFailed(f"in {_TRIES} tries no leader stayed for {self._seconds:g} s: the machine is too busy")
-        scene.over = True
+        harness.finished = True
 
-    async def _stays(self, follower: int, leader: int, term: int) -> None:
-        """See that nothing changes, while the longest election time-out passes."""
-        scene = self._scene
-        end = time.monotonic() + 1.5 * CALM["election_timeout_max_ms"] / 1000
+    async def _check_leader_is_stable(self, follower: int, leader: int, term: int) -> None:
+        """Check that the term and the leader stay the same for longer than the longest election timeout."""
+        harness = self._harness
+        end = time.monotonic() + 1.5 * LONG_TIMEOUTS["election_timeout_max_ms"] / 1000
         while time.monotonic() < end:
-            for node_id in scene.running:
-                status = await scene.watch.status(node_id)
+            for node_id in harness.running:
+                status = await harness.monitor.status(node_id)
                 if status["term"] != term or status["leader_id"] not in (leader, None):
                     raise Violation(
                         f"node {follower} was stopped for {self._seconds:g} s in term {term} of node {leader}, then "
                         f"node {node_id} is in term {status['term']} of node {status['leader_id']}"
                     )
-            await scene.sleep(0.1)
+            await harness.sleep(0.1)
 
 
 class StoppedLeader:
-    """The story. Readers ask that one node all the time; every answer is judged by what was known when it was asked.
+    """Suspends the leader while clients keep reading from it, and checks that no read returns a stale value.
 
-    The leader has such long timeouts that no clock makes it step down when it goes on; with those of the others it
-    would do that before anything else. What it answers must be right all the same.
+    The leader's timeouts are so long that no timer makes it step down when it resumes, which would otherwise be the
+    first thing it does. Its responses must be correct anyway.
 
     :param seconds: how long it is stopped, and longer if the others need it to elect another leader.
-    :param rounds: how often.
-    :param readers: reads of each kind that are on their way at the same time.
+    :param rounds: how often the leader is suspended.
+    :param readers: the number of concurrent reads of each kind.
     """
 
-    def __init__(self, scene: Scene, seconds: float, rounds: int = 1, readers: int = 20) -> None:
-        self._scene = scene
+    def __init__(self, harness: Harness, seconds: float, rounds: int = 1, readers: int = 20) -> None:
+        self._harness = harness
         self._seconds = seconds
         self._rounds = rounds
         self._readers = readers
         self._register = Register("count")
-        self._told: Counter[str] = Counter()
-        self._awake = Counter[str]()
+        self._outcomes: Counter[str] = Counter()
+        self._outcomes_while_paused = Counter[str]()
 
     async def run(self) -> None:
-        """Tell it."""
-        scene = self._scene
-        await scene.start()
-        await self._make_patient(_PATIENT)
+        """Run the scenario."""
+        harness = self._harness
+        await harness.start()
+        await self._disable_election_timeout(_NEVER_TIMES_OUT)
         for round_ in range(1, self._rounds + 1):
             await self._round(round_)
-        for node_id in scene.running:
-            await Client(scene).read(self._register, node_id)
-        await scene.agree()
-        scene.nothing_in_the_logs()
+        for node_id in harness.running:
+            await Client(harness).read(self._register, node_id)
+        await harness.wait_for_agreement()
+        harness.check_logs()
 
     async def _round(self, round_: int) -> None:
-        scene = self._scene
-        leader = await self._lead(_PATIENT)
-        writer = Client(scene, avoid=[leader])
+        harness = self._harness
+        leader = await self._make_leader(_NEVER_TIMES_OUT)
+        writer = Client(harness, avoid=[leader])
         await writer.open()
-        self._told.clear()
-        self._awake.clear()
-        over: list[bool] = []
+        self._outcomes.clear()
+        self._outcomes_while_paused.clear()
+        finished: list[bool] = []
         try:
-            await together([self._go(leader, over), self._write(writer, over), *self._reads(leader, over)])
+            await run_concurrently(
+                [self._suspend(leader, finished), self._write(writer, finished), *self._reads(leader, finished)]
+            )
         finally:
-            over.append(True)
-        if not self._awake["value"] + self._awake["refused"]:
-            raise ClusterFailed(f"node {leader} answered no read that was asked while it was stopped: nothing is shown")
-        scene.say(f"round {round_}: of node {leader}: {dict(self._told)}; of those asked asleep: {dict(self._awake)}")
+            finished.append(True)
+        if not self._outcomes_while_paused["value"] + self._outcomes_while_paused["refused"]:
+            raise ClusterFailed(
+                f"node {leader} responded to no read sent while it was suspended, so nothing was tested"
+            )
+        harness.report(
+            f"round {round_}: of node {leader}: {dict(self._outcomes)}; "
+            f"sent while suspended: {dict(self._outcomes_while_paused)}"
+        )
 
-    async def _make_patient(self, node_id: int) -> None:
-        """Let one node's election timeouts be as good as endless."""
-        scene = self._scene
-        path = os.path.join(scene.cluster.nodes[node_id].directory, "node.toml")
+    async def _disable_election_timeout(self, node_id: int) -> None:
+        """Make one node's election timeouts practically infinite."""
+        harness = self._harness
+        path = os.path.join(harness.cluster.nodes[node_id].directory, "node.toml")
         with open(path, encoding="utf-8") as file:
             text = file.read()
         for name in ("election_timeout_min_ms", "election_timeout_max_ms"):
-            text = text.replace(f"{name} = {QUICK[name]}\n", f"{name} = {1000 * QUICK[name]}\n")
+            text = text.replace(f"{name} = {SHORT_TIMEOUTS[name]}\n", f"{name} = {1000 * SHORT_TIMEOUTS[name]}\n")
         with open(path, "w", encoding="utf-8") as file:
             file.write(text)
-        scene.kill([node_id])
-        scene.restart([node_id])
-        await scene.cluster.wait_ready([node_id], timeout=PATIENCE)
+        harness.kill([node_id])
+        harness.restart([node_id])
+        await harness.cluster.wait_ready([node_id], timeout=WAIT_TIMEOUT)
 
-    async def _lead(self, node_id: int) -> int:
+    async def _make_leader(self, node_id: int) -> int:
         """Make a node the leader."""
-        scene = self._scene
-        end = time.monotonic() + PATIENCE
-        while (leader := await scene.leader()) != node_id:
-            answer = await scene.caller.post(leader, "/v1/transfer", {"target": node_id})
+        harness = self._harness
+        end = time.monotonic() + WAIT_TIMEOUT
+        while (leader := await harness.leader()) != node_id:
+            response = await harness.http.post(leader, "/v1/transfer", {"target": node_id})
             if time.monotonic() > end:
-                raise ClusterFailed(f"leadership was not handed to node {node_id}: {answer.code} {answer.body!r}")
-            await scene.sleep(0.1)
+                raise ClusterFailed(f"leadership was not handed to node {node_id}: {response.code} {response.body!r}")
+            await harness.sleep(0.1)
         return node_id
 
-    async def _go(self, leader: int, over: list[bool]) -> None:
-        scene, register = self._scene, self._register
-        await scene.until(lambda: self._told["value"] >= 2 * self._readers, "reads before")
-        began = time.monotonic()
-        scene.pause(leader)
-        # Once more than one is acknowledged, others did it: at most one was under way.
+    async def _suspend(self, leader: int, finished: list[bool]) -> None:
+        harness, register = self._harness, self._register
+        await harness.until(lambda: self._outcomes["value"] >= 2 * self._readers, "reads before")
+        started = time.monotonic()
+        harness.pause(leader)
+        # At most one write was in flight, so a second acknowledgement must come from the other nodes.
         before = register.acknowledged
-        await scene.until(lambda: register.acknowledged > before + 1, "a write after the leader was stopped")
-        stood = time.monotonic() - began
-        await scene.sleep(max(0.0, began + self._seconds - time.monotonic()))
+        await harness.until(lambda: register.acknowledged > before + 1, "a write after the leader was stopped")
+        outage = time.monotonic() - started
+        await harness.sleep(max(0.0, started + self._seconds - time.monotonic()))
         during = register.acknowledged
-        scene.unpause(leader)
-        await scene.until(lambda: register.acknowledged > during + 1, "a write after it went on")
-        await scene.cluster.wait_ready([leader], timeout=60)
-        told = self._told["value"]
-        await scene.until(lambda: self._told["value"] > told + self._readers, "reads after")
-        scene.say(f"node {leader} was stopped for {self._seconds:g} s; writes stood still for {stood:.2f} s")
-        over.append(True)
+        harness.unpause(leader)
+        await harness.until(lambda: register.acknowledged > during + 1, "a write after the leader resumed")
+        await harness.cluster.wait_ready([leader], timeout=60)
+        served = self._outcomes["value"]
+        await harness.until(lambda: self._outcomes["value"] > served + self._readers, "reads after")
+        harness.report(f"node {leader} was stopped for {self._seconds:g} s; writes stood still for {outage:.2f} s")
+        finished.append(True)
 
-    async def _write(self, writer: Client, over: list[bool]) -> None:
-        while not over:
+    async def _write(self, writer: Client, finished: list[bool]) -> None:
+        while not finished:
             await writer.put(self._register)
-            await self._scene.sleep(0.005)
+            await self._harness.sleep(0.005)
 
-    def _reads(self, leader: int, over: list[bool]) -> list[Coroutine[Any, Any, None]]:
+    def _reads(self, leader: int, finished: list[bool]) -> list[Coroutine[Any, Any, None]]:
         queries = ["", "?forward=no", "?timeout=60", "?timeout=60&forward=no"]
-        return [self._read(leader, query, over) for query in queries for _ in range(self._readers // 2)]
+        return [self._read(leader, query, finished) for query in queries for _ in range(self._readers // 2)]
 
-    async def _read(self, leader: int, query: str, over: list[bool]) -> None:
-        """Ask the one node again and again. While it is stopped, connections are kept in its kernel's queue."""
-        scene = self._scene
-        client = Client(scene)
-        while not over:
-            asleep = leader in scene.paused
+    async def _read(self, leader: int, query: str, finished: list[bool]) -> None:
+        """Read from one node repeatedly. While it is suspended, the kernel queues its connections."""
+        harness = self._harness
+        client = Client(harness)
+        while not finished:
+            paused = leader in harness.paused
             try:
-                told = await client.get(self._register, leader, query, timeout=60)
-            except NoAnswer:
+                served = await client.get(self._register, leader, query, timeout=60)
+            except NoResponse:
                 outcome = "none"
             else:
-                outcome = "value" if told else "refused"
-            self._told[outcome] += 1
-            if asleep:
-                self._awake[outcome] += 1
-            # So many ask that some have just asked when it is stopped, and others ask while it is.
-            await scene.sleep(scene.random.uniform(0, 0.5 * self._seconds) if asleep else scene.random.uniform(0, 0.1))
+                outcome = "value" if served else "refused"
+            self._outcomes[outcome] += 1
+            if paused:
+                self._outcomes_while_paused[outcome] += 1
+            # There are enough readers that some reads are sent just before the suspension, and others during it.
+            await harness.sleep(
+                harness.random.uniform(0, 0.5 * self._seconds) if paused else harness.random.uniform(0, 0.1)
+            )
 
 
 def main() -> int:
@@ -231,16 +241,16 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
 
-    def follower(scene: Scene) -> Coroutine[Any, Any, None]:
-        return StoppedFollower(scene, options.seconds).run()
+    def follower(harness: Harness) -> Coroutine[Any, Any, None]:
+        return StoppedFollower(harness, options.seconds).run()
 
-    def leader(scene: Scene) -> Coroutine[Any, Any, None]:
-        return StoppedLeader(scene, options.seconds, options.rounds).run()
+    def leader(harness: Harness) -> Coroutine[Any, Any, None]:
+        return StoppedLeader(harness, options.seconds, options.rounds).run()
 
     deadline = 600 + (300 + options.seconds) * options.rounds
     if options.who == "follower":
-        return tell("stopped-follower", follower, raft=CALM, seed=options.seed, deadline=deadline)
-    return tell("stopped-leader", leader, raft=QUICK, seed=options.seed, deadline=deadline)
+        return run_scenario("stopped-follower", follower, raft=LONG_TIMEOUTS, seed=options.seed, deadline=deadline)
+    return run_scenario("stopped-leader", leader, raft=SHORT_TIMEOUTS, seed=options.seed, deadline=deadline)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
-"""Every byte that a start reads is damaged, one at a time: it finds the identical state, or refuses.
-``zconsensus log verify`` is asked about every byte.
+"""
+Damages every byte that a node reads at startup, one at a time. The node must recover the same state or refuse to start.
+``zconsensus log verify`` must detect the damage in every byte.
 
 ``python -m tests.acceptance.sweep --rounds 3``
 """
@@ -26,7 +27,7 @@ _PATTERNS: tuple[int | None, ...] = (None, 1)
 
 
 def _start(rounds: int, kind: str, share: int, shares: int) -> tuple[Counter[str], Counter[str], int]:
-    """Sweep a share of a directory that was stopped, or is of a busy node; return tried, refused and unread."""
+    """Sweep one share of a stopped or busy node's directory. Return the bytes tried, refused and unread."""
     directory = Directory(rounds)
     files = directory.busy() if kind == "busy" else directory.stopped()
     sweep = Sweep(directory, files)
@@ -37,20 +38,20 @@ def _start(rounds: int, kind: str, share: int, shares: int) -> tuple[Counter[str
 
 
 def _verify(rounds: int, share: int, shares: int) -> tuple[Counter[str], Counter[str], int]:
-    """Let the tool verify a share of a stopped directory; return tried, found by kind, and nothing."""
+    """Run ``log verify`` on one share of a stopped node's directory. Return the bytes tried and detected, and 0."""
     verifier = Verifier(Directory(rounds).stopped())
     tried: Counter[str] = Counter()
     found: Counter[str] = Counter()
     for path, offset, value in islice(verifier.positions(), share, None, shares):
         tried[kind_of(path)] += 1
         if verifier.verdict(path, offset, flips(offset, value, 2)) is ExitCode.OK:
-            raise CrashViolation(f"{path}, byte {offset}: the tool has not noticed it")
+            raise CrashViolation(f"{path}, byte {offset}: log verify did not detect the damage")
         found[kind_of(path)] += 1
     return tried, found, 0
 
 
-def _window(directory: Directory, files: SimulatedFileSystem) -> int:
-    """Count the sectors that, turned to zeros, take entries with them though the start succeeds."""
+def _undetected_sectors(directory: Directory, files: SimulatedFileSystem) -> int:
+    """Count the sectors that lose entries when they are zeroed, without making the start fail."""
     sweep = Sweep(directory, files)
     count = 0
     for path, size in files.files():
@@ -79,7 +80,7 @@ def _all(
     return tried, refused, unread
 
 
-def _told(tried: Counter[str], refused: Counter[str], word: str) -> str:
+def _summary(tried: Counter[str], refused: Counter[str], word: str) -> str:
     return ", ".join(f"{kind} {refused[kind]} of {tried[kind]}" for kind in sorted(tried)) + f" {word}"
 
 
@@ -89,24 +90,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--rounds", type=int, default=3, help="how large the directory is")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     options = parser.parse_args(arguments)
-    began = time.monotonic()
+    started = time.monotonic()
     shares = 8 * options.jobs
     with ProcessPoolExecutor(options.jobs) as pool:
         try:
             for kind in ("stopped", "busy"):
                 tried, refused, unread = _all(pool, _start, options.rounds, kind, shares=shares)
-                told = _told(tried, refused, "refused")
-                print(f"{kind}: {told}, all others identical; {unread} not read", flush=True)
+                summary = _summary(tried, refused, "refused")
+                print(f"{kind}: {summary}, all others identical; {unread} not read", flush=True)
             tried, found, _ = _all(pool, _verify, options.rounds, shares=shares)
-            print(f"verify: {_told(tried, found, 'found')}", flush=True)
+            print(f"verify: {_summary(tried, found, 'found')}", flush=True)
         except CrashViolation as error:
             print(error, flush=True)
             return 1
     directory = Directory(options.rounds)
-    windows = [_window(directory, files) for files in (directory.busy(), directory.stopped())]
-    print(f"sectors that turn to zeros unnoticed: {windows[0]} of a busy node, {windows[1]} of a stopped one")
-    print(f"in {time.monotonic() - began:.0f} s", flush=True)
-    return 1 if windows[1] else 0
+    undetected = [_undetected_sectors(directory, files) for files in (directory.busy(), directory.stopped())]
+    print(f"sectors that turn to zeros unnoticed: {undetected[0]} of a busy node, {undetected[1]} of a stopped one")
+    print(f"in {time.monotonic() - started:.0f} s", flush=True)
+    return 1 if undetected[1] else 0
 
 
 if __name__ == "__main__":

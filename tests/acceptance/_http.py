@@ -1,6 +1,7 @@
-"""HTTP/1.1 without comfort: kept-alive connections to the nodes, cheap enough that the nodes are what is slow.
+"""
+A minimal HTTP/1.1 client with persistent connections, cheap enough that the nodes are the bottleneck.
 
-Nothing is repeated here, so that whoever asks knows what was sent how often.
+It never retries, so that the caller knows exactly how often each request was sent.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from twisted.python.failure import Failure
 
 from tests.kits.local_cluster import LocalCluster
 
-__all__ = ["Answer", "Caller", "NoAnswer"]
+__all__ = ["HttpClient", "NoResponse", "Response"]
 
 
-class NoAnswer(Exception):
-    """Nothing came back: what was asked for may have happened."""
+class NoResponse(Exception):
+    """No response arrived. The request may or may not have been executed."""
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """A response; header names in lower case."""
 
     code: int
@@ -48,18 +49,18 @@ class _Connection(Protocol):
 
     def __init__(self) -> None:
         self._buffer = b""
-        self._waiting: Deferred[Answer] | None = None
+        self._waiting: Deferred[Response] | None = None
         self.usable = True
-        self.gone: Deferred[None] = Deferred()
+        self.closed: Deferred[None] = Deferred()
 
-    def ask(self, request: bytes) -> Deferred[Answer]:
-        """Send a request; cancelling it gives the connection up."""
+    def send(self, request: bytes) -> Deferred[Response]:
+        """Send a request. Cancelling the Deferred aborts the connection."""
         waiting = self._waiting = Deferred(lambda _: self.abort())
         self.transport.write(request)
         return waiting
 
     def abort(self) -> None:
-        """Give the connection up."""
+        """Abort the connection."""
         self.usable = False
         self.transport.abortConnection()
 
@@ -78,23 +79,23 @@ class _Connection(Protocol):
             self.usable = False
             self.transport.loseConnection()
         waiting, self._waiting = self._waiting, None
-        assert waiting is not None, "an answer that nobody asked for"
-        waiting.callback(Answer(int(first.split()[1]), headers, body))
+        assert waiting is not None, "a response without a request"
+        waiting.callback(Response(int(first.split()[1]), headers, body))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Tell who waits."""
+        """Fail the pending request."""
         self.usable = False
         waiting, self._waiting = self._waiting, None
         if waiting is not None and not waiting.called:
-            waiting.errback(NoAnswer(f"connection lost: {reason.getErrorMessage()}"))
-        self.gone.callback(None)
+            waiting.errback(NoResponse(f"connection lost: {reason.getErrorMessage()}"))
+        self.closed.callback(None)
 
 
-class Caller:
-    """Asks the nodes of a cluster; keeps connections.
+class HttpClient:
+    """Sends requests to the nodes of a cluster, and reuses connections.
 
-    :param cluster: whose client addresses are asked.
-    :param reactor: for connections and time-outs.
+    :param cluster: provides the nodes' client addresses.
+    :param reactor: for connections and timeouts.
     """
 
     def __init__(self, cluster: LocalCluster, reactor: Any) -> None:
@@ -111,10 +112,10 @@ class Caller:
         body: bytes | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float = 10.0,
-    ) -> Answer:
-        """Send one request, once, and return what the node answers, whatever that is.
+    ) -> Response:
+        """Send a request once, and return the response, whatever its status.
 
-        :raises NoAnswer: if nothing came back in time.
+        :raises NoResponse: if no response arrives in time.
         """
         address = self._cluster.nodes[node_id].client_address
         lines = [f"{method} {path} HTTP/1.1", f"Host: {address}"]
@@ -124,14 +125,14 @@ class Caller:
         request = "\r\n".join([*lines, "", ""]).encode("latin-1") + (body or b"")
         connection = self._take(node_id) or await self._connect(address, min(timeout, 10.0))
         try:
-            answer = await connection.ask(request).addTimeout(timeout, self._reactor)
+            response = await connection.send(request).addTimeout(timeout, self._reactor)
         except TimeoutError:
-            raise NoAnswer(f"nothing within {timeout:g} s") from None
+            raise NoResponse(f"no response within {timeout:g} s") from None
         if connection.usable:
             self._idle.setdefault(node_id, []).append(connection)
-        return answer
+        return response
 
-    async def post(self, node_id: int, path: str, value: Any, timeout: float = 10.0, **headers: str) -> Answer:
+    async def post(self, node_id: int, path: str, value: Any, timeout: float = 10.0, **headers: str) -> Response:
         """Send JSON."""
         named = {"Content-Type": "application/json", "X-ZLayer-Errors": "native", **headers}
         return await self.call(node_id, "POST", path, json.dumps(value).encode(), named, timeout)
@@ -152,15 +153,15 @@ class Caller:
         except CancelledError:
             raise
         except Exception as error:
-            raise NoAnswer(f"no connection: {type(error).__name__}") from error
+            raise NoResponse(f"no connection: {type(error).__name__}") from error
         connection: _Connection = made
         self._open.add(connection)
-        _ = connection.gone.addCallback(lambda _: self._open.discard(connection))
+        _ = connection.closed.addCallback(lambda _: self._open.discard(connection))
         return connection
 
     def close(self) -> Deferred[Any]:
-        """Close every connection; fires when they are."""
-        gone = [connection.gone for connection in self._open]
+        """Close every connection. The Deferred fires when all are closed."""
+        closed = [connection.closed for connection in self._open]
         for connection in list(self._open):
             connection.abort()
-        return DeferredList(gone)
+        return DeferredList(closed)

@@ -1,4 +1,4 @@
-"""What all nodes say of themselves over time, and what must never be among it."""
+"""Checks invariants across all the statuses that the nodes report over time."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import Any
 from tests.kits.local_cluster import LocalCluster
 from zlayer_consensus.demo._local_cluster import ClusterFailed
 
-from ._wire import Caller, NoAnswer
+from ._http import HttpClient, NoResponse
 
-__all__ = ["Violation", "Watch"]
+__all__ = ["StatusMonitor", "Violation"]
 
 
 class Violation(ClusterFailed):
-    """The cluster did what it must never do."""
+    """The cluster has violated one of its guarantees."""
 
 
-class Watch:
-    """Remembers every status that it sees, as far as two of them can contradict one another."""
+class StatusMonitor:
+    """Fetches the statuses of nodes, and checks that they do not contradict each other."""
 
-    def __init__(self, caller: Caller, cluster: LocalCluster) -> None:
-        self._caller = caller
+    def __init__(self, http: HttpClient, cluster: LocalCluster) -> None:
+        self._http = http
         self._cluster = cluster
         self._leaders: dict[int, int] = {}
         self._digests: dict[int, tuple[int, str]] = {}
@@ -33,17 +33,17 @@ class Watch:
         return max(self._terms.values(), default=0)
 
     async def status(self, node_id: int, timeout: float = 10.0) -> dict[str, Any]:
-        """Ask a node, and check its answer against all earlier ones.
+        """Fetch a node's status, and check it against all earlier ones.
 
-        :raises NoAnswer: if it does not say.
-        :raises Violation: if it contradicts what was said before.
+        :raises NoResponse: if the node does not return a status.
+        :raises Violation: if the status contradicts an earlier one.
         """
-        # Several may be under way: what was seen before this one was asked is what binds it.
+        # Requests may overlap, so compare only with the terms that were seen before this one was sent.
         term = self._terms.get(node_id, 0)
-        answer = await self._caller.call(node_id, "GET", "/v1/status", timeout=timeout)
-        if answer.code != 200:
-            raise NoAnswer(f"node {node_id} answered {answer.code}")
-        status: dict[str, Any] = answer.value
+        response = await self._http.call(node_id, "GET", "/v1/status", timeout=timeout)
+        if response.code != 200:
+            raise NoResponse(f"node {node_id} responded with {response.code}")
+        status: dict[str, Any] = response.value
         self._observe(status, term)
         return status
 
@@ -61,7 +61,7 @@ class Watch:
                 f"node {node_id}: {status['last_applied']} applied, {status['commit_index']} committed, {status}"
             )
         digest = status["store"] and status["store"]["digest"]
-        if digest is not None:  # else a snapshot is taking the place of its state
+        if digest is not None:  # None while a snapshot is being installed
             owner, value = self._digests.setdefault(status["last_applied"], (node_id, digest))
             if value != digest:
                 raise Violation(

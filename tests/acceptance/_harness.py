@@ -1,4 +1,6 @@
-"""What every story needs: a cluster of processes, calls, chance from one seed, and eyes on all nodes."""
+"""
+The harness for all scenarios: a cluster of processes, an HTTP client, a seeded random source and a status monitor.
+"""
 
 from __future__ import annotations
 
@@ -14,71 +16,71 @@ from twisted.internet.defer import Deferred, FirstError, gatherResults
 from tests.kits.local_cluster import LocalCluster
 from zlayer_consensus.demo._local_cluster import ClusterFailed
 
+from ._http import HttpClient, NoResponse
+from ._monitor import StatusMonitor
 from ._program import run_with_cluster
-from ._watch import Watch
-from ._wire import Caller, NoAnswer
 
-__all__ = ["CALM", "PATIENCE", "QUICK", "STORAGE", "Scene", "tell", "together"]
+__all__ = ["LONG_TIMEOUTS", "SHORT_TIMEOUTS", "STORAGE", "WAIT_TIMEOUT", "Harness", "run_concurrently", "run_scenario"]
 
-# For stories in which elections have to come soon.
-QUICK = {"election_timeout_min_ms": 500, "election_timeout_max_ms": 1000, "heartbeat_interval_ms": 100}
-# For stories in which none may come, on a machine that is busy with other things, too.
-CALM = {"election_timeout_min_ms": 2000, "election_timeout_max_ms": 3000, "heartbeat_interval_ms": 200}
-# The smallest segments, so that the log has many, and loses some.
+# For scenarios that need quick elections.
+SHORT_TIMEOUTS = {"election_timeout_min_ms": 500, "election_timeout_max_ms": 1000, "heartbeat_interval_ms": 100}
+# For scenarios in which no election may happen, even on a busy machine.
+LONG_TIMEOUTS = {"election_timeout_min_ms": 2000, "election_timeout_max_ms": 3000, "heartbeat_interval_ms": 200}
+# The smallest segments, so that the log has many and some are purged.
 STORAGE = {"segment_bytes": 1 << 20}
-# Seconds for what takes a few on an idle machine.
-PATIENCE = 120.0
+# A timeout in seconds for anything that takes a few seconds on an idle machine.
+WAIT_TIMEOUT = 120.0
 
 
-class Scene:
-    """One story's cluster.
+class Harness:
+    """Controls the cluster of one scenario.
 
-    :param cluster: nothing started yet.
-    :param seed: of all that the story leaves to chance.
-    :param say: takes what is worth telling.
+    :param cluster: a cluster whose nodes have not been started.
+    :param seed: the seed for all of the scenario's random choices.
+    :param report: called with each progress message.
     """
 
-    def __init__(self, cluster: LocalCluster, reactor: Any, seed: int, say: Callable[[str], None]) -> None:
+    def __init__(self, cluster: LocalCluster, reactor: Any, seed: int, report: Callable[[str], None]) -> None:
         self.cluster = cluster
         self.reactor = reactor
         self.random = Random(seed)
-        self.say = say
-        self.caller = Caller(self.cluster, reactor)
-        self.watch = Watch(self.caller, self.cluster)
+        self.report = report
+        self.http = HttpClient(self.cluster, reactor)
+        self.monitor = StatusMonitor(self.http, self.cluster)
         self.paused: set[int] = set()
-        """Nodes that are stopped by a signal."""
+        """The nodes that are suspended by SIGSTOP."""
         self._down: set[int] = set()
-        self.over = False
-        """Set when whoever works in the background has to come to an end."""
+        self.finished = False
+        """Set to make the scenario's background tasks finish."""
 
     async def start(self, count: int = 3) -> None:
         """Start the first nodes, and wait until they are ready."""
         self.cluster.start(count)
-        await self.cluster.wait_ready(timeout=PATIENCE)
+        await self.cluster.wait_ready(timeout=WAIT_TIMEOUT)
 
     async def close(self) -> None:
-        """End what is left of the story: processes by force, and connections."""
-        self.over = True
+        """Kill the remaining processes, and close all connections."""
+        self.finished = True
         self.kill([node.node_id for node in self.cluster.nodes.values() if node.running])
-        await self.caller.close()
+        await self.http.close()
 
     async def stop(self, nodes: Collection[int]) -> None:
-        """Stop nodes in order.
+        """Stop nodes gracefully.
 
-        :raises ClusterFailed: if one does not end in time, or not as it was told to.
+        :raises ClusterFailed: if one does not exit in time, or exits with an unexpected code.
         """
         self._down.update(nodes)
         for node_id in nodes:
             self.cluster.kill(node_id, signal.SIGTERM)
         for node_id in nodes:
-            code = await self.ended(node_id)
+            code = await self.wait_for_exit(node_id)
             if code != -signal.SIGTERM:
-                words = self.cluster.nodes[node_id].last_log_line()
-                raise ClusterFailed(f"node {node_id} was told to stop, and ended with exit code {code}: {words}")
+                last_line = self.cluster.nodes[node_id].last_log_line()
+                raise ClusterFailed(f"node {node_id} was sent SIGTERM, and exited with code {code}: {last_line}")
 
     @property
     def running(self) -> list[int]:
-        """The nodes that have a process which is not stopped."""
+        """The nodes whose process is running and not suspended."""
         return [
             node.node_id for node in self.cluster.nodes.values() if node.running and node.node_id not in self.paused
         ]
@@ -87,20 +89,20 @@ class Scene:
         """Return a Deferred that fires after a while."""
         return self.cluster.sleep(seconds)
 
-    async def until(self, condition: Callable[[], bool], what: str, timeout: float = PATIENCE) -> None:
-        """Wait until something holds.
+    async def until(self, condition: Callable[[], bool], what: str, timeout: float = WAIT_TIMEOUT) -> None:
+        """Wait until a condition is true.
 
-        :raises ClusterFailed: if it does not in time.
+        :raises ClusterFailed: on a timeout.
         """
         end = time.monotonic() + timeout
         while not condition():
-            self.all_well()
+            self.check_running()
             if time.monotonic() > end:
-                raise ClusterFailed(f"after {timeout:g} s there was still not: {what}")
+                raise ClusterFailed(f"timed out after {timeout:g} s waiting for: {what}")
             await self.sleep(0.02)
 
-    def all_well(self) -> None:
-        """See that no node has ended that was not killed.
+    def check_running(self) -> None:
+        """Check that no node has exited unexpectedly.
 
         :raises ClusterFailed: if one has.
         """
@@ -109,14 +111,14 @@ class Scene:
                 code = node.process.returncode
                 raise ClusterFailed(f"node {node.node_id} ended with exit code {code}: {node.last_log_line()}")
 
-    def expect_end(self, node_id: int) -> None:
-        """Let a node end by itself from now on."""
+    def expect_exit(self, node_id: int) -> None:
+        """Allow a node to exit by itself from now on."""
         self._down.add(node_id)
 
-    # What is done to nodes.
+    # Faults
 
     def kill(self, nodes: Collection[int]) -> None:
-        """Kill nodes at once, none given time to see the others go."""
+        """Kill nodes simultaneously, so that none has time to notice that the others are gone."""
         self._down.update(nodes)
         processes = [self.cluster.nodes[node_id].process for node_id in nodes]
         for process in processes:
@@ -128,46 +130,46 @@ class Scene:
         self.paused.difference_update(nodes)
 
     def restart(self, nodes: Collection[int]) -> None:
-        """Start nodes again, on the data that they have."""
+        """Restart nodes with their existing data."""
         for node_id in nodes:
             self.cluster.restart(node_id)
         self._down.difference_update(nodes)
 
     def pause(self, node_id: int) -> None:
-        """Stop a node's process; the kernel keeps its connections, and takes new ones."""
+        """Suspend a node's process. The kernel keeps its connections open, and accepts new ones."""
         self.cluster.kill(node_id, signal.SIGSTOP)
         self.paused.add(node_id)
 
     def unpause(self, node_id: int) -> None:
-        """Let a stopped process go on."""
+        """Resume a suspended process."""
         self.cluster.kill(node_id, signal.SIGCONT)
         self.paused.discard(node_id)
 
-    async def ended(self, node_id: int) -> int:
-        """Wait until a node has ended by itself, and return its exit code."""
+    async def wait_for_exit(self, node_id: int) -> int:
+        """Wait until a node has exited, and return its exit code."""
         node = self.cluster.nodes[node_id]
-        self.expect_end(node_id)
-        await self.until(lambda: not node.running, f"the end of node {node_id}")
+        self.expect_exit(node_id)
+        await self.until(lambda: not node.running, f"node {node_id} to exit")
         assert node.process is not None
         return int(node.process.returncode)
 
     async def leader(self, besides: int | None = None) -> int:
         """Wait for a leader, and return its id."""
-        return await self.cluster.leader(PATIENCE, besides)
+        return await self.cluster.leader(WAIT_TIMEOUT, besides)
 
-    # What must hold at the end.
+    # Final checks
 
-    async def agree(self, nodes: Collection[int] | None = None) -> tuple[int, str]:
-        """Wait until nodes have applied the same, and compare their digests; return index and digest."""
-        end = time.monotonic() + PATIENCE
+    async def wait_for_agreement(self, nodes: Collection[int] | None = None) -> tuple[int, str]:
+        """Wait until the nodes have applied the same index, and check that their digests match. Return both."""
+        end = time.monotonic() + WAIT_TIMEOUT
         while True:
             found = {}
             for node_id in self.running if nodes is None else nodes:
                 try:
-                    status = await self.watch.status(node_id)
+                    status = await self.monitor.status(node_id)
                     store = status["store"]
                     found[node_id] = (status["last_applied"], store["digest"]) if store else (-node_id, "replaced")
-                except NoAnswer as error:
+                except NoResponse as error:
                     found[node_id] = (-node_id, str(error))
             if len({index for index, _ in found.values()}) == 1:
                 break
@@ -178,8 +180,8 @@ class Scene:
             raise ClusterFailed(f"the nodes' contents differ: {found}")
         return next(iter(found.values()))
 
-    def nothing_in_the_logs(self, besides: Collection[int] = ()) -> None:
-        """See that no node has logged a defect.
+    def check_logs(self, besides: Collection[int] = ()) -> None:
+        """Check that no node has logged a traceback, and that only those in ``besides`` have critical messages.
 
         :raises ClusterFailed: if one has.
         """
@@ -191,8 +193,8 @@ class Scene:
                         raise ClusterFailed(f"{node.log_path}:{number}: {line.strip()}")
 
 
-async def together(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
-    """Wait for all; the first failure ends the others, and is raised."""
+async def run_concurrently(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
+    """Run coroutines concurrently, and return their results. The first failure cancels the others and is raised."""
     running = [Deferred.fromCoroutine(each) for each in coroutines]
     try:
         results: list[Any] = await gatherResults(running, consumeErrors=True)
@@ -205,9 +207,9 @@ async def together(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
     return results
 
 
-def tell(
+def run_scenario(
     name: str,
-    story: Callable[[Scene], Coroutine[Any, Any, None]],
+    scenario: Callable[[Harness], Coroutine[Any, Any, None]],
     *,
     raft: Mapping[str, Any],
     deadline: float,
@@ -216,26 +218,26 @@ def tell(
     application: str = "kv",
     make_cluster: Callable[..., LocalCluster] = LocalCluster,
 ) -> int:
-    """Run a story as a program of its own, and return the exit code; after a failure the directories are kept.
+    """Run a scenario as a program, and return the exit code. The directories are kept after a failure.
 
-    :param deadline: seconds after which it is given up.
+    :param deadline: seconds after which the scenario fails.
     """
-    began = time.monotonic()
+    started = time.monotonic()
 
-    def say(text: str) -> None:
-        print(f"[{time.monotonic() - began:7.2f}] {text}", flush=True)
+    def report(text: str) -> None:
+        print(f"[{time.monotonic() - started:7.2f}] {text}", flush=True)
 
     async def run(cluster: LocalCluster, reactor: Any) -> None:
-        scene = Scene(cluster, reactor, seed, say)
+        harness = Harness(cluster, reactor, seed, report)
         try:
-            await story(scene)
+            await scenario(harness)
         except Exception as error:
             if not isinstance(error, ClusterFailed):
                 traceback.print_exc()
             raise
         finally:
-            await scene.close()
-        say("all of it held")
+            await harness.close()
+        report("passed")
 
     print(f"{name}: seed {seed}", flush=True)
     return run_with_cluster(

@@ -1,7 +1,8 @@
-"""How late the loop of a process turns that does nothing: what the machine itself adds to every delay.
+"""
+Measures the event loop's delay in an idle process, as a baseline for the delay that the machine itself causes.
 
-``python -m tests.acceptance._noise`` writes a line a second until it is killed: the longest delay of that second,
-in milliseconds, by the very probe that the nodes have.
+``python -m tests.acceptance._baseline`` prints one line per second until it is killed: the longest delay in that
+second, in milliseconds, measured by the same probe that the nodes use.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from zlayer_consensus.node.health._loop_lag import LoopProbe
 
 from .. import ROOT
 
-__all__ = ["Noise"]
+__all__ = ["Baseline"]
 
 _INTERVAL = 0.005
 
 
-class Noise:
-    """Such a process.
+class Baseline:
+    """An idle process that measures its own delays.
 
-    :param path: where its lines go.
+    :param path: the file for its output.
     """
 
     def __init__(self, path: str, environment: dict[str, str]) -> None:
@@ -38,11 +39,11 @@ class Noise:
             )
 
     def lines(self) -> int:
-        """Return how many seconds it has seen."""
+        """Return how many seconds it has measured."""
         return len(self._read())
 
     def longest(self, since: int) -> float:
-        """Return the longest delay, in milliseconds, after so many seconds that it had seen before."""
+        """Return the longest delay in milliseconds, ignoring the first ``since`` seconds."""
         return max(self._read()[since:], default=0.0)
 
     def _read(self) -> list[float]:
@@ -50,20 +51,20 @@ class Noise:
             return [float(line) for line in file.read().split("\n")[:-1]]
 
     def stop(self) -> None:
-        """End it."""
+        """Kill the process."""
         self._process.kill()
         self._process.wait()
 
 
 def main() -> None:
-    """Measure."""
+    """Print the longest delay of each second."""
     from twisted.internet import reactor
     from twisted.internet.task import LoopingCall
 
     clock: Any = reactor
     probes: list[tuple[LoopProbe, NodeClock]] = []
 
-    def tell() -> None:
+    def print_longest() -> None:
         if probes:
             last, last_timers = probes.pop()
             last_timers.stop()
@@ -75,7 +76,7 @@ def main() -> None:
         probe.start()
         probes.append((probe, timers))
 
-    _ = LoopingCall(tell).start(1.0)
+    _ = LoopingCall(print_longest).start(1.0)
     clock.run()
 
 
