@@ -1,1 +1,1 @@
-"""``make bench``: what a cluster does in a second, and what it takes for it, beside others on the same machine."""
+"""``make bench``: measures the throughput and resource use of clusters, compared with other systems on this machine."""

@@ -26,7 +26,7 @@ from ._messages import measure_messages
 from ._propose import measure_proposals, missing_pysyncobj
 from ._protocols import measure_protocols, missing_h2load
 from ._report import TABLES, Column, cells, save
-from ._requests import CONNECTIONS, KINDS, PLACES, cases, measure_requests
+from ._requests import CONNECTIONS, KINDS, TARGET_ROLES, cases, measure_requests
 from ._sizes import measure_entries, measure_keys, measure_nodes
 from ._sqlite import measure_sqlite
 from ._types import measure_types
@@ -44,20 +44,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--save", action="store_true", help="put the results into docs/benchmark")
     parser.add_argument("--against", metavar="DIRECTORY", type=_checkout, help="another checkout, to compare with")
-    parser.add_argument("--rounds", type=int, default=7, help="measurements of each, of which the median counts")
-    parser.add_argument("--seconds", type=float, default=1.0, help="how long each takes")
+    parser.add_argument("--rounds", type=int, default=7, help="how often each case is measured; the median is reported")
+    parser.add_argument("--seconds", type=float, default=1.0, help="the duration of each measurement")
     requests = parser.add_argument_group("requests", "lists with commas")
     requests.add_argument("--kinds", type=partial(_words, KINDS), help=", ".join(KINDS))
     requests.add_argument("--connections", type=_numbers, default=CONNECTIONS)
-    requests.add_argument("--at", type=partial(_words, PLACES), help=", ".join(PLACES))
+    requests.add_argument("--at", type=partial(_words, TARGET_ROLES), help=", ".join(TARGET_ROLES))
     requests.add_argument("--sizes", type=_numbers, help="bytes of a value")
     options = parser.parse_args(arguments)
     if unknown := sorted(set(options.parts) - set(TABLES)):
         parser.error(f"no such part: {', '.join(unknown)}; there are {', '.join(TABLES)}")
     options.kinds = options.kinds or (["put", "get"] if options.quick else KINDS)
-    options.at = options.at or (["leader"] if options.quick else PLACES)
+    options.at = options.at or (["leader"] if options.quick else TARGET_ROLES)
     options.sizes = options.sizes or ([100] if options.quick else [100, 4 << 10, 256 << 10])
-    # So that the nodes end, too.
+    # Exit cleanly, so that the nodes are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     signal.signal(signal.SIGHUP, lambda *_: sys.exit(1))
     for missing in filter(None, [Etcd.missing(), missing_h2load(), missing_pysyncobj(), missing_wan()]):
@@ -122,7 +122,7 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
 
 @contextmanager
 def _clusters(home: str, against: str | None, *, also_encrypted: bool = False) -> Iterator[dict[str, HttpCluster]]:
-    """Start three nodes of each, and end them afterwards."""
+    """Start a three-node cluster of each kind, and stop them afterwards."""
     clusters: dict[str, HttpCluster] = {}
     with ExitStack() as stack:
 

@@ -1,4 +1,4 @@
-"""The applications whose commands are proposed in the process of their node, as a program does that embeds one."""
+"""Benchmark applications that propose commands in their node's process, like a program that embeds a node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["Bucket", "Run", "Verdict", "application", "limiter"]
 
 
 class Run(Resource):
-    """POST ``[outstanding, seconds]`` proposes for this time, and answers with the summary.
+    """POST ``[outstanding, seconds]`` proposes for this time, and responds with the summary.
 
     POST ``[number]`` proposes that number as a ``Fill``.
     """
@@ -36,19 +36,19 @@ class Run(Resource):
     def render_POST(self, request: IRequest) -> int:
         count, *seconds = json.load(request.content)
 
-        def answer(summary: dict[str, float]) -> None:
+        def respond(summary: dict[str, float]) -> None:
             request.write(json.dumps(summary).encode())
             request.finish()
 
         if not seconds:
-            self._node.propose(Fill(count)).addCallback(lambda _: answer({"count": count}))
+            self._node.propose(Fill(count)).addCallback(lambda _: respond({"count": count}))
             return NOT_DONE_YET
         # A command that fails is never followed by another one, so the run does not end, and the caller notices.
         Outstanding(
             lambda applied: self._node.propose(self._command()).addCallback(lambda _: applied()),
             count,
             seconds[0],
-            answer,
+            respond,
         )
         return NOT_DONE_YET
 
@@ -61,7 +61,7 @@ class Hit:
 
 @dataclass(frozen=True)
 class Fill:
-    """Adds so many buckets."""
+    """Adds ``count`` buckets."""
 
     count: int
 

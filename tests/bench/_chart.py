@@ -1,5 +1,6 @@
-"""Line charts as SVG. Inside of a page they take its colours and its font; alone they follow the reader's light or dark
-scheme."""
+"""
+Draws line charts as SVG. In a page they use its colours and font; on their own they follow the light or dark theme.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ _STYLE: Final = """\
 .bench .grid { stroke: var(--color-background-border, var(--line)) }
 .bench polyline { fill: none; stroke-width: 2.25; stroke-linejoin: round; stroke-linecap: round }
 """
-# Readable on white and on black; the marks tell them apart without colours.
+# Readable on white and on black. The markers distinguish the lines without colour.
 _COLOURS: Final = ("#2f7de1", "#d9730d", "#8a63d2")
 
 
@@ -38,7 +39,7 @@ class Panel:
     :ivar title: says what the vertical axis shows, with its unit.
     :ivar across: says what the horizontal axis shows.
     :ivar lines: for each name the points, from left to right.
-    :ivar logarithmic: whether the vertical axis is.
+    :ivar logarithmic: whether the vertical axis is logarithmic.
     :ivar even: whether the values of the horizontal axis are placed at even distances, each with its label, as suits
         steps like 1, 16, 64, 256. Otherwise the axis is linear.
     """
@@ -59,8 +60,8 @@ def thousands(number: float) -> str:
 def draw(title: str, panels: Sequence[Panel], columns: int = 2) -> str:
     """Return an SVG document.
 
-    :param title: for those who cannot see it.
-    :param columns: how many panels stand side by side.
+    :param title: the accessible name of the image.
+    :param columns: how many panels are in one row.
     """
     names = list(dict.fromkeys(name for panel in panels for name in panel.lines))
     columns = min(columns, len(panels))
@@ -86,12 +87,12 @@ def _panel(panel: Panel, names: Sequence[str]) -> list[str]:
     points = [point for line in panel.lines.values() for point in line]
     steps = sorted({x for x, _ in points})
     ticks = _powers([y for _, y in points]) if panel.logarithmic else _ticks(max(y for _, y in points))
-    place: Callable[[float], float] = math.log10 if panel.logarithmic else float
-    low, high = place(ticks[0]), place(ticks[-1])
+    scale: Callable[[float], float] = math.log10 if panel.logarithmic else float
+    low, high = scale(ticks[0]), scale(ticks[-1])
     right, bottom = _WIDTH - _RIGHT, _HEIGHT - _BOTTOM
 
     def down(y: float) -> float:
-        return bottom - (place(y) - low) / (high - low) * (bottom - _TOP)
+        return bottom - (scale(y) - low) / (high - low) * (bottom - _TOP)
 
     def along(x: float) -> float:
         share = steps.index(x) / max(1, len(steps) - 1) if panel.even else x / steps[-1]

@@ -1,4 +1,4 @@
-"""What a Python program gets: puts and gets through client libraries, each in a process of its own."""
+"""Measures puts and gets through Python client libraries, each in its own process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests import ROOT
 from tests.compat._environment import install
 
 from ._clusters import Etcd, HttpCluster, ZLayer
-from ._measure import OURS, Meter, Row, by_turns, summary
+from ._measure import OURS, Meter, Row, measure_in_rounds, summary
 from ._requests import CONNECTIONS
 
 __all__ = ["measure_clients"]
@@ -84,7 +84,7 @@ def measure_clients(directory: str, rounds: int, seconds: float) -> Iterator[Row
             rows: list[Row] = [{"kind": kind, **program.names} for program in programs.values()]
             for count in CONNECTIONS:
                 measure = partial(_Program.measure, kind=kind, count=count, seconds=seconds)
-                for row, found in zip(rows, by_turns(programs, rounds, measure), strict=True):
+                for row, found in zip(rows, measure_in_rounds(programs, rounds, measure), strict=True):
                     row[f"per_second_{count}"] = found["per_second"]
                     if count == _DETAILS_AT:
                         row |= {key: found[key] for key in ("client_us", "leader_us", "steal_percent")}

@@ -18,16 +18,16 @@ from tests.kits.local_cluster import LocalCluster
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 from zlayer_consensus.tls import CertificateAuthority
 
-__all__ = ["Cluster", "Etcd", "HttpCluster", "ZLayer", "ask", "post", "wait_for"]
+__all__ = ["Etcd", "HttpCluster", "MeasuredCluster", "ZLayer", "post", "request_json", "wait_for"]
 
 HOST = "127.0.0.1"
 T = TypeVar("T")
 
 
-class Cluster(ABC):
-    """A cluster, whose processes the constructor starts, and the end of a ``with`` statement ends.
+class MeasuredCluster(ABC):
+    """A cluster of processes. The constructor starts them, and leaving a ``with`` block stops them.
 
-    :ivar nodes: how many it has; they are numbered from 0 on.
+    :ivar nodes: the number of nodes, which are numbered from 0.
     """
 
     nodes: int
@@ -40,7 +40,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def pid(self, node: int) -> int:
-        """Return a node's process."""
+        """Return a node's process id."""
 
     @abstractmethod
     def leader(self) -> int:
@@ -48,10 +48,10 @@ class Cluster(ABC):
 
     @abstractmethod
     def stop(self) -> None:
-        """End the processes."""
+        """Stop the processes."""
 
 
-class HttpCluster(Cluster):
+class HttpCluster(MeasuredCluster):
     """A cluster that serves keys and values by HTTP."""
 
     tls: bool | ssl.SSLContext = False
@@ -87,7 +87,7 @@ class ZLayer(HttpCluster):
     :param source: the checkout whose code they run; by default this one.
     :param encrypted: whether they use TLS between them.
     :param client_tls: whether they use TLS towards clients.
-    :param transport: how they call each other; by default as a node does whose configuration does not say.
+    :param transport: how they call each other; empty for the nodes' default.
     :param token: a token that they require. Its client is named ``demo``.
     :param variables: further settings, as environment variables.
     """
@@ -134,7 +134,7 @@ class ZLayer(HttpCluster):
             for node in self.processes.nodes.values():
                 if not node.running:
                     raise RuntimeError(f"a node has ended: {node.last_log_line()}")
-            return all(ask(self.address(node), "/ready", tls=self.tls) for node in range(self.nodes))
+            return all(request_json(self.address(node), "/ready", tls=self.tls) for node in range(self.nodes))
 
         wait_for(ready, seconds=600)  # its data may be large
 
@@ -152,8 +152,8 @@ class ZLayer(HttpCluster):
         self.processes.restart(node + 1)
 
     def status(self, node: int) -> dict[str, Any]:
-        """Return a node's status, or nothing while it does not answer."""
-        return ask(self.address(node), "/v1/status", tls=self.tls, token=self.token) or {}
+        """Return a node's status, or an empty dictionary if it does not respond."""
+        return request_json(self.address(node), "/v1/status", tls=self.tls, token=self.token) or {}
 
     def leader(self) -> int:
         def leading() -> list[int]:
@@ -223,18 +223,18 @@ class Etcd(HttpCluster):
         self._processes[node] = self._start(node)
 
     def wait_ready(self) -> None:
-        wait_for(lambda: all(ask(self.address(node), "/health", tls=self.tls) for node in range(self.nodes)))
+        wait_for(lambda: all(request_json(self.address(node), "/health", tls=self.tls) for node in range(self.nodes)))
 
     @staticmethod
     def missing() -> str:
-        """Return how to install it, if it is not."""
+        """Return installation advice if etcd is not installed, and otherwise an empty string."""
         return "" if shutil.which("etcd") else "etcd is not installed; on Debian and Ubuntu: apt install etcd-server"
 
     @staticmethod
     def version() -> str:
         """Return the version that is installed."""
-        said = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
-        return said.splitlines()[0].rpartition(" ")[2]
+        output = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
+        return output.splitlines()[0].rpartition(" ")[2]
 
     @classmethod
     def name(cls, protocol: str = "JSON") -> str:
@@ -250,7 +250,8 @@ class Etcd(HttpCluster):
     def leader(self) -> int:
         def leading() -> list[int]:
             found = [
-                ask(self.address(node), "/v3/maintenance/status", {}, tls=self.tls) or {} for node in range(self.nodes)
+                request_json(self.address(node), "/v3/maintenance/status", {}, tls=self.tls) or {}
+                for node in range(self.nodes)
             ]
             return [
                 node for node, each in enumerate(found) if each and each["header"]["member_id"] == each.get("leader")
@@ -286,7 +287,7 @@ def post(path: str, body: Any) -> bytes:
     return head.format(path, len(text), text).encode()
 
 
-def ask(
+def request_json(
     address: tuple[str, int],
     path: str,
     body: Any = None,
@@ -295,7 +296,7 @@ def ask(
     tls: bool | ssl.SSLContext = False,
     token: str = "",
 ) -> Any:
-    """Return the JSON of an answer with status 200, else None; POST the body if there is one."""
+    """Send a GET, or a POST if there is a body. Return the response's JSON if its status is 200, and otherwise None."""
     connection = HTTPConnection(*address, timeout=timeout)
     if isinstance(tls, ssl.SSLContext):
         connection = HTTPSConnection(*address, timeout=timeout, context=tls)
@@ -307,9 +308,9 @@ def ask(
         text = None if body is None else json.dumps(body)
         headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
         connection.request("GET" if body is None else "POST", path, text, headers)
-        answer = connection.getresponse()
-        content = answer.read()
-        return json.loads(content) if answer.status == 200 else None
+        response = connection.getresponse()
+        content = response.read()
+        return json.loads(content) if response.status == 200 else None
     except (OSError, HTTPException):
         return None
     finally:
@@ -317,7 +318,7 @@ def ask(
 
 
 def wait_for(condition: Callable[[], T], seconds: float = 60.0, pause: float = 0.05) -> T:
-    """Ask again and again until the answer is true, and return it.
+    """Poll a condition until its result is true, and return that result.
 
     :raises TimeoutError: if it takes too long.
     """

@@ -1,4 +1,4 @@
-"""etcd's JSON protocol beside etcd's own gateway: keys, watches, leases and locks. Both get the same requests."""
+"""Compares our JSON protocol with etcd's gateway for keys, watches, leases and locks. Both get the same requests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from ._clusters import Etcd, HttpCluster, ZLayer, post
 from ._load import send
-from ._measure import OURS, Meter, Row, by_turns, memory, summary
+from ._measure import OURS, Meter, Row, measure_in_rounds, memory, summary
 from ._requests import Case, cases, measure_case, measure_requests
 
 __all__ = ["measure_coordination"]
@@ -84,7 +84,7 @@ def measure_coordination(directory: str, watchers: int, leases: int, rounds: int
         clusters = {name: start(stack, name, "keys") for name in kinds}
 
         def rows(load: str, measure: Callable[[HttpCluster], dict[str, float]]) -> Iterator[Row]:
-            return ({"load": load, **row} for row in by_turns(clusters, rounds, measure))
+            return ({"load": load, **row} for row in measure_in_rounds(clusters, rounds, measure))
 
         wanted = cases(["put", "get"], ["leader"], [100], [1, _CONNECTIONS])
         for row in measure_requests(clusters, wanted, rounds, seconds):

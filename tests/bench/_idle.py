@@ -1,4 +1,4 @@
-"""What a cluster takes while nobody asks it for anything."""
+"""Measures the processor time and memory of idle clusters."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ._measure import Meter, Row, memory
 __all__ = ["measure_idle"]
 
 _SETTLE_SECONDS = 5.0
-"""For what a cluster does only after its start."""
+"""How long to wait for the work that a cluster does only after it starts."""
 
 
 def measure_idle(clusters: Mapping[str, HttpCluster], seconds: float) -> Iterator[Row]:

@@ -1,7 +1,8 @@
-"""Sends HTTP requests as fast as the answers come, and takes little processor time itself: it shares the machine with
-the servers that it measures.
+"""
+Sends HTTP requests as fast as the responses arrive, using little processor time, because it shares the machine with the
+servers that it measures.
 
-Requests are made in advance. Of an answer, only its status and its length are read.
+Requests are built in advance. Only the status and the length of a response are parsed.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ __all__ = ["Load", "send"]
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _RECEIVE = 1 << 18
 _CHUNKED = -1
-"""The missing bytes of an answer that says its length only at its end."""
-_PATIENCE = 30.0
-"""Seconds without any answer after which the load ends."""
+"""The value of ``missing`` for a chunked response, whose length is not known in advance."""
+_TIMEOUT = 30.0
+"""Seconds without any response after which the load stops."""
 
 
 @attrs.frozen
@@ -32,8 +33,8 @@ class Load:
     """What was measured.
 
     :ivar seconds: how long it took.
-    :ivar latencies: seconds from each request to its complete answer; only of answers with status 200.
-    :ivar refused: how many answers had each other status; 0 counts requests without an answer.
+    :ivar latencies: seconds from each request to its complete response; only for responses with status 200.
+    :ivar refused: how many responses had each other status; 0 counts requests without a response.
     :ivar cpu: processor seconds of the load generator itself.
     """
 
@@ -50,19 +51,19 @@ class _Connection:
         self.socket = socket.create_connection(address, timeout=5)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket.setblocking(False)
-        self.began = 0.0
+        self.started = 0.0
         self.unsent = memoryview(b"")
         self.received = b""
-        """The answer so far, until its head is complete; after that the last bytes."""
+        """The response so far until its head is complete, and after that its last bytes."""
         self.missing: int | None = None
-        """How many bytes of the answer are missing, once its head is complete."""
+        """How many bytes of the response are missing, once its head is complete."""
         self.status = 0
 
 
 def send(
     address: tuple[str, int], requests: Sequence[bytes], connections: int, seconds: float, most: int = 1 << 60
 ) -> Load:
-    """Send requests on some connections, on each the next one when the answer is there.
+    """Send requests on several connections, each of which sends its next request as soon as it has a response.
 
     :param requests: they are sent in this order, again and again, each on whichever connection is free.
     :param seconds: how long requests are sent.
@@ -84,10 +85,10 @@ def send(
         end = start + seconds
         left = most
 
-        def begin(connection: _Connection, at: float) -> None:
-            """Begin the next request."""
+        def start_request(connection: _Connection, at: float) -> None:
+            """Start the next request."""
             request = next(following)
-            connection.began = at
+            connection.started = at
             connection.missing = None
             connection.received = b""
             sent = connection.socket.send(request)
@@ -98,11 +99,11 @@ def send(
         busy = 0
         for connection in open_connections.values():
             if left:
-                begin(connection, now())
+                start_request(connection, now())
                 left -= 1
                 busy += 1
         while busy:
-            events = poll.poll(_PATIENCE)
+            events = poll.poll(_TIMEOUT)
             if not events:
                 refused[0] += busy
                 break
@@ -117,13 +118,13 @@ def send(
                         continue
                     at = now()
                     if connection.status == 200:
-                        latencies.append(at - connection.began)
+                        latencies.append(at - connection.started)
                     else:
                         refused[connection.status] += 1
-                    # A server that has answered before it got the whole request will not take another one.
+                    # A server that responds before it has the whole request will not accept another one.
                     if at < end and left and not connection.unsent:
                         left -= 1
-                        begin(connection, at)
+                        start_request(connection, at)
                         continue
                 except ConnectionError:
                     refused[0] += 1
@@ -150,7 +151,7 @@ def _send_more(connection: _Connection, poll: select.epoll) -> None:
 
 
 def _receive(connection: _Connection) -> bool:
-    """Read what there is, and return whether the answer is complete.
+    """Read the available data, and return whether the response is complete.
 
     :raises ConnectionError: if the server has closed the connection.
     """

@@ -10,14 +10,14 @@ from contextlib import contextmanager, suppress
 from time import monotonic, sleep
 from typing import Any
 
-from ._clusters import Etcd, HttpCluster, ZLayer, ask, wait_for
+from ._clusters import Etcd, HttpCluster, ZLayer, request_json, wait_for
 from ._load import send
 from ._measure import OURS, Row
 
 __all__ = ["measure_lost_leaders"]
 
 _RETRY_SECONDS = 0.01
-"""After which a client repeats a write that was refused."""
+"""The delay before a client retries a write that was refused."""
 _TIMEOUT = 0.05
 """Seconds after which the client tries a new write. etcd would keep one that was sent to a dead leader for 7 s."""
 
@@ -62,7 +62,7 @@ def _fail(cluster: HttpCluster, sig: int) -> float:
     other = cluster.address((leader + 1) % cluster.nodes)
 
     def written() -> Any:
-        return ask(other, "/v3/kv/put", {"key": "a2V5"}, _TIMEOUT)
+        return request_json(other, "/v3/kv/put", {"key": "a2V5"}, _TIMEOUT)
 
     wait_for(written)
     with _load(cluster, leader):

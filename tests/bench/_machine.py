@@ -1,4 +1,4 @@
-"""Where something was measured, and with which versions: nothing that names the machine or its owner."""
+"""Describes the machine and the versions of a measurement, without identifying the machine or its owner."""
 
 from __future__ import annotations
 
@@ -95,10 +95,10 @@ def sync_ms(directory: str) -> float:
         os.posix_fallocate(descriptor, 0, _SYNCS << 12)
         os.fsync(descriptor)
         for number in range(_SYNCS):
-            began = time.perf_counter()
+            started = time.perf_counter()
             os.pwrite(descriptor, bytes(4096), number << 12)
             os.fdatasync(descriptor)
-            taken.append(time.perf_counter() - began)
+            taken.append(time.perf_counter() - started)
     finally:
         os.close(descriptor)
         os.unlink(path)

@@ -1,4 +1,4 @@
-"""How clusters are compared: by turns, by medians, and by the processor time that a request takes."""
+"""Compares clusters by measuring them in alternating rounds, and reporting medians and processor time per request."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import median
 from typing import Any, Final, TypeVar
 
-from ._clusters import Cluster
+from ._clusters import MeasuredCluster
 from ._machine import Steal
 
-__all__ = ["ENCRYPTED", "OURS", "OVER_HTTP", "Meter", "Row", "by_turns", "memory", "summary"]
+__all__ = ["ENCRYPTED", "OURS", "OVER_HTTP", "Meter", "Row", "measure_in_rounds", "memory", "summary"]
 
 OURS: Final = "zlayer-consensus"
 """The name of this checkout's cluster in the results."""
@@ -23,7 +23,9 @@ Row = dict[str, Any]
 """One result: what was measured, and the figures, with their units in their names."""
 
 
-def by_turns(clusters: Mapping[str, C], rounds: int, measure: Callable[[C], dict[str, float]]) -> Iterator[Row]:
+def measure_in_rounds(
+    clusters: Mapping[str, C], rounds: int, measure: Callable[[C], dict[str, float]]
+) -> Iterator[Row]:
     """Measure every cluster once in each round; yield a row for each with its name and the medians."""
     seen: dict[str, list[dict[str, float]]] = {name: [] for name in clusters}
     for _ in range(rounds):
@@ -58,9 +60,9 @@ def summary(seconds: float, latencies: Sequence[float]) -> dict[str, float]:
 class Meter:
     """Reads the processor time of a cluster's processes, from now on."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: MeasuredCluster) -> None:
         self._cluster = cluster
-        self._began = time.monotonic()
+        self._started = time.monotonic()
         self._before = self._used()
 
     def _used(self) -> list[float]:
@@ -79,8 +81,8 @@ class Meter:
         return {"leader_us": 1e6 * leading / count, "follower_us": 1e6 * following / count}
 
     def share(self, leader: int) -> dict[str, float]:
-        """Return the share of one core, in per cent."""
-        passed = time.monotonic() - self._began
+        """Return the share of one core, in percent."""
+        passed = time.monotonic() - self._started
         leading, following = self.seconds(leader)
         return {"leader_percent": 100 * leading / passed, "follower_percent": 100 * following / passed}
 

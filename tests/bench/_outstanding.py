@@ -1,4 +1,4 @@
-"""Keeps a number of proposals under way in a process, and measures them: the same for each library."""
+"""Keeps a number of proposals in flight in a process, and measures them in the same way for each library."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ class Outstanding:
     """Proposes the next command when an earlier one is applied.
 
     :param propose: proposes one command, and calls the function that it gets when the command is applied.
-    :param count: how many commands are under way at a time.
+    :param count: how many commands are in flight at a time.
     :param seconds: how long commands are proposed.
-    :param over: called with the summary when the last command is applied.
+    :param on_done: called with the summary when the last command is applied.
     """
 
     def __init__(
@@ -26,26 +26,26 @@ class Outstanding:
         propose: Callable[[Callable[[], None]], object],
         count: int,
         seconds: float,
-        over: Callable[[dict[str, float]], object],
+        on_done: Callable[[dict[str, float]], object],
     ) -> None:
         self._propose = propose
-        self._under_way = count
-        self._over = over
+        self._in_flight = count
+        self._on_done = on_done
         self._latencies: list[float] = []
         self._start = time.perf_counter()
         self._end = self._start + seconds
         for _ in range(count):
             self._next(self._start)
 
-    def _next(self, began: float) -> None:
+    def _next(self, started: float) -> None:
         def applied() -> None:
             now = time.perf_counter()
-            self._latencies.append(now - began)
+            self._latencies.append(now - started)
             if now < self._end:
                 self._next(now)
                 return
-            self._under_way -= 1
-            if not self._under_way:
-                self._over(summary(now - self._start, self._latencies))
+            self._in_flight -= 1
+            if not self._in_flight:
+                self._on_done(summary(now - self._start, self._latencies))
 
         self._propose(applied)

@@ -1,4 +1,4 @@
-"""Commands that are proposed in the process of the leader, beside PySyncObj."""
+"""Measures commands that are proposed in the leader's process, compared with PySyncObj."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 
-from ._clusters import Cluster, ZLayer, ask, wait_for
-from ._measure import OURS, Meter, Row, by_turns
+from ._clusters import MeasuredCluster, ZLayer, request_json, wait_for
+from ._measure import OURS, Meter, Row, measure_in_rounds
 
 __all__ = ["OUTSTANDING", "Embedded", "measure_outstanding", "measure_proposals", "missing_pysyncobj"]
 
@@ -40,14 +40,14 @@ class Embedded(ZLayer):
         """Put so many objects into the state of the application ``limiter``, in commands that are quick to apply."""
         address = self.address(self.leader())
         for _ in range(objects // 1000):
-            if not ask(address, "/app", [1000]):
+            if not request_json(address, "/app", [1000]):
                 raise ConnectionError("the leader has refused a command")
 
     def propose(self, leader: int, outstanding: int, seconds: float) -> Any:
-        return ask(self.address(leader), "/app", [outstanding, seconds], timeout=seconds + 60)
+        return request_json(self.address(leader), "/app", [outstanding, seconds], timeout=seconds + 60)
 
 
-class _PySyncObj(Cluster):
+class _PySyncObj(MeasuredCluster):
     """Three processes with PySyncObj, which keep their journals in files."""
 
     nodes = 3
@@ -71,15 +71,15 @@ class _PySyncObj(Cluster):
         return self._processes[node].pid
 
     def leader(self) -> int:
-        return wait_for(lambda: [node for node in range(self.nodes) if self._tell(node, [])])[0]
+        return wait_for(lambda: [node for node in range(self.nodes) if self._call(node, [])])[0]
 
     def propose(self, leader: int, outstanding: int, seconds: float) -> Any:
-        return self._tell(leader, [outstanding, seconds])
+        return self._call(leader, [outstanding, seconds])
 
-    def _tell(self, node: int, order: list[Any]) -> Any:
+    def _call(self, node: int, request: list[Any]) -> Any:
         process = self._processes[node]
         assert process.stdin is not None and process.stdout is not None
-        process.stdin.write(json.dumps(order) + "\n")
+        process.stdin.write(json.dumps(request) + "\n")
         process.stdin.flush()
         return json.loads(process.stdout.readline())
 
@@ -90,12 +90,12 @@ class _PySyncObj(Cluster):
 
 
 def missing_pysyncobj() -> str:
-    """Return how to install PySyncObj, if it is not."""
+    """Return installation advice if PySyncObj is not installed, and otherwise an empty string."""
     return "" if find_spec("pysyncobj") else "PySyncObj is not installed; `make venv` does it"
 
 
 def measure_proposals(directory: str, rounds: int, seconds: float, against: str | None = None) -> Iterator[Row]:
-    """Measure each number of outstanding proposals several times, with all clusters by turns; yield the medians.
+    """Measure each number of outstanding proposals several times, alternating between the clusters; yield the medians.
 
     :param directory: for the data of all clusters.
     :param against: another checkout, whose nodes are measured as well.
@@ -110,7 +110,9 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
         if not missing_pysyncobj():
             clusters["PySyncObj"] = stack.enter_context(_PySyncObj(f"{directory}/pysyncobj"))
         for count in OUTSTANDING:
-            for row in by_turns(clusters, rounds, partial(measure_outstanding, outstanding=count, seconds=seconds)):
+            for row in measure_in_rounds(
+                clusters, rounds, partial(measure_outstanding, outstanding=count, seconds=seconds)
+            ):
                 yield {"outstanding": count, **row}
 
 

@@ -1,4 +1,4 @@
-"""This store beside etcd at its best, which is etcd through gRPC, with and without TLS. ``h2load`` drives both."""
+"""Compares this store with etcd's fastest protocol, gRPC, with and without TLS. ``h2load`` drives both."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from ._clusters import Etcd, HttpCluster, ZLayer
-from ._measure import OURS, Meter, Row, by_turns, summary
+from ._measure import OURS, Meter, Row, measure_in_rounds, summary
 
 __all__ = ["measure_protocols", "missing_h2load"]
 
@@ -20,7 +20,7 @@ _KEY, _VALUE = b"key", b"0123456789" * 10
 
 
 def missing_h2load() -> str:
-    """Return how to install it, if it is not installed."""
+    """Return installation advice if h2load is not installed, and otherwise an empty string."""
     return "" if shutil.which("h2load") else "h2load is not installed; on Debian: apt install nghttp2-client"
 
 
@@ -39,7 +39,7 @@ def measure_protocols(directory: str, concurrency: Sequence[int], rounds: int, s
             for kind in ("put", "get"):
                 for count in concurrency:
                     measure = partial(_measure, home=Path(home), kind=kind, count=count, seconds=seconds)
-                    for row in by_turns(clusters, rounds, measure):
+                    for row in measure_in_rounds(clusters, rounds, measure):
                         yield {"kind": kind, "tls": "yes" if tls else "no", "connections": count, **row}
 
 

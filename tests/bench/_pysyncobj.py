@@ -16,7 +16,7 @@ from ._outstanding import COMMAND, Outstanding
 
 def main(journal: str, address: str, *others: str) -> None:
     """Run the node until standard input ends."""
-    # By its name, because it has no types.
+    # Imported by name, because it has no type stubs.
     library: Any = importlib.import_module("pysyncobj")
 
     class Total(library.SyncObj):  # type: ignore[misc]
@@ -34,23 +34,23 @@ def main(journal: str, address: str, *others: str) -> None:
 
     total = Total()
 
-    def tell(answer: Any) -> None:
-        print(json.dumps(answer), flush=True)
+    def respond(response: Any) -> None:
+        print(json.dumps(response), flush=True)
 
     def propose(applied: Any) -> None:
         def callback(_result: Any, error: int) -> None:
             if error:
-                tell(f"a command failed: {error}")
+                respond(f"a command failed: {error}")
             applied()
 
         total.add(COMMAND, callback=callback)
 
     for line in sys.stdin:
-        if order := json.loads(line):
-            count, seconds = order
-            Outstanding(propose, count, seconds, tell)
+        if request := json.loads(line):
+            count, seconds = request
+            Outstanding(propose, count, seconds, respond)
         else:
-            tell(total.isReady() and total._isLeader())
+            respond(total.isReady() and total._isLeader())
 
 
 if __name__ == "__main__":

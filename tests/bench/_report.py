@@ -25,7 +25,7 @@ __all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
 
 DIRECTORY: Final = ROOT / "docs" / "benchmark"
 _RESULTS: Final = "results.json"
-_PLACES: Final = {"leader": "the leader", "follower": "a follower"}
+_ROLE_NAMES: Final = {"leader": "the leader", "follower": "a follower"}
 _KINDS: Final = {"put": "Puts", "get": "Gets", "mixed": "Puts and gets"}
 
 
@@ -210,7 +210,9 @@ def _summary(results: Mapping[str, Sequence[Row]]) -> str:
         for row in results.get(part, ()):
             if row.get("size", 100) != 100 or row["kind"] == "mixed":
                 continue
-            what = f"{row['kind']} at {_PLACES[row.get('at', 'leader')]}{', TLS' if row.get('tls') == 'yes' else ''}"
+            what = (
+                f"{row['kind']} at {_ROLE_NAMES[row.get('at', 'leader')]}{', TLS' if row.get('tls') == 'yes' else ''}"
+            )
             case = what, row["connections"]
             if row["cluster"] == OURS:
                 ours[case] = row["per_second"]
@@ -240,7 +242,7 @@ def _lines(rows: Sequence[Row], across: str, up: str) -> dict[str, list[tuple[fl
 def _draw_requests(rows: Sequence[Row]) -> str:
     small = [row for row in rows if row["size"] == min(row["size"] for row in rows)]
     panels = []
-    for (kind, subject), (at, place) in product(_KINDS.items(), _PLACES.items()):
+    for (kind, subject), (at, place) in product(_KINDS.items(), _ROLE_NAMES.items()):
         if some := [row for row in small if (row["kind"], row["at"]) == (kind, at)]:
             lines = _lines(some, "connections", "per_second")
             panels.append(Panel(f"{subject} per second at {place}", "connections", lines))

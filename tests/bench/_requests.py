@@ -1,4 +1,4 @@
-"""Requests of clients, in the same run against every cluster, by turns."""
+"""Measures the same client requests against every cluster, in alternating rounds."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ import attrs
 
 from ._clusters import HttpCluster
 from ._load import send
-from ._measure import Meter, Row, by_turns, summary
+from ._measure import Meter, Row, measure_in_rounds, summary
 
-__all__ = ["CONNECTIONS", "KINDS", "PLACES", "Case", "cases", "measure_case", "measure_requests"]
+__all__ = ["CONNECTIONS", "KINDS", "TARGET_ROLES", "Case", "cases", "measure_case", "measure_requests"]
 
 CONNECTIONS: Final = (1, 16, 64, 256)
 KINDS: Final = ("put", "get", "mixed")
-PLACES: Final = ("leader", "follower")
+TARGET_ROLES: Final = ("leader", "follower")
 _KEYS = 1000
 _BYTES = 64 << 20
-"""What the clients send or get in one measurement at the most, so that large values do not fill memory and disk."""
+"""The most bytes that clients send or receive in one measurement, so that large values do not fill memory and disk."""
 
-_UNDER_WAY = 32 << 20
-"""Bytes of values that all connections together may have under way; a node refuses twice as many."""
+_MAX_BYTES_IN_FLIGHT = 32 << 20
+"""The most bytes of values that all connections together may have in flight. A node refuses twice as many."""
 
 
 @attrs.frozen
 class Case:
     """One way to use a cluster.
 
-    :ivar kind: ``put``, ``get``, or ``mixed``, which is both by turns.
+    :ivar kind: ``put``, ``get``, or ``mixed``, which alternates between them.
     :ivar at: ``leader`` or ``follower``: the node that the clients are connected to.
     :ivar size: bytes of a value.
     """
@@ -41,19 +41,19 @@ class Case:
     size: int = 100
 
 
-def cases(kinds: Sequence[str], places: Sequence[str], sizes: Sequence[int], connections: Sequence[int]) -> list[Case]:
-    """Return all combinations, except those that have more bytes under way than a node accepts."""
+def cases(kinds: Sequence[str], roles: Sequence[str], sizes: Sequence[int], connections: Sequence[int]) -> list[Case]:
+    """Return all combinations, except those that have more bytes in flight than a node accepts."""
     return [
         Case(kind, count, at, size)
-        for size, at, kind, count in itertools.product(sizes, places, kinds, connections)
-        if size * count <= _UNDER_WAY
+        for size, at, kind, count in itertools.product(sizes, roles, kinds, connections)
+        if size * count <= _MAX_BYTES_IN_FLIGHT
     ]
 
 
 def measure_requests(
     clusters: Mapping[str, HttpCluster], wanted: Sequence[Case], rounds: int, seconds: float
 ) -> Iterator[Row]:
-    """Measure each case several times with all clusters by turns; yield the medians as soon as they are known.
+    """Measure each case several times alternating between the clusters; yield the medians as soon as they are known.
 
     :param clusters: running ones, by the names that the results have.
     """
@@ -61,7 +61,7 @@ def measure_requests(
         for cluster in clusters.values():
             _fill(cluster, size)
         for case in (case for case in wanted if case.size == size):
-            for row in by_turns(clusters, rounds, partial(measure_case, case=case, seconds=seconds)):
+            for row in measure_in_rounds(clusters, rounds, partial(measure_case, case=case, seconds=seconds)):
                 yield {**attrs.asdict(case), **row}
 
 

@@ -1,4 +1,4 @@
-"""What a node takes as its cluster, its state and its log grow."""
+"""Measures a node's resource use as its cluster, its state and its log grow."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from random import Random
 
 from tests.acceptance.large_log import APPLICATION, RAFT, STORAGE, fill_stopped
 
-from ._clusters import Etcd, HttpCluster, ZLayer, ask, post
+from ._clusters import Etcd, HttpCluster, ZLayer, post, request_json
 from ._load import send
-from ._measure import ENCRYPTED, OURS, OVER_HTTP, Meter, Row, by_turns, memory
+from ._measure import ENCRYPTED, OURS, OVER_HTTP, Meter, Row, measure_in_rounds, memory
 from ._requests import Case, measure_case
 
 __all__ = ["measure_entries", "measure_keys", "measure_nodes", "snapshot_and_stalls"]
@@ -37,11 +37,13 @@ def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: f
         with ExitStack() as stack:
             clusters, starts = {}, {}
             for number, (name, kind) in enumerate(kinds.items()):
-                began = time.monotonic()
+                started = time.monotonic()
                 clusters[name] = stack.enter_context(kind(os.path.join(directory, f"{count}-{number}"), count))
                 clusters[name].wait_ready()
-                starts[name] = time.monotonic() - began
-            for row in by_turns(clusters, rounds, partial(measure_case, case=Case("put", 64), seconds=seconds)):
+                starts[name] = time.monotonic() - started
+            for row in measure_in_rounds(
+                clusters, rounds, partial(measure_case, case=Case("put", 64), seconds=seconds)
+            ):
                 cluster = clusters[row["cluster"]]
                 most = max(memory(cluster.pid(node)) for node in range(count))
                 more = snapshot_and_stalls(cluster) if isinstance(cluster, ZLayer) else {}
@@ -60,7 +62,7 @@ def measure_keys(directory: str, counts: Sequence[int], seconds: float) -> Itera
                 _put(cluster, range(first, min(first + _BATCH**2, count)))
             row = {"keys": count, **_cost_of_puts(cluster, count, seconds)}
             row |= {**snapshot_and_stalls(cluster), "memory_mb": memory(cluster.pid(0))}
-            _end(cluster)
+            _stop(cluster)
             yield {**row, "start_s": _restart(cluster)}
 
 
@@ -70,7 +72,7 @@ def measure_entries(directory: str, counts: Sequence[int]) -> Iterator[Row]:
         home = os.path.join(directory, f"entries-{count}")
         with ZLayer(home, 1, raft=RAFT, storage=STORAGE, application=APPLICATION) as cluster:
             cluster.wait_ready()
-            _end(cluster)
+            _stop(cluster)
             data = os.path.join(cluster.processes.nodes[1].directory, "data")
             fill_stopped(data, count, STORAGE["segment_bytes"])
             row = {"entries": count, "start_s": _restart(cluster), **snapshot_and_stalls(cluster)}
@@ -80,10 +82,10 @@ def measure_entries(directory: str, counts: Sequence[int]) -> Iterator[Row]:
 def snapshot_and_stalls(cluster: ZLayer) -> Row:
     """Return how long a snapshot of the leader takes, and the longest delay of its event loop since its start."""
     leader = cluster.leader()
-    began = time.monotonic()
-    if not ask(cluster.address(leader), "/v1/snapshot", {}, timeout=600):
+    started = time.monotonic()
+    if not request_json(cluster.address(leader), "/v1/snapshot", {}, timeout=600):
         raise ConnectionError("the leader took no snapshot")
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started
     loop = cluster.status(leader)["loop"]
     return {"snapshot_s": seconds, "stall_ms": 1000 * loop["longest"], "longest_work_ms": 1000 * loop["longest_work"]}
 
@@ -137,17 +139,17 @@ def _put(cluster: ZLayer, numbers: range) -> None:
         raise ConnectionError(f"the keys {numbers} were refused: {dict(load.refused)}")
 
 
-def _end(cluster: ZLayer) -> None:
-    """Stop a cluster of one node in order."""
+def _stop(cluster: ZLayer) -> None:
+    """Stop a single-node cluster gracefully."""
     cluster.processes.stop(timeout=60)
 
 
 def _restart(cluster: ZLayer) -> float:
     """Start a cluster of one node again, and return the seconds until it is ready."""
-    began = time.monotonic()
+    started = time.monotonic()
     cluster.processes.restart(1)
     cluster.wait_ready()
-    return time.monotonic() - began
+    return time.monotonic() - started
 
 
 def _b64(data: bytes) -> str:

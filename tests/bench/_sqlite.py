@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from ._buckets import BUCKETS
-from ._clusters import ask, wait_for
+from ._clusters import request_json, wait_for
 from ._machine import Steal
 from ._measure import Row, memory
 from ._propose import Embedded, measure_outstanding
@@ -18,7 +18,7 @@ from ._propose import Embedded, measure_outstanding
 __all__ = ["measure_sqlite"]
 
 _OUTSTANDING = 256
-_PATIENCE = 600.0
+_TIMEOUT = 600.0
 
 
 def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) -> Iterator[Row]:
@@ -54,15 +54,15 @@ def _rate_while_copying(cluster: Embedded) -> float:
     """
     nodes = range(cluster.nodes)
     _propose(cluster)
-    count, began = 0, time.monotonic()
+    count, started = 0, time.monotonic()
     with ThreadPoolExecutor() as threads:
         snapshots = threads.map(partial(_take_snapshot, cluster), nodes)
         all_taken = threads.submit(list, snapshots)
         while not count or not all_taken.done():
             count += _propose(cluster)
         all_taken.result()
-    rate = count / (time.monotonic() - began)
-    wait_for(lambda: _propose(cluster) and all(cluster.status(node)["digest"]["index"] for node in nodes), _PATIENCE)
+    rate = count / (time.monotonic() - started)
+    wait_for(lambda: _propose(cluster) and all(cluster.status(node)["digest"]["index"] for node in nodes), _TIMEOUT)
     return rate
 
 
@@ -75,7 +75,7 @@ def _propose(cluster: Embedded) -> int:
 
 
 def _take_snapshot(cluster: Embedded, node: int) -> None:
-    if not ask(cluster.address(node), "/v1/snapshot", {}, timeout=_PATIENCE):
+    if not request_json(cluster.address(node), "/v1/snapshot", {}, timeout=_TIMEOUT):
         raise ConnectionError(f"node {node + 1} took no snapshot")
 
 
@@ -85,19 +85,19 @@ def _peak_memory(cluster: Embedded) -> float:
 
 def _snapshot(cluster: Embedded) -> Row:
     """Return the time and size of a snapshot that the leader takes while no commands arrive."""
-    leader, began = cluster.leader(), time.monotonic()
+    leader, started = cluster.leader(), time.monotonic()
     _take_snapshot(cluster, leader)
-    return {"snapshot_s": time.monotonic() - began, "size_mb": cluster.status(leader)["snapshot_bytes"] / 1e6}
+    return {"snapshot_s": time.monotonic() - started, "size_mb": cluster.status(leader)["snapshot_bytes"] / 1e6}
 
 
 def _restart_follower(cluster: Embedded) -> float:
     """Kill a follower, and return the seconds from its start until it is ready."""
     follower = (cluster.leader() + 1) % cluster.nodes
     cluster.processes.kill(follower + 1)
-    began = time.monotonic()
+    started = time.monotonic()
     cluster.restart(follower)
     cluster.wait_ready()
-    return time.monotonic() - began
+    return time.monotonic() - started
 
 
 def _join(cluster: Embedded) -> float:
@@ -105,15 +105,15 @@ def _join(cluster: Embedded) -> float:
     leader = cluster.leader()
     new = cluster.processes.add_node()
     wait_for(lambda: cluster.status(new.node_id - 1))
-    began = time.monotonic()
+    started = time.monotonic()
     member = {
         "id": new.node_id,
         "role": "learner",
         "peer_address": new.peer_address,
         "client_address": new.client_address,
     }
-    if not ask(cluster.address(leader), "/v1/members", member, timeout=_PATIENCE):
+    if not request_json(cluster.address(leader), "/v1/members", member, timeout=_TIMEOUT):
         raise ConnectionError("the leader has not added the new member")
     cluster.nodes += 1
     cluster.wait_ready()
-    return time.monotonic() - began
+    return time.monotonic() - started

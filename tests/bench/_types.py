@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from ._measure import Row, by_turns
+from ._measure import Row, measure_in_rounds
 from ._propose import Embedded, measure_outstanding
 from ._sizes import snapshot_and_stalls
 
@@ -22,7 +22,7 @@ def measure_types(directory: str, objects: int, rounds: int, seconds: float) -> 
         with Embedded(f"{directory}/dataclasses", application="limiter") as declared:
             clusters = {"bytes": raw, "dataclasses": declared}
             measure = partial(measure_outstanding, outstanding=_OUTSTANDING, seconds=seconds)
-            of_bytes, of_dataclasses = by_turns(clusters, rounds, measure)
+            of_bytes, of_dataclasses = measure_in_rounds(clusters, rounds, measure)
     with Embedded(f"{directory}/state", application="limiter", nodes=1) as single:
         single.fill(objects)
         snapshot = snapshot_and_stalls(single)

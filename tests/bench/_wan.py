@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from zlayer_consensus.daemon.config._tables import TRANSPORTS
 
-from ._clusters import ZLayer, ask, wait_for
+from ._clusters import ZLayer, request_json, wait_for
 from ._load import Load, send
 from ._measure import Meter, Row, summary
 
@@ -32,7 +32,7 @@ def missing_wan() -> str:
     return MISSING and f"wan: {MISSING}"
 
 
-class _Distant(ZLayer):
+class _WanNodes(ZLayer):
     """Nodes on hosts of their own, with CUBIC as the system's default. The load reaches each without delay."""
 
     def __init__(self, directory: str, wan: Wan, transport: str) -> None:
@@ -62,7 +62,7 @@ def measure_wan(directory: str, scale: float) -> Iterator[Row]:
         return
     transports = {"TCP": "stream"} | ({"QUIC": "quic"} if "quic" in TRANSPORTS and find_spec("aioquic") else {})
     steady = partial(_steady, per_second=200, seconds=8 * scale)
-    cases: list[tuple[str, Link, Callable[[_Distant], Row]]] = [
+    cases: list[tuple[str, Link, Callable[[_WanNodes], Row]]] = [
         *(("200 puts/s", Link(loss=loss), steady) for loss in (0.0, 0.01, 0.03, 0.05)),
         ("one client", Link(loss=0.05), partial(_one_client, seconds=30 * scale)),
         ("100 puts/s at a follower", Link(), partial(_steady, per_second=100, seconds=5 * scale, at_follower=True)),
@@ -72,7 +72,7 @@ def measure_wan(directory: str, scale: float) -> Iterator[Row]:
     ]
     with ExitStack() as stack:
         clusters = {
-            name: stack.enter_context(_Distant(f"{directory}/{name}", stack.enter_context(Wan(Link())), transport))
+            name: stack.enter_context(_WanNodes(f"{directory}/{name}", stack.enter_context(Wan(Link())), transport))
             for name, transport in transports.items()
         }
         for cluster in clusters.values():
@@ -88,7 +88,7 @@ def measure_wan(directory: str, scale: float) -> Iterator[Row]:
                 yield {"load": load, "cluster": name, **links, **row}
 
 
-def _warm_up(cluster: _Distant) -> None:
+def _warm_up(cluster: _WanNodes) -> None:
     """Write at each node until its connections are open, and are of the transport that is to be measured."""
 
     def opened() -> bool:
@@ -107,13 +107,13 @@ def _checked(load: Load) -> Load:
     return load
 
 
-def _one_client(cluster: _Distant, seconds: float) -> Row:
+def _one_client(cluster: _WanNodes, seconds: float) -> Row:
     leader, meter = cluster.leader(), Meter(cluster)
     latencies = _checked(send(cluster.address(leader), [cluster.put(b"key", bytes(100))], 1, seconds)).latencies
     return summary(seconds, latencies) | meter.per_request(leader, len(latencies))
 
 
-def _steady(cluster: _Distant, per_second: int, seconds: float, *, at_follower: bool = False) -> Row:
+def _steady(cluster: _WanNodes, per_second: int, seconds: float, *, at_follower: bool = False) -> Row:
     """Send puts at a fixed rate, however long the earlier ones take."""
     leader, meter = cluster.leader(), Meter(cluster)
     address = cluster.address(cluster.followers()[0] if at_follower else leader)
@@ -145,18 +145,18 @@ def _steady(cluster: _Distant, per_second: int, seconds: float, *, at_follower: 
     return summary(seconds, latencies) | meter.per_request(leader, len(latencies))
 
 
-def _send_bulk(cluster: _Distant, seconds: float) -> Load:
+def _send_bulk(cluster: _WanNodes, seconds: float) -> Load:
     return _checked(send(cluster.address(cluster.leader()), cluster.large_puts(), 32, seconds))
 
 
-def _bulk(cluster: _Distant, seconds: float) -> Row:
+def _bulk(cluster: _WanNodes, seconds: float) -> Row:
     leader, meter = cluster.leader(), Meter(cluster)
     load = _send_bulk(cluster, seconds)
     count = len(load.latencies)
     return {"mb_per_second": count * _LARGE / 1e6 / load.seconds, **meter.per_request(leader, count)}
 
 
-def _share(cluster: _Distant, seconds: float) -> Row:
+def _share(cluster: _WanNodes, seconds: float) -> Row:
     """Return what the cluster gets of a path. One follower is killed, so that every write has to take that path."""
     remaining, other = cluster.followers()
     cluster.processes.kill(other + 1)
@@ -202,7 +202,7 @@ def _cubic_flow(wan: Wan, source: int, target: int) -> Iterator[Callable[[], int
                 thread.join()
 
 
-def _snapshot(cluster: _Distant, size: float) -> Row:
+def _snapshot(cluster: _WanNodes, size: float) -> Row:
     """Restart the follower that :func:`_share` has killed; return the seconds until it has the leader's snapshot."""
     link, leader = cluster.wan.link, cluster.leader()
     [behind] = set(range(cluster.nodes)) - {leader, *cluster.followers()}
@@ -212,7 +212,7 @@ def _snapshot(cluster: _Distant, size: float) -> Row:
     index = found = 0
     while found < size:
         _checked(send(cluster.address(leader), cluster.large_puts(8), 8, seconds=60, most=8))
-        index = ask(cluster.address(leader), "/v1/snapshot", {}, timeout=60)["snapshot"]["index"]
+        index = request_json(cluster.address(leader), "/v1/snapshot", {}, timeout=60)["snapshot"]["index"]
         found = sum(each.stat().st_size for each in snapshots.glob(f"{index}-*/*"))
     wait_for(lambda: cluster.status(leader)["purged"] == index)
     cluster.wan.change(link)

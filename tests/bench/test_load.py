@@ -1,4 +1,4 @@
-"""The load generator, against a server that answers as it is told."""
+"""Tests for the load generator, against a server with scripted responses."""
 
 import socket
 import threading
@@ -14,8 +14,8 @@ _REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 
 @pytest.mark.slow
 class SendTests(SynchronousTestCase):
-    def load(self, pieces: Sequence[bytes], requests: int = 1) -> Load:
-        """Send requests on one connection, each of which is answered with these pieces, one after the other."""
+    def load(self, packets: Sequence[bytes], requests: int = 1) -> Load:
+        """Send requests on one connection to a server that responds to each with these packets."""
         listener = socket.create_server(("127.0.0.1", 0))
         self.addCleanup(listener.close)
 
@@ -23,16 +23,16 @@ class SendTests(SynchronousTestCase):
             connection, _ = listener.accept()
             with connection:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                while connection.recv(1 << 16) and pieces:
-                    for piece in pieces:
-                        connection.sendall(piece)
+                while connection.recv(1 << 16) and packets:
+                    for packet in packets:
+                        connection.sendall(packet)
 
         server = threading.Thread(target=serve)
         server.start()
         self.addCleanup(server.join)
         return send(listener.getsockname(), [_REQUEST], 1, 60.0, requests)
 
-    def test_each_request_is_sent_once_although_a_connection_stalls(self) -> None:
+    def test_each_request_is_sent_once_even_if_one_connection_stalls(self) -> None:
         listener = socket.create_server(("127.0.0.1", 0))
         self.addCleanup(listener.close)
         requests, seen = [b"%d" % number for number in range(10)], []
@@ -49,23 +49,23 @@ class SendTests(SynchronousTestCase):
         server.join()
         self.assertEqual(sorted(seen), requests)
 
-    def test_answers_with_a_length(self) -> None:
+    def test_responses_with_a_content_length_are_counted(self) -> None:
         load = self.load([b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nbody"], requests=3)
         self.assertEqual((len(load.latencies), load.refused.total()), (3, 0))
 
-    def test_answers_in_pieces(self) -> None:
+    def test_responses_split_across_packets_are_counted_once(self) -> None:
         load = self.load([b"HTTP/1.1 200 OK\r\nConte", b"nt-Length: 4\r\n\r\nbo", b"dy"], requests=3)
         self.assertEqual((len(load.latencies), load.refused.total()), (3, 0))
 
-    def test_answers_in_chunks(self) -> None:
+    def test_chunked_responses_are_counted_once(self) -> None:
         head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
         load = self.load([head, b"4\r\nbody\r\n0\r", b"\n\r\n"], requests=3)
         self.assertEqual((len(load.latencies), load.refused.total()), (3, 0))
 
-    def test_a_closed_connection_ends(self) -> None:
+    def test_closed_connection_counts_as_a_request_without_a_response(self) -> None:
         load = self.load([], requests=2)
         self.assertEqual((load.latencies, load.refused), ([], {0: 1}))
 
-    def test_refused_requests_have_no_latency(self) -> None:
+    def test_error_responses_are_counted_by_status_without_a_latency(self) -> None:
         load = self.load([b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n"], requests=2)
         self.assertEqual((load.latencies, load.refused), ([], {503: 2}))

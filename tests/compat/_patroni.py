@@ -20,7 +20,7 @@ from itertools import count, groupby
 from pathlib import Path
 
 from tests import DOCS
-from tests.bench._clusters import HOST, HttpCluster, ask, wait_for
+from tests.bench._clusters import HOST, HttpCluster, request_json, wait_for
 from zlayer_consensus.demo._local_cluster import free_ports
 
 from ._environment import ENVIRONMENT, PYTHON, TIMEOUT, Failed, until
@@ -115,7 +115,7 @@ class Member:
         """Return whether Patroni's health check for a role, ``primary`` or ``synchronous``, succeeds."""
         if self._process is not None and self._process.poll() is not None:
             raise Failed(f"Patroni of {self.name} has ended with exit code {self._process.returncode}")
-        return bool(ask((HOST, self._api), f"/{role}"))
+        return bool(request_json((HOST, self._api), f"/{role}"))
 
     def patronictl(self, *arguments: str) -> None:
         command = [str(ENVIRONMENT / "bin" / "patronictl"), "--config-file", str(self._config), *arguments]
@@ -221,7 +221,9 @@ class Scenario:
         """Return one of Patroni's keys: empty if it does not exist, and None if no node responds."""
         request = {"key": b64encode(f"/service/main/{key}".encode()).decode()}
         for node in range(self._store.nodes):
-            if response := ask(self._store.address(node), "/v3/kv/range", request, tls=True, token=self._store.token):
+            if response := request_json(
+                self._store.address(node), "/v3/kv/range", request, tls=True, token=self._store.token
+            ):
                 return "".join(b64decode(each["value"]).decode() for each in response.get("kvs", []))
         return None
 
