@@ -56,7 +56,7 @@ def systemd(image: Image) -> None:
     print(commands, flush=True)
     for _ in range(2):  # they can be repeated
         start, copy = commands.split("\n")
-        copy = copy.replace("ssh root@10.0.0.1", shlex.join(machine.entering("sh", "-c")))
+        copy = copy.replace("ssh root@10.0.0.1", shlex.join(machine.command_inside("sh", "-c")))
         subprocess.run(["bash", "-c", f"{start}\n{copy}"], check=True)
     config = ("--config", "cluster/node-1/node.toml")
     until(lambda: zconsensus("status", *config))

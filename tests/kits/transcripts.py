@@ -90,7 +90,7 @@ class Script:
         self._node(node).input("leader_down", self._node(node).core.leader_contact)
 
     def crash(self, node: str) -> None:
-        """Stop a node. It loses the writes that are not durable, and its messages that are still on their way."""
+        """Stop a node. It loses the writes that are not durable, and its messages that are still in flight."""
         self._cluster.drop(*[each for each in self._cluster.wire if each.source == int(node)])
         self._node(node).crash()
 
@@ -105,7 +105,7 @@ class Script:
         self._cluster.heal()
 
     def deliver(self, source: str, target: str) -> None:
-        """Deliver the messages that are on their way from one node to another."""
+        """Deliver the messages that are in flight from one node to another."""
         self._cluster.deliver(*self._cluster.sent(object, int(source), int(target)))
 
     def sync(self, node: str) -> None:
