@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted.logger import Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.budget import turn
+from tests.kits.turns import turn
 from zlayer_consensus.admission import Admission, Kind, RefusalLog, TimeBudget
 
 

@@ -18,8 +18,8 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.daemon.test_config import BOOTSTRAP, parse
-from tests.kits.budget import turn
 from tests.kits.fake_node import FakeNode
+from tests.kits.turns import turn
 from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components

@@ -18,10 +18,10 @@ from hyperframe import frame
 from twisted.internet.defer import Deferred
 
 from tests.daemon.test_config import BOOTSTRAP, parse
-from tests.kits.budget import turn
 from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import GrpcClient, framed, request_headers
 from tests.kits.node_cluster import log_lines
+from tests.kits.turns import turn
 from zlayer_consensus import etcd
 from zlayer_consensus.admission import Kind, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site

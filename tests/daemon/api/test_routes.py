@@ -14,8 +14,8 @@ from twisted.web.server import NOT_DONE_YET
 
 from tests.daemon.api.test_access import ALL, AccessCase, Page
 from tests.daemon.test_config import BOOTSTRAP, parse
-from tests.kits.budget import turn
 from tests.kits.heads import head_for
+from tests.kits.turns import turn
 from tests.web.test_server import Wire
 from zlayer_consensus.admission import ABORTS_PER_TURN, Kind, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.budget import turn
+from tests.kits.turns import turn
 from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.errors import ClusterMismatch, InvalidMessage, NodeRemoved, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import (
