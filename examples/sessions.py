@@ -1,4 +1,4 @@
-"""A guest book whose visitors stay signed in when a machine dies: a Twisted web application with a node in it.
+"""A guest book whose users stay signed in when a machine dies: a Twisted web application with a node in it.
 
 Start it three times, with the arguments 1, 2 and 3.
 """
@@ -36,7 +36,7 @@ def change(sessions, command, context):
 
 
 class Sessions:
-    """The visitors' sessions, the same at every web server."""
+    """The users' sessions, the same at every web server."""
 
     def __init__(self, node, reactor):
         self.node = node
@@ -49,7 +49,7 @@ class Sessions:
         request.addCookie("session", cookie, path="/", httpOnly=True, sameSite="lax")
 
     async def get(self, request, **changes):
-        """Change the visitor's session, and return it. This also keeps it from expiring."""
+        """Change the user's session, and return it. This also keeps it from expiring."""
         return await self.change("use", request.getCookie(b"session") or b"", changes)
 
     async def end(self, request):

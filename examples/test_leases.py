@@ -14,7 +14,7 @@ class LeaseTests(SynchronousTestCase):
     def take(self, owner):
         return self.cluster.propose(["door", owner, 30_000])[0]
 
-    def test_a_lock_ends_unless_it_is_renewed(self):
+    def test_lock_expires_unless_it_is_renewed(self):
         for _ in range(3):
             self.assertEqual(self.take("anna"), "anna")
             self.cluster.advance(29)
@@ -23,7 +23,7 @@ class LeaseTests(SynchronousTestCase):
         self.assertEqual(self.cluster.read(len), 0)
         self.assertEqual(self.take("bert"), "bert")
 
-    def test_a_lock_outlives_the_leader(self):
+    def test_lock_survives_a_leader_crash(self):
         self.take("anna")
         old = self.cluster.leader()
         self.cluster.crash(old)
@@ -31,7 +31,7 @@ class LeaseTests(SynchronousTestCase):
         self.cluster.restart(old)
         self.assertEqual(self.cluster.read(list, at=old), ["door"])
 
-    def test_a_node_that_is_cut_off_falls_behind(self):
+    def test_partitioned_node_is_stale_until_it_reconnects(self):
         self.cluster.partition([3])
         self.take("anna")
         self.assertEqual(self.cluster.read(list, at=3, linearizable=False), [])

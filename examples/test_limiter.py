@@ -18,10 +18,10 @@ def commands(random, client):
 
 
 class UpgradeTests(SynchronousTestCase):
-    def test_under_faults(self):
+    def test_upgrade_survives_random_faults(self):
         simulate(limiter_1.limiter, upgrade_to=limiter_2.limiter, commands=commands, seeds=range(5))
 
-    def test_step_by_step(self):
+    def test_new_command_is_refused_until_all_nodes_are_upgraded(self):
         with Cluster(limiter_1.limiter) as cluster:
             cluster.restart(1, limiter_2.limiter)
             self.assertTrue(cluster.propose(limiter_2.Take("a"), at=1))

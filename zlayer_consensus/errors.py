@@ -6,8 +6,6 @@ To add an error:
    the import fails. Store each parameter of the constructor as an attribute of the same name.
 2. Run ``python -m tests.test_errors``. It adds the error to ``docs/errors.rst``.
 3. If applications should catch it, export it in ``zlayer_consensus/__init__.pyi``.
-4. If HTTP clients get it, explain it in the table of ``docs/http-api.rst``; if ``ConsensusNode`` raises it, in that of
-   ``docs/node.rst``.
 
 The HTTP interface, the protocol between nodes, the commands and the simulator need no change: they read the
 declarations. ``tests/test_errors.py`` checks that the codes are unique, and what is said below about the declarations.

@@ -9,7 +9,7 @@
 ``http``
     the transport over HTTP: one request per call, or a stream that is upgraded from a request.
 
-To add a transport, add a package next to ``http``. ``docs/transports.rst`` has an example and lists what to change.
+To add a transport, add a package next to ``http``. ``docs/transports.rst`` shows how to write one.
 """
 
 from lazy_loader import attach_stub
