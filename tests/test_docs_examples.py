@@ -1,9 +1,10 @@
-"""The examples of the documentation do what the documentation says."""
+"""Tests of the short programs in ``examples/``, which the documentation shows or names."""
 
 from __future__ import annotations
 
 import contextlib
 import io
+import re
 import runpy
 import sys
 import textwrap
@@ -29,18 +30,24 @@ EXAMPLES = ROOT / "examples"
 
 
 class PagesTests(SynchronousTestCase):
-    def test_each_example_stands_in_a_page_word_for_word(self) -> None:
-        """A code host shows the pages as they are, and leaves out what they include."""
-        pages = "".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
-        self.assertNotIn("literalinclude::", pages)
-        for example in EXAMPLES.iterdir():
-            if example.is_file():
-                code = textwrap.indent(example.read_text(encoding="utf-8"), "   ")
-                self.assertTrue(f".. code-block:: python\n\n{code}" in pages, example.name)
+    def setUp(self) -> None:
+        self.pages = "\n".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
+        self.examples = {path.name: path.read_text(encoding="utf-8") for path in EXAMPLES.iterdir() if path.is_file()}
+
+    def test_programs_in_pages_are_exact_copies_of_example_files(self) -> None:
+        """Pages contain copies, because a code host does not render ``literalinclude``."""
+        self.assertNotIn("literalinclude::", self.pages)
+        for block in re.findall(r'(?m)^\.\. code-block:: python\n\n(   """(?:.*\n)(?:\n|   .*\n)+)', self.pages):
+            self.assertIn(textwrap.dedent(block).strip() + "\n", self.examples.values())
+
+    def test_every_example_is_shown_or_named_in_a_page(self) -> None:
+        shown = {name for name, code in self.examples.items() if textwrap.indent(code, "   ") in self.pages}
+        named = set(re.findall(r"\bexamples/(\w+\.\w+)", self.pages))
+        self.assertEqual(shown | named, set(self.examples))
 
 
 class StoreServiceTests(SynchronousTestCase):
-    def test_the_watch_sees_the_key_expire(self) -> None:
+    def test_watch_reports_the_deletion_when_the_lease_expires(self) -> None:
         main = runpy.run_path(str(EXAMPLES / "store_service.py"))["main"]
         with Cluster(APPLICATION, 1) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
             cluster.wait(main(cluster.node()))
@@ -48,7 +55,7 @@ class StoreServiceTests(SynchronousTestCase):
 
 
 class MoveAccountsTests(SynchronousTestCase):
-    def test_exported_accounts_arrive_in_the_database(self) -> None:
+    def test_exported_accounts_can_be_loaded_twice_into_a_database(self) -> None:
         names = runpy.run_path(str(EXAMPLES / "move_accounts.py"))
         accounts, file = {f"account {n}": n for n in range(1200)}, io.StringIO()
         with Cluster(Application(accounts, lambda state, command: None), 1) as old:
@@ -70,8 +77,7 @@ class MoveAccountsTests(SynchronousTestCase):
 
 
 class ThreeCoresTests(SynchronousTestCase):
-    def test_a_leader_is_elected_and_an_entry_is_committed(self) -> None:
-        """§5.2, §5.3: three cores, driven by a loop, agree on a log with the proposed entry."""
+    def test_cores_elect_one_leader_and_commit_the_proposed_entry(self) -> None:
         printed = io.StringIO()
         with contextlib.redirect_stdout(printed):
             names = runpy.run_path(str(EXAMPLES / "three_cores.py"))
@@ -87,8 +93,8 @@ class ThreeCoresTests(SynchronousTestCase):
 
 class SimulationTests(SynchronousTestCase):
     @pytest.mark.slow
-    def test_the_seats_are_right(self) -> None:
-        """The application passes, and something happens to it."""
+    def test_seat_application_passes_the_simulator(self) -> None:
+        """A run in which too little happens is not counted as passed, so one such run is allowed."""
         names = runpy.run_path(str(EXAMPLES / "simulation.py"))
         report = names["simulate"](names["scenario"], seeds=range(1, 5))
         self.assertGreaterEqual(report.verdicts["passed"], 3)
@@ -98,7 +104,7 @@ class LeasesTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.leases = runpy.run_path(str(EXAMPLES / "leases.py"))["leases"]
 
-    def test_the_token_changes_only_with_the_owner(self) -> None:
+    def test_fencing_token_changes_only_when_the_owner_changes(self) -> None:
         with Cluster(self.leases) as cluster:
             first = cluster.propose(["door", "anna", 1000])
             self.assertEqual(cluster.propose(["door", "anna", 1000]), first)
@@ -106,7 +112,7 @@ class LeasesTests(SynchronousTestCase):
             self.assertGreater(cluster.propose(["door", "bert", 1000])[1], first[1])
 
     @pytest.mark.slow
-    def test_it_passes_the_simulator(self) -> None:
+    def test_lock_application_passes_the_simulator(self) -> None:
         report = simulate(
             self.leases, commands=lambda random, client: [random.choice("abc"), client, 1000], read=len, seeds=range(10)
         )
@@ -114,7 +120,7 @@ class LeasesTests(SynchronousTestCase):
 
 
 class RemindersTests(SynchronousTestCase):
-    def test_a_reminder_outlives_its_leader(self) -> None:
+    def test_reminder_is_sent_by_the_new_leader_after_a_crash(self) -> None:
         reminders = runpy.run_path(str(EXAMPLES / "reminders.py"))["reminders"]
         with Cluster(reminders) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
             number, _ = cluster.wait(cluster.node().propose_with_index(["remind", "tea", 5000]))
@@ -126,7 +132,7 @@ class RemindersTests(SynchronousTestCase):
 
 
 class JobsTests(SynchronousTestCase):
-    def test_commands_results_and_state_come_back_as_they_are(self) -> None:
+    def test_commands_results_and_state_survive_encoding_unchanged(self) -> None:
         names = runpy.run_path(str(EXAMPLES / "jobs.py"))
         machine, types = names["jobs"].make_machine(), names["jobs"].types
 
@@ -145,7 +151,7 @@ class JobsTests(SynchronousTestCase):
 
 
 class NumbersTests(ClientTestCase):
-    def test_no_number_is_given_twice(self) -> None:
+    def test_concurrent_callers_get_different_numbers(self) -> None:
         next_number = runpy.run_path(str(EXAMPLES / "next_number.py"))["next_number"]
         numbers = [Deferred.fromCoroutine(next_number(self.client)) for _ in range(3)]
         self.wait(0)
@@ -156,7 +162,7 @@ class RefusalsTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.names = runpy.run_path(str(EXAMPLES / "refusals.py"))
 
-    def test_what_is_not_covered_is_refused_and_changes_nothing(self) -> None:
+    def test_overdraft_or_nonpositive_amount_is_refused_and_changes_nothing(self) -> None:
         machine = FunctionStateMachine({"anna": 100}, self.names["transfer"])
 
         def transfer(cents: int) -> Any:
@@ -167,7 +173,7 @@ class RefusalsTests(SynchronousTestCase):
             self.assertEqual(self.assertRaises(DomainError, transfer, cents).reason, "not_covered")
         self.assertEqual(machine.state, {"anna": 30, "bert": 70})
 
-    def test_what_is_malformed_is_refused_before_it_is_proposed(self) -> None:
+    def test_malformed_command_cannot_be_encoded(self) -> None:
         for malformed in ({"source": "anna"}, self.names["Transfer"]("anna", "bert", "much")):
             self.assertRaises(ConversionError, self.names["TYPES"].encode_request, malformed)
 

@@ -1,4 +1,4 @@
-"""The programs in ``examples/`` do what their page says, also when machines die."""
+"""Tests of the programs that docs/examples.rst describes, including their behaviour when machines fail."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from . import ROOT
 from .kits.node_cluster import NodeCluster
 
 EXAMPLES = ROOT / "examples"
-PATIENCE = 120.0
+TIMEOUT = 120.0
 
 
 def load(name: str) -> Any:
@@ -38,7 +38,7 @@ def load(name: str) -> Any:
     spec = importlib.util.spec_from_file_location(name, EXAMPLES / f"{name}.py")
     assert spec is not None and spec.loader is not None
     module: ModuleType = importlib.util.module_from_spec(spec)
-    sys.modules[name] = module  # where dataclasses look for it
+    sys.modules[name] = module  # dataclasses looks up the module there
     try:
         spec.loader.exec_module(module)
     finally:
@@ -46,7 +46,7 @@ def load(name: str) -> Any:
     return module
 
 
-class QuickstartTests(SynchronousTestCase):
+class FromPartsTests(SynchronousTestCase):
     def setUp(self) -> None:
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
@@ -57,17 +57,17 @@ class QuickstartTests(SynchronousTestCase):
     def check_run(self, text: str, keys: int) -> None:
         command = [sys.executable, "-c", text]
         done = subprocess.run(
-            command, cwd=self.directory, env=child_environment(), capture_output=True, timeout=PATIENCE, check=False
+            command, cwd=self.directory, env=child_environment(), capture_output=True, timeout=TIMEOUT, check=False
         )
         self.assertEqual((done.returncode, done.stderr.decode()), (0, ""))
         expected = [f"keys: {keys}", "node 1 reads: hello", "voters: [1, 2]", "node 2 reads: hello"]
         self.assertEqual(done.stdout.decode().splitlines(), expected)
 
-    def test_in_memory(self) -> None:
+    def test_program_with_stores_in_memory_writes_no_files(self) -> None:
         self.check_run(self.text, 1)
         self.assertEqual(list(self.directory.iterdir()), [])
 
-    def test_two_lines_keep_the_data_for_the_next_run(self) -> None:
+    def test_program_with_file_stores_keeps_its_data_for_the_next_run(self) -> None:
         text = self.text.replace("# log_store =", "log_store =").replace("# state_machine =", "state_machine =")
         self.check_run(text, 1)
         self.check_run(text.replace('Put("greeting", "hello")', 'Put("other", "key")'), 2)
@@ -75,7 +75,7 @@ class QuickstartTests(SynchronousTestCase):
 
 class CounterTests(SynchronousTestCase):
     @pytest.mark.slow
-    def test_three_processes_count_together_and_two_go_on(self) -> None:
+    def test_processes_share_the_counter_and_continue_after_one_is_killed(self) -> None:
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         text, ports = (EXAMPLES / "counter.py").read_text(encoding="utf-8"), free_ports(6)
@@ -101,7 +101,7 @@ class CounterTests(SynchronousTestCase):
             return [int(line) for line in lines if line.isdigit()]
 
         def until(condition: Any) -> None:
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + TIMEOUT
             while not condition():
                 self.assertLess(time.monotonic(), deadline)
                 time.sleep(0.05)
@@ -111,11 +111,11 @@ class CounterTests(SynchronousTestCase):
         counted = max(printed(number)[-1] for number in (1, 2, 3))
         until(lambda: all(printed(number)[-1] > counted + 1 for number in (2, 3)))
         numbers = [number for process in (1, 2, 3) for number in printed(process)]
-        self.assertEqual(sorted(set(numbers)), sorted(numbers), "no number twice")
+        self.assertEqual(sorted(set(numbers)), sorted(numbers), "a number was printed twice")
 
 
 class Container:
-    """A container with its guard: it runs until its lease is over, or its scheduler has ended."""
+    """A fake guard process. Its container runs until the lease expires or the scheduler exits."""
 
     def __init__(self, cluster: NodeCluster, until: float, command: list[str], token: int) -> None:
         self._cluster = cluster
@@ -136,7 +136,7 @@ class Container:
 
 
 class Machine:
-    """A process of the scheduler, in the place of its reactor."""
+    """Runs the scheduler program on a simulated node, and stands in for its reactor."""
 
     def __init__(self, cluster: NodeCluster, node: zc.ConsensusNode) -> None:
         self._cluster = cluster
@@ -157,8 +157,8 @@ class Machine:
         self.containers.append(container)
         return container
 
-    def end(self) -> None:
-        """End the process, as by SIGKILL; the guards notice it."""
+    def kill(self) -> None:
+        """Simulate SIGKILL. The guards notice it, because their standard input is closed."""
         self._main.cancel()
         for each in self.containers:
             each.closeStdin()
@@ -170,76 +170,76 @@ class SchedulerTests(SynchronousTestCase):
         self.cluster = NodeCluster(self)
         self.cluster.make_machine = lambda: MemStateMachine(program.application.make_machine())
         self.machines: dict[int, Machine] = {}
-        self.past: list[Machine] = []
+        self.crashed: list[Machine] = []
         self.cluster.bootstrap(1, 2, 3)
         for node_id in (1, 2, 3):
             self.start(node_id)
-        self.addCleanup(self.end)
+        self.addCleanup(self.kill)
 
     def start(self, node_id: int) -> None:
         self.machines[node_id] = Machine(self.cluster, self.cluster.nodes[node_id])
 
-    def end(self) -> None:
+    def kill(self) -> None:
         for machine in self.machines.values():
-            machine.end()
+            machine.kill()
 
     def crash(self, node_id: int) -> None:
         self.cluster.crash(node_id)
-        self.machines[node_id].end()
-        self.past.append(self.machines.pop(node_id))
+        self.machines[node_id].kill()
+        self.crashed.append(self.machines.pop(node_id))
 
-    def order(self, *command: Any) -> Any:
+    def propose(self, *command: Any) -> Any:
         return self.cluster.result(self.cluster.leader().propose(list(command)))
 
     def started(self) -> list[Container]:
         """Return all containers that were ever started, in the order of their assignments."""
-        machines = [*self.past, *self.machines.values()]
+        machines = [*self.crashed, *self.machines.values()]
         return sorted((each for machine in machines for each in machine.containers), key=lambda each: each.token)
 
     def running(self) -> list[str]:
-        """Return what runs, and make sure that nothing runs twice."""
+        """Return the names of the running containers, and assert that none runs twice."""
         names = sorted(each.command[0] for each in self.started() if each.pid is not None)
-        self.assertEqual(names, sorted(set(names)), "twice at the same time")
+        self.assertEqual(names, sorted(set(names)), "a container runs twice at the same time")
         return names
 
-    def test_a_fail_over_moves_what_the_leader_ran_and_nothing_else(self) -> None:
+    def test_leader_crash_moves_only_the_containers_of_its_machine(self) -> None:
         names = [f"c{n}" for n in range(6)]
-        self.cluster.result(self.cluster.leader().wait_until(lambda cluster: len(cluster.leases) == 3))
+        self.cluster.result(self.cluster.leader().wait_until(lambda state: len(state.leases) == 3))
         for name in names:
-            self.order("run", name, [name])
+            self.propose("run", name, [name])
         self.cluster.until(lambda: self.running() == names)
         before = {each.token for each in self.started()}
         self.assertEqual([len(machine.containers) for machine in self.machines.values()], [2, 2, 2])
 
-        lead = self.cluster.leader().node_id
-        lost = {each.command[0] for each in self.machines[lead].containers}
-        self.crash(lead)
+        leader = self.cluster.leader().node_id
+        lost = {each.command[0] for each in self.machines[leader].containers}
+        self.crash(leader)
         self.cluster.until(lambda: self.running() == names, 60)
         self.assertEqual({each.command[0] for each in self.started() if each.token not in before}, lost)
 
-        self.order("stop", "c0")
-        self.assertRaises(zc.DomainError, self.order, "run", "c0", ["another"])
+        self.propose("stop", "c0")
+        self.assertRaises(zc.DomainError, self.propose, "run", "c0", ["another"])
         self.cluster.until(lambda: self.running() == names[1:])
         self.cluster.until(lambda: "c0" not in self.cluster.leader().machine.state.containers)
-        self.order("run", "c0", ["c0"])
+        self.propose("run", "c0", ["c0"])
         self.cluster.until(lambda: self.running() == names)
 
     @pytest.mark.slow
-    def test_no_container_runs_twice_whatever_happens(self) -> None:
+    def test_no_container_runs_twice_during_crashes_and_partitions(self) -> None:
         random = Random(5)
         names = [f"c{n}" for n in range(9)]
         for name in names:
-            self.order("run", name, [name])
+            self.propose("run", name, [name])
         for _ in range(8):
             node_id = random.choice([1, 2, 3])
-            again: Callable[[], object] = self.running
-            match random.choice(["crash", "cut off", "cut off", "end"]):
+            repair: Callable[[], object] = self.running
+            match random.choice(["crash", "cut off", "cut off", "stop containers"]):
                 case "crash":
                     self.crash(node_id)
-                    again = partial(self.restart, node_id)
+                    repair = partial(self.restart, node_id)
                 case "cut off":
                     self.cluster.isolate(self.cluster.nodes[node_id])
-                    again = self.cluster.network.heal
+                    repair = self.cluster.network.heal
                 case _:
                     for container in self.machines[node_id].containers:
                         container.closeStdin()
@@ -247,7 +247,7 @@ class SchedulerTests(SynchronousTestCase):
                 for _ in range(round(seconds * 4)):
                     self.cluster.run(0.25, step=0.05)
                     self.running()
-                again()
+                repair()
         self.cluster.until(lambda: self.running() == names, 60)
         self.assertGreater(len(self.started()), 2 * len(names))
 
@@ -306,13 +306,13 @@ class SessionsTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.program = load("sessions")
 
-    def test_a_session_ends_half_an_hour_after_its_last_use(self) -> None:
+    def test_session_expires_half_an_hour_after_its_last_use(self) -> None:
         machine = FunctionStateMachine({}, self.program.change)
 
         def change(minutes: int, action: str, key: str, **data: str) -> Any:
             return machine.apply([action, key, data], ApplyContext(1, 0, minutes * 60_000))
 
-        self.assertIsNone(change(0, "use", "a", name="anna"), "there is none to change")
+        self.assertIsNone(change(0, "use", "a", name="anna"), "the session does not exist yet")
         self.assertEqual(change(0, "begin", "a", name="anna"), {"name": "anna"})
         self.assertEqual(change(1, "begin", "b", name="bert"), {"name": "bert"})
         self.assertEqual(change(29, "use", "a", page="2"), {"name": "anna", "page": "2"})
@@ -321,25 +321,25 @@ class SessionsTests(SynchronousTestCase):
         self.assertIsNone(change(59, "end", "a"))
         self.assertEqual(machine.state, {})
 
-    def test_visitors_do_not_notice_that_a_leader_dies(self) -> None:
+    def test_user_stays_signed_in_after_the_leader_crashes(self) -> None:
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, self.program.change)
-        lead = cluster.bootstrap(1, 2, 3)
+        leader = cluster.bootstrap(1, 2, 3)
         browsers: dict[int, Any] = {}
         for node_id, node in cluster.nodes.items():
             browsers[node_id] = StubTreq(self.program.guest_book(self.program.Sessions(node, cluster.clock)))
 
         def page(node_id: int, method: str, path: str, **options: Any) -> Any:
-            browser, answers = browsers[node_id], list[Any]()
-            asked = browser.request(method, f"http://book{path}", allow_redirects=False, **options)
-            _ = asked.addCallback(answers.append)
-            cluster.until(lambda: browser.flush() or bool(answers))
-            return answers[0], self.successResultOf(answers[0].text())
+            browser, responses = browsers[node_id], list[Any]()
+            request = browser.request(method, f"http://book{path}", allow_redirects=False, **options)
+            _ = request.addCallback(responses.append)
+            cluster.until(lambda: browser.flush() or bool(responses))
+            return responses[0], self.successResultOf(responses[0].text())
 
-        response, _ = page(lead.node_id, "POST", "/in", data={"name": "<anna>"})
+        response, _ = page(leader.node_id, "POST", "/in", data={"name": "<anna>"})
         cookies = {"session": response.cookies()["session"]}
-        others = [node_id for node_id in cluster.nodes if node_id != lead.node_id]
-        cluster.crash(lead.node_id)
+        others = [node_id for node_id in cluster.nodes if node_id != leader.node_id]
+        cluster.crash(leader.node_id)
         for node_id in others:
             self.assertIn("Hello &lt;anna&gt;!", page(node_id, "GET", "/", cookies=cookies)[1])
         page(others[0], "POST", "/out", cookies=cookies)

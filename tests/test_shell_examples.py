@@ -1,7 +1,7 @@
-"""The shell commands of the documentation run as they stand there, in order, on machines of their own.
+"""Run the shell commands of the documentation verbatim and in order, on machines in separate network namespaces.
 
-In a page, a literal block (``::``) has commands, and a block of ``console`` also has what they print. Numbers may
-differ, and ``…`` stands for anything. What needs more than this machine is not run, but its commands and options exist.
+In a page, a literal block (``::``) has commands, and a ``console`` block also has their output. Numbers may differ, and
+``…`` matches anything. Commands that need more than these machines are not run; a test checks that they exist.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from zlayer_consensus.cli import program
 from . import DOCS, ROOT
 
 PAGES = {"README": ROOT / "README.md", **{path.stem: path for path in DOCS.rglob("*.rst")}}
-ELSEWHERE = re.compile(
+SKIPPED = re.compile(
     r"\b(docker|kubectl|control-plane|etcdctl|make|m pip|m venv|ssh -L|tests\.\w+|zlayer_consensus\.testing\.\w+)\b"
 )
-"""What needs more than these machines, or takes minutes. ``make compat`` runs the commands for etcd's programs."""
+"""Commands that need other machines or take minutes. ``make compat`` runs those for etcd's programs."""
 FAILED = "(failed)"
 
 CLUSTER = f"""{INIT}
@@ -36,9 +36,9 @@ zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 --token 
 """
 """The cluster of deploy.rst."""
 PLAIN = r"""
-curl() {  # the page's session 17 has another number here
-    command curl --silent --show-error "${@/Session: 17/Session: $(tr -dc 0-9 <session)}" | tee answer
-    ! grep -q '^{"session"' answer || cp answer session
+curl() {  # replaces the page's session 17 with the real id
+    command curl --silent --show-error "${@/Session: 17/Session: $(tr -dc 0-9 <session)}" | tee response
+    ! grep -q '^{"session"' response || cp response session
 }
 touch session
 zconsensus init trial node-1 node-2 node-3
@@ -47,14 +47,14 @@ sed -i '/^.tls.client/,/^$/d' trial/*/node.toml
 for n in 1 2 3 4; do twistd -n --pidfile= zconsensus --config trial/node-$n/node.toml >>log.txt 2>&1 & done
 zconsensus status --wait
 """
-"""Nodes without TLS for clients, as ``make cluster`` starts them, and a fourth one that waits."""
+"""Nodes without TLS for clients, as ``make cluster`` starts them, and a fourth one that waits to be added."""
 STOP = '[ -z "$(jobs -p)" ] || { kill $(jobs -p); wait || true; }\n'
-"""For programs of the documentation, which use the same ports."""
+"""Stops the running example programs, because they all use the same ports."""
 CURL = 'curl() { command curl --silent --show-error --fail "$@"; }'
 """Makes an error response a failure of the command."""
 FOURTH = """from embedding import counter, zc
 zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "counter4", counter, join=["127.0.0.1:7001"])"""
-"""The node that applications.rst adds."""
+"""The node that node.rst adds."""
 
 
 def blocks(page: str) -> Iterator[tuple[str, str]]:
@@ -76,7 +76,7 @@ def blocks(page: str) -> Iterator[tuple[str, str]]:
 
 
 def examples(page: str) -> Iterator[tuple[str, str]]:
-    """Yield each command or block of commands, and what it prints in the page."""
+    """Yield each command or block of commands, and the output that the page shows for it."""
     for language, block in blocks(page):
         if language == "sh":
             yield block, ""
@@ -86,25 +86,25 @@ def examples(page: str) -> Iterator[tuple[str, str]]:
                 yield command, example[len(command) :]
 
 
-def essence(text: str) -> str:
-    """Return a text without white space, and with ``#`` in the place of numbers and ids."""
+def normalize(text: str) -> str:
+    """Return a text without white space, and with ``#`` instead of numbers and ids."""
     return re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", re.sub(r"\s|(?<=\d)[,.](?=\d)", "", text))
 
 
 def runnable(command: str, printed: str) -> str:
-    """Return a command as somebody types it who knows what a page leaves out."""
-    if ELSEWHERE.search(command):
+    """Return a command with the steps that a reader does by hand, such as waiting for a node."""
+    if SKIPPED.search(command):
         return ":\n"
     if command.startswith("cat "):  # the page shows a file that the reader has
         return f"cat >{command[4:-1]} <<'END'\n{printed}END\n{command}"
-    # Each node gets a terminal of its own, and the reader goes on when they are ready.
+    # The reader starts each node in a separate terminal, and continues when they are ready.
     if nodes := re.findall(r"(?m)^twistd -n .*--config (\S+)$", command):
         command = re.sub(r"(?m)^twistd -n .*$", r"\g<0> >>log.txt 2>&1 &", command)
         command += f"zconsensus status --wait --config {nodes[-1]} >/dev/null\n"
     command = re.sub(r"(?m)^for n in 1 2 3; do (python|NODE=\S+) ", rf"{STOP}\g<0>", command)
-    # A refusal says to try again, because the node ran until a moment ago.
+    # The cluster refuses to replace a member that was running a moment ago, so retry.
     command = re.sub(r"(?m)^zconsensus member replace .*$", r"until \g<0>; do sleep 0.2; done", command)
-    return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the answer does not end
+    return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the response is endless
 
 
 def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str, str]) -> str:
@@ -125,13 +125,13 @@ def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str
 @pytest.mark.slow
 @skipIf(MISSING, MISSING)
 class PagesTests(SynchronousTestCase):
-    """Each test is a story: its pages are read one after the other, at the same machine."""
+    """Each test runs the commands of some pages, one page after the other, on the same machine."""
 
     def follow(self, *pages: str, before: str = "", meanwhile: Mapping[str, str] | None = None) -> None:
-        """Type the commands of pages, and compare what they print.
+        """Run the commands of pages, and compare their output with what the pages show.
 
-        :param before: what the reader has done before.
-        :param meanwhile: what happens before a command, by its beginning.
+        :param before: setup commands.
+        :param meanwhile: maps the prefix of a command to commands that run just before it.
         """
         machines = Machines()
         self.addCleanup(machines.close)
@@ -141,20 +141,20 @@ class PagesTests(SynchronousTestCase):
         printed = machines.type(script(before, typed, meanwhile or {}), "".join(answers)).split("\0")
         problems = []
         for (command, shown), output in zip([(before, ""), *typed], printed, strict=False):
-            expected = ".*".join(map(re.escape, essence(asked.sub(r"\1: ", shown)).split("…")))
-            # Where a page shows trouble, the exit code says so, too.
-            if not re.search(expected, essence(output)) or (FAILED in output and not shown):
+            expected = ".*".join(map(re.escape, normalize(asked.sub(r"\1: ", shown)).split("…")))
+            # A command may fail only if the page shows its output, as it does for errors.
+            if not re.search(expected, normalize(output)) or (FAILED in output and not shown):
                 problems.append(f"$ {command}prints\n{output}\nand the page has\n{shown}\n")
         self.assertFalse(problems, "".join(problems))
         self.assertEqual(len(printed), len(typed) + 2, printed[-1])
 
-    def test_quickstart(self) -> None:
-        self.follow("quickstart")
+    def test_quickstart_commands_work(self) -> None:
+        self.follow("quickstart", before=f"cp {ROOT}/examples/embedding.py .")
 
-    def test_deployment(self) -> None:
+    def test_installation_and_deployment_commands_work(self) -> None:
         self.follow("install", "deploy", "security", before=INIT)
 
-    def test_operation(self) -> None:
+    def test_backup_and_maintenance_commands_work(self) -> None:
         status = """
             zconsensus snapshot
             zconsensus transfer node-3
@@ -178,7 +178,7 @@ class PagesTests(SynchronousTestCase):
             },
         )
 
-    def test_trouble(self) -> None:
+    def test_troubleshooting_commands_report_the_injected_faults(self) -> None:
         port = "systemctl stop zconsensus; python -m http.server 8001 >/dev/null 2>&1 & sleep 1"
         lost = """
             kill %1; systemctl start zconsensus
@@ -210,7 +210,7 @@ class PagesTests(SynchronousTestCase):
             },
         )
 
-    def test_loss_of_a_majority(self) -> None:
+    def test_recovery_commands_work_after_a_majority_is_lost(self) -> None:
         """Of three nodes, one is lost, and one is damaged. Only the third has the last write in an intact log."""
         disaster = r"""
             export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
@@ -232,26 +232,23 @@ class PagesTests(SynchronousTestCase):
         meanwhile = {"mkdir -m 700 rescue": damage, "zconsensus status --wait": "start_nodes cluster"}
         self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
-    def test_http(self) -> None:
+    def test_http_requests_get_the_documented_responses(self) -> None:
         self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {ROOT}/examples/next_number.py .")
 
-    def test_programs(self) -> None:
+    def test_example_programs_run_with_the_documented_commands(self) -> None:
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.{{py,tac}} ."
         fourth = f"""
+            {STOP}
+            for n in 1 2 3; do python embedding.py $n >counter$n.log & done
+            zconsensus status --wait --endpoints 127.0.0.1:8001 >/dev/null
             echo '{FOURTH}' >fourth.py
             python fourth.py >counter4.log &
             until curl http://127.0.0.1:8004/v1/status >page 2>&1; do sleep 0.2; done
         """
-        self.follow(
-            "examples",
-            "applications",
-            "node",
-            before=before,
-            meanwhile={'curl --json \'{"id": 4': fourth},
-        )
+        self.follow("examples", "node", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
 
-    def test_readme(self) -> None:
-        """Its blocks are pasted without any help, after its programs are saved under the names that it gives."""
+    def test_readme_commands_work_when_pasted_unchanged(self) -> None:
+        """The programs are saved under the names in the README, and no waits or retries are added."""
         machines = Machines()
         self.addCleanup(machines.close)
         text = PAGES["README"].read_text(encoding="utf-8")
@@ -259,32 +256,23 @@ class PagesTests(SynchronousTestCase):
         self.assertEqual(len(programs), text.count("```python"))
         for name, code in programs:
             (machines.home / name).write_text(code, encoding="utf-8")
-        pasted = "".join(block for _, block in blocks("README") if not ELSEWHERE.search(block))
-        # The reader stops the application once it has counted, and starts it again.
-        until_counted = r"""
-            for start in 1 2; do
-                \g<0> >app$start.log &
-                until grep -s count: app$start.log; do kill -0 $!; sleep 0.1; done
-                kill $!; wait
-            done
-        """
-        pasted = re.sub(r"(?m)^twistd -ny .*$", until_counted, pasted)
+        pasted = "".join(block for _, block in blocks("README") if not SKIPPED.search(block))
         printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{pasted}echo the end")
-        expected = ["^1$", "^1$", "^hello", r"fencing token: \d+$", "^my turn$", "count: 1$", "count: 2$"]
-        expected += ["^PASSED", " 2 passed", "greeting", "^the end"]
+        expected = ["^1$", "^1$", "^PASSED", " 2 passed", "^hello", r"fencing token: \d+$", "^my turn$"]
+        expected += ["greeting", "^the end"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
 
-    def test_every_page_with_commands_is_followed(self) -> None:
+    def test_every_page_with_commands_has_a_test(self) -> None:
         source = "".join(path.read_text("utf-8") for path in (Path(__file__), ROOT / "tests" / "compat" / "_page.py"))
         for page in PAGES:
-            if not all(ELSEWHERE.search(command) for command, _ in examples(page)):
+            if not all(SKIPPED.search(command) for command, _ in examples(page)):
                 self.assertRegex(source, f'"{page}("| before )')
 
 
 class OptionsTests(SynchronousTestCase):
-    def test_commands_that_are_not_run_exist(self) -> None:
-        """Also those in the text."""
+    def test_documented_commands_and_options_exist(self) -> None:
+        """This includes commands that are only mentioned in the text, or are too slow to run."""
         makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
         for page, path in PAGES.items():
             text = path.read_text(encoding="utf-8")
