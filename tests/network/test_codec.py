@@ -733,7 +733,7 @@ def form(hint: Any) -> str:
     if kind is int:
         high = int(meta.le or MAX_U64)
         is_power = high > 1000 and (high + 1).bit_count() == 1
-        return f"an integer from {meta.ge} to {f'2^{high.bit_length()}-1' if is_power else high}"
+        return f"{meta.ge} to {f'2^{high.bit_length()}-1' if is_power else high}"
     if kind is bytes:
         return f"{'' if meta.min_length == meta.max_length else 'at most '}{meta.max_length} bytes"
     if kind is str:
@@ -755,15 +755,14 @@ def wire_name(kind: type) -> str:
     return "_".join(re.findall("[A-Z][a-z]*", kind.__name__)).lower()
 
 
-def field_tables(kind: type) -> str:
-    """Return the table of a message's fields, followed by those of the rows in its lists."""
+def documented_fields(kind: type) -> str:
+    """Return the documentation of a message's fields, followed by that of the rows in its lists."""
     hints = get_type_hints(kind, include_extras=True)
     if not hints:
         return ""
-    head = ".. list-table::\n   :header-rows: 1\n   :widths: 20 80\n\n   * - Field\n     - Must be\n"
-    rows = "".join(f"   * - ``{name}``\n     - {form(hint)}\n" for name, hint in hints.items())
+    rows = "".join(f"   | ``{name}``: {form(hint)}\n" for name, hint in hints.items())
     lists = [hint for hint in get_type_hints(kind).values() if get_origin(hint) is tuple and hint not in FORMS]
-    return f"``{wire_name(kind)}``\n\n{head}{rows}\n" + "".join(field_tables(get_args(each)[0]) for each in lists)
+    return f"``{wire_name(kind)}``\n{rows}\n" + "".join(documented_fields(get_args(each)[0]) for each in lists)
 
 
 class DocumentationTests(SynchronousTestCase):
@@ -781,8 +780,8 @@ class DocumentationTests(SynchronousTestCase):
      - {endpoint.reply_limit:,} bytes
 """
             self.assertIn(row.replace(",", " "), self.page)
-            self.assertIn(field_tables(endpoint.request), self.page)
-            self.assertIn(field_tables(endpoint.reply), self.page)
+            self.assertIn(documented_fields(endpoint.request), self.page)
+            self.assertIn(documented_fields(endpoint.reply), self.page)
 
     def test_rpcs_are_listed_in_order_of_their_stream_numbers(self) -> None:
         rows = [self.page.index(f"``/raft/{name}``") for name in RPCS[1:]]
