@@ -1,4 +1,4 @@
-"""Backups by schedule."""
+"""Tests for scheduled backups."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from zlayer_consensus.storage import InlineExecutor
 
 
 class OtherThread(InlineExecutor):
-    """Waits for each call, but runs it in another thread, in which the node refuses to be used."""
+    """Runs each call synchronously in another thread, where using the node would raise an error."""
 
     def run(self, call: Callable[..., Any], *args: Any) -> Deferred[Any]:
         with ThreadPoolExecutor(1) as pool:
@@ -30,7 +30,7 @@ class OtherThread(InlineExecutor):
 
 
 class ScheduledBackupTests(NodeTestCase):
-    ahead = 0.0
+    clock_offset = 0.0
     """Seconds by which the wall clock is wrong."""
 
     def setUp(self) -> None:
@@ -41,14 +41,14 @@ class ScheduledBackupTests(NodeTestCase):
         self.cluster.run(3.0)  # until all are ready
 
     def schedule(self, node: ConsensusNode, directory: str = "") -> ScheduledBackups:
-        """Let a node take a backup every minute, and keep two."""
+        """Schedule a backup every minute on a node, keeping two."""
         backups = ScheduledBackups(
             BackupConfig(directory=directory or self.directory, every_minutes=1, keep=2),
             os.path.dirname(self.directory),
             node,
             OtherThread(),
             self.cluster.clock,
-            lambda: START_OF_TIME + self.cluster.clock.seconds() + self.ahead,
+            lambda: START_OF_TIME + self.cluster.clock.seconds() + self.clock_offset,
         )
         backups.start()
         self.addCleanup(lambda: self.cluster.result(Deferred.fromCoroutine(backups.stop())))
@@ -57,8 +57,8 @@ class ScheduledBackupTests(NodeTestCase):
     def names(self) -> list[str]:
         return sorted(os.listdir(self.directory))
 
-    def test_a_number_is_kept(self) -> None:
-        """The first one is taken as soon as it is this node's turn, and each has all writes before it."""
+    def test_only_the_newest_backups_are_kept(self) -> None:
+        """The latest one contains all earlier writes, and only the owner can read the directory."""
         backups = self.schedule(self.follower)
         self.cluster.run(25.0, step=0.05)
         first = self.names()
@@ -73,67 +73,65 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertEqual(backup.end.last, astuple(self.leader.metrics().last))
         self.assertEqual(os.stat(self.directory).st_mode & 0o077, 0)
 
-    def test_members_share_a_directory(self) -> None:
-        """One of them takes each backup."""
+    def test_members_sharing_a_directory_take_each_backup_once(self) -> None:
         taken: list[int] = []
         for node in self.cluster.nodes.values():
-            plain = node.backup
+            original = node.backup
 
-            def backup(plain: Any = plain, node: ConsensusNode = node) -> Any:
+            def backup(original: Any = original, node: ConsensusNode = node) -> Any:
                 taken.append(node.node_id)
-                return plain()
+                return original()
 
             self.patch(node, "backup", backup)
             self.schedule(node)
         self.cluster.run(50.0, step=0.05)
         self.assertEqual((taken[0], len(taken)), (1, len(self.names())))
 
-    def test_failures_are_shown_and_cost_no_old_backup(self) -> None:
+    def test_failed_backup_is_reported_and_deletes_no_old_backup(self) -> None:
         backups = self.schedule(self.leader)
         self.cluster.run(1.0)
         before = self.names()
-        plain = self.leader.backup
-        self.patch(self.leader, "backup", lambda: plain().addCallback(self.damaged))
+        original = self.leader.backup
+        self.patch(self.leader, "backup", lambda: original().addCallback(self.damaged))
         self.cluster.run(90.0, step=0.05)
         self.assertIn("part 0 of the snapshot is damaged", backups.problem)
         self.assertEqual(self.names(), before)
-        self.patch(self.leader, "backup", plain)
+        self.patch(self.leader, "backup", original)
         self.cluster.run(41.0, step=0.05)
         self.assertEqual((backups.problem, len(self.names())), ("", 2))
 
-    def test_a_clock_that_was_ahead(self) -> None:
-        """What was taken then is older than its name says: it neither stands for the next backup, nor outlives it."""
-        self.ahead = 1e9
+    def test_backup_dated_in_the_future_does_not_disturb_the_schedule(self) -> None:
+        """It was taken while the clock was wrong. It must neither delay later backups nor outlive them."""
+        self.clock_offset = 1e9
         backups = self.schedule(self.leader)
         self.cluster.run(25.0, step=0.05)
         (wrong,) = self.names()
-        self.ahead = 0.0
+        self.clock_offset = 0.0
         self.cluster.run(25.0, step=0.05)
         self.assertLess((backups.last and backups.last.file) or wrong, wrong)
         self.cluster.run(80.0, step=0.05)
         self.assertEqual(len(self.names()), 2)
         self.assertNotIn(wrong, self.names())
 
-    def test_it_leaves_the_node_its_space(self) -> None:
-        """The directory is on the disk with the data, which would otherwise count as full."""
-        plain = self.leader.metrics
-        self.patch(self.leader, "metrics", lambda: replace(plain(), needed_bytes=1 << 60))
+    def test_backup_is_skipped_if_it_would_fill_the_data_disk(self) -> None:
+        """The backup directory shares the disk, and the node would otherwise run out of space."""
+        original = self.leader.metrics
+        self.patch(self.leader, "metrics", lambda: replace(original(), needed_bytes=1 << 60))
         backups = self.schedule(self.leader)
         self.cluster.run(25.0, step=0.05)
         self.assertIn("would fill the disk of the data directory", backups.problem)
         self.assertEqual(self.names(), [])
 
-    def test_a_directory_that_does_not_answer(self) -> None:
-        """The node can stop all the same."""
+    def test_stop_does_not_wait_for_a_hanging_directory(self) -> None:
         backups = self.schedule(self.leader)
         self.patch(InlineExecutor, "run", lambda *_: Deferred())
         self.cluster.run(11.0)
         self.cluster.result(Deferred.fromCoroutine(backups.stop()))
 
-    def hangs(self, what: str, owner: Any, method: str) -> None:
-        """Let a call hang: it is reported, and the backup is finished when the call returns."""
-        lines, plain, gate = log_lines(self), getattr(owner, method), Deferred[None]()
-        patch = self.patch(owner, method, lambda *args: gate.addCallback(lambda _: plain(*args)))
+    def assert_hang_is_reported(self, what: str, owner: Any, method: str) -> None:
+        """Make a call hang. Assert that this is reported, and that the backup completes when the call returns."""
+        lines, original, gate = log_lines(self), getattr(owner, method), Deferred[None]()
+        patch = self.patch(owner, method, lambda *args: gate.addCallback(lambda _: original(*args)))
         backups = self.schedule(self.leader)
         self.cluster.run(280.0, step=0.1)
         self.assertEqual(backups.problem, "")
@@ -145,29 +143,29 @@ class ScheduledBackupTests(NodeTestCase):
         self.cluster.run(25.0, step=0.05)
         self.assertEqual((backups.problem, backups.last and backups.last.file), ("", self.names()[-1]))
 
-    def test_a_directory_that_hangs_is_reported(self) -> None:
-        self.hangs("its directory", InlineExecutor, "run")
+    def test_hanging_directory_is_reported(self) -> None:
+        self.assert_hang_is_reported("its directory", InlineExecutor, "run")
 
-    def test_a_snapshot_that_hangs_is_reported(self) -> None:
-        self.hangs("a snapshot", self.leader, "backup")
+    def test_hanging_snapshot_is_reported(self) -> None:
+        self.assert_hang_is_reported("a snapshot", self.leader, "backup")
 
-    def test_a_read_that_hangs_is_reported(self) -> None:
+    def test_hanging_snapshot_read_is_reported(self) -> None:
         reader = self.cluster.result(self.leader.backup())
         reader.close()
-        self.hangs("the disk with the snapshot", type(reader), "read")
+        self.assert_hang_is_reported("the disk with the snapshot", type(reader), "read")
 
-    def test_a_directory_that_is_read_only(self) -> None:
+    def test_read_only_directory_is_reported_with_a_systemd_hint(self) -> None:
         with mock.patch("os.mkdir", side_effect=OSError(errno.EROFS, "Read-only file system")):
             self.assertIn("ReadWritePaths", self.schedule(self.leader).problem)
 
     def damaged(self, reader: Any) -> Any:
-        """Let a reader return other bytes than the snapshot has."""
+        """Make a reader return zeros instead of the snapshot's data."""
         read = reader.read
         reader.read = lambda *where: read(*where).addCallback(lambda data: bytes(len(data)))
         return reader
 
-    def test_a_directory_whose_volume_is_missing(self) -> None:
-        """It is not made on another disk."""
+    def test_missing_parent_directory_is_reported_and_not_created(self) -> None:
+        """Its volume may not be mounted, and the backups would go to the wrong disk."""
         backups = self.schedule(self.leader, os.path.join(self.directory, "daily"))
         self.cluster.run(1.0)
         self.assertIn("No such file or directory", backups.problem)

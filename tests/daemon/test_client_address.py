@@ -1,4 +1,4 @@
-"""A node looks who serves clients at the address that it gives them."""
+"""Tests for a node's check that it is the server at its advertised client address."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from zlayer_consensus.daemon.config._clients import Clients
 from zlayer_consensus.kv import Client
 
 
-class _Answers(Resource):
+class _FixedResponse(Resource):
     isLeaf = True
 
     def __init__(self, status: int, body: bytes) -> None:
@@ -33,18 +33,18 @@ class _Answers(Resource):
         return self._body
 
 
-class WhoServesTests(SynchronousTestCase):
-    def found(self, status: int, body: bytes) -> str:
-        agent: Any = RequestTraversalAgent(_Answers(status, body))
-        asked = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", "aa", Clock()))
+class ClientAddressCheckTests(SynchronousTestCase):
+    def check(self, status: int, body: bytes) -> str:
+        agent: Any = RequestTraversalAgent(_FixedResponse(status, body))
+        checking = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", "aa", Clock()))
         agent.flush()
-        return self.successResultOf(asked)
+        return self.successResultOf(checking)
 
-    def test_this_node(self) -> None:
-        self.assertEqual(self.found(200, json.dumps({"id": 1, "incarnation": "aa"}).encode()), "")
+    def test_own_status_is_not_a_problem(self) -> None:
+        self.assertEqual(self.check(200, json.dumps({"id": 1, "incarnation": "aa"}).encode()), "")
 
-    def test_this_node_if_clients_need_tokens(self) -> None:
-        """It has a token for itself, with which it can see its status and nothing else."""
+    def test_check_works_when_clients_need_tokens(self) -> None:
+        """The node issues itself a token that can only read the status."""
         node, clients = FakeNode(), Clients()
         clients.add(Client("somebody", {}), certificate="somebody")
         token = clients.issue_token(Client("this node", {}))
@@ -52,18 +52,18 @@ class WhoServesTests(SynchronousTestCase):
         for expected, problem in ((incarnation, ""), ("bb", "node 1 responds there")):
             agent: Any = RequestTraversalAgent(client_resource(node, node.machine, Clock(), clients=clients))
             with capturedLogs() as logs:
-                asked = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", expected, Clock(), token))
+                checking = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", expected, Clock(), token))
                 agent.flush()
-            self.assertEqual((self.successResultOf(asked), logs), (problem, []))
+            self.assertEqual((self.successResultOf(checking), logs), (problem, []))
 
-    def test_another_node(self) -> None:
+    def test_another_node_at_the_address_is_reported(self) -> None:
         body = json.dumps({"id": 2, "incarnation": "bb"}).encode()
-        self.assertEqual(self.found(200, body), "node 2 responds there")
+        self.assertEqual(self.check(200, body), "node 2 responds there")
 
-    def test_no_client_interface(self) -> None:
-        """A node's listener for peers, for example."""
-        self.assertEqual(self.found(404, b"nothing here"), "another kind of server responds there")
+    def test_another_kind_of_server_at_the_address_is_reported(self) -> None:
+        """This could be a node's peer listener, for example."""
+        self.assertEqual(self.check(404, b"nothing here"), "another kind of server responds there")
 
-    def test_a_proxy_is_not_judged(self) -> None:
+    def test_responses_that_may_come_from_a_proxy_are_not_reported(self) -> None:
         for status in (301, 401, 403, 429, 503):
-            self.assertEqual(self.found(status, b""), "")
+            self.assertEqual(self.check(status, b""), "")

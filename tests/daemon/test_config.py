@@ -1,4 +1,4 @@
-"""The configuration file: what is accepted, and every refusal by file, key, value and rule (A-35)."""
+"""Tests for the configuration file. Each error must name the file, key, value and rule (A-35)."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.config_files import BOOTSTRAP, JOIN, parse
 from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.daemon._assembly import initial_members
 from zlayer_consensus.daemon.config._advertised import loopback_warning
@@ -29,57 +30,9 @@ from zlayer_consensus.tls import CertificateAuthority
 
 from .. import DOCS
 
-BOOTSTRAP = """
-[node]
-id = 1
-data_dir = "data"
-[listen]
-peer = "tcp:7001:interface=127.0.0.1"
-client = "tcp:8001:interface=127.0.0.1"
-[cluster]
-members = [
-    { id = 1, peer = "a:7001", client = "a:8001" },
-    { id = 2, peer = "b:7001", client = "b:8001" },
-    { id = 3, peer = "c:7001", client = "c:8001" },
-]
-"""
-
-JOIN = """
-[node]
-id = 4
-data_dir = "/srv/data"
-[listen]
-peer = "tcp:7001"
-client = "tcp:8001"
-[advertise]
-peer = "d:7001"
-client = "d:8001"
-[cluster]
-join = ["a:7001", "b:7001"]
-"""
-
-
-def parse(text: str, **changes: Any) -> NodeConfig:
-    """Parses a text after changes: ``table__key=value`` sets a value; None removes it.
-
-    Members need no certificates. Clients may be anonymous, unless the changes are about them.
-    """
-    document = {"tls": {"peer": {"insecure": True}}} | tomllib.loads(text)
-    if not changes.keys() & {"clients", "tls__client"}:
-        document["listen"]["allow_anonymous"] = True
-    for name, value in changes.items():
-        table, _, key = name.partition("__")
-        if not key:
-            document[table] = value
-        elif value is None:
-            del document[table][key]
-        else:
-            document.setdefault(table, {})[key] = value
-    return parse_config(document, Sources("/etc/z/node.toml"))
-
 
 def first_start(text: str, **changes: Any) -> NodeConfig:
-    """Parses a text for a node that belongs to no cluster yet."""
+    """Parse the configuration of a node that does not belong to a cluster yet."""
     config = parse(text, **changes)
     for error in config.first_start_errors:
         raise error
@@ -87,7 +40,7 @@ def first_start(text: str, **changes: Any) -> NodeConfig:
 
 
 def certificates(case: SynchronousTestCase, *members: str) -> str:
-    """Makes certificates; returns their directory, which the test removes at its end."""
+    """Issue certificates in a temporary directory, and return its path."""
     temporary = tempfile.TemporaryDirectory()
     case.addCleanup(temporary.cleanup)
     CertificateAuthority(temporary.name).issue({name: [] for name in members})
@@ -95,7 +48,7 @@ def certificates(case: SynchronousTestCase, *members: str) -> str:
 
 
 class AcceptedTests(SynchronousTestCase):
-    def test_bootstrap(self) -> None:
+    def test_bootstrap_configuration_is_parsed_with_defaults(self) -> None:
         config = parse(BOOTSTRAP)
         self.assertEqual(config.node_id, 1)
         self.assertEqual(config.data_dir, "/etc/z/data")
@@ -107,14 +60,13 @@ class AcceptedTests(SynchronousTestCase):
         self.assertEqual(config.consensus, ConsensusConfig())
         self.assertEqual((config.log.level, config.log.format), ("info", "text"))
 
-    def test_join(self) -> None:
+    def test_join_configuration_is_parsed(self) -> None:
         config = parse(JOIN)
         self.assertEqual(config.data_dir, "/srv/data")
         self.assertEqual((config.peer_address, config.client_address), ("d:7001", "d:8001"))
         self.assertEqual((config.members, config.join), ((), ("a:7001", "b:7001")))
 
-    def test_every_raft_field_has_its_own_name(self) -> None:
-        """What is set in [raft] arrives, for each field of the configuration."""
+    def test_every_raft_setting_can_be_set_in_the_raft_table(self) -> None:
         for field in attrs.fields(ConsensusConfig):
             if field.name == "cluster_name":
                 continue
@@ -125,36 +77,36 @@ class AcceptedTests(SynchronousTestCase):
             config = parse(BOOTSTRAP, **{f"raft__{field.alias}": value})
             self.assertEqual(getattr(config.consensus, field.name), value)
 
-    def test_names_that_a_program_gives(self) -> None:
-        """:func:`zlayer_consensus.run` takes its members as they are, and a later one keeps its name."""
+    def test_member_names_given_as_arguments_are_kept(self) -> None:
+        """This also holds for a node that joins later."""
         members = [InitialMember(n, f"127.0.0.1:{n}", f"127.0.0.1:{n + 10}", f"db{n}") for n in (1, 2)]
         self.assertEqual(initial_members(config_from_arguments(1, members, "d", None, [], {}, embedded=False)), members)
         joining = config_from_arguments(2, members[1:], "d", None, ["127.0.0.1:1"], {}, embedded=False)
         self.assertEqual(joining.name, "db2")
 
-    def test_cluster_name_stands_with_the_node(self) -> None:
+    def test_cluster_name_is_set_in_the_node_table(self) -> None:
         self.assertEqual(parse(BOOTSTRAP, node__cluster_name="orders").consensus.cluster_name, "orders")
 
-    def test_a_name_says_which_member_this_is(self) -> None:
+    def test_node_name_selects_the_entry_in_members(self) -> None:
         rows = [{"id": i, "name": f"db{i}", "peer": f"{i}:1", "client": f"{i}:2"} for i in (1, 2)]
         config = first_start(BOOTSTRAP, node={"name": "db2", "data_dir": "d"}, cluster__members=rows)
         self.assertEqual((config.name, config.node_id, config.peer_address), ("db2", 2, "2:1"))
 
-    def test_members_beside_join(self) -> None:
-        """One list for all files; a node that comes later joins, whether it stands in the list yet or not."""
+    def test_members_and_join_can_be_combined(self) -> None:
+        """All nodes can then share one member list, whether or not a joining node is in it yet."""
         config = first_start(BOOTSTRAP, cluster__join=["d:1"])
         self.assertEqual((config.join, len(config.members)), (("d:1",), 3))
 
-    def test_an_existing_cluster(self) -> None:
-        """A node without data asks the others, and begins nothing; also if there is nobody else."""
+    def test_existing_cluster_joins_through_the_other_members(self) -> None:
+        """A node without data must not bootstrap a cluster, even if it is the only listed member."""
         config = first_start(BOOTSTRAP, cluster__existing=True)
         self.assertEqual((config.existing, config.join), (True, ("b:7001", "c:7001")))
-        alone = [{"id": 1, "peer": "a:7001", "client": "a:8001"}]
-        config = first_start(BOOTSTRAP, cluster={"existing": True, "members": alone})
+        single = [{"id": 1, "peer": "a:7001", "client": "a:8001"}]
+        config = first_start(BOOTSTRAP, cluster={"existing": True, "members": single})
         self.assertEqual((config.existing, config.join), (True, ()))
 
-    def test_what_only_a_first_start_needs(self) -> None:
-        """A node that belongs to its cluster is told all this by its data directory."""
+    def test_errors_that_only_affect_a_first_start_are_deferred(self) -> None:
+        """A node that already belongs to a cluster reads these settings from its data directory."""
         own = {"peer": "x:1", "client": "x:2"}
         cases: tuple[dict[str, Any], ...] = ({"node__id": None}, {"node__id": 9}, {"cluster": {}}, {})
         for changes in cases:
@@ -163,8 +115,8 @@ class AcceptedTests(SynchronousTestCase):
                 self.assertEqual(config.peer_address, "x:1")
                 self.assertTrue(config.first_start_errors)
 
-    def test_members_without_ids(self) -> None:
-        """They say where members may be, which is all that a node needs that belongs to its cluster."""
+    def test_member_ids_are_required_only_for_a_first_start(self) -> None:
+        """A node that already belongs to a cluster needs only the addresses."""
         rows = [{"name": name, "peer": f"{name}:1", "client": f"{name}:2"} for name in ("db1", "db2")]
         config = parse(BOOTSTRAP, node={"name": "db2", "data_dir": "d"}, cluster__members=rows)
         self.assertEqual((config.peer_address, [each.name for each in config.members]), ("db2:1", ["db1", "db2"]))
@@ -173,11 +125,11 @@ class AcceptedTests(SynchronousTestCase):
     def test_advertised_addresses_may_repeat_the_members_entry(self) -> None:
         self.assertEqual(parse(BOOTSTRAP, advertise__peer="a:7001").peer_address, "a:7001")
 
-    def test_addresses_of_all_kinds(self) -> None:
+    def test_host_names_and_ip_addresses_are_accepted(self) -> None:
         for address in ("localhost:1", "10.0.0.1:65535", "[::1]:7001", "node-1.example.org:7001", "under_score:7001"):
             self.assertEqual(parse(JOIN, advertise__peer=address, listen__peer="tcp6:7001").peer_address, address)
 
-    def test_endpoints_of_all_kinds(self) -> None:
+    def test_tcp_unix_and_haproxy_endpoints_are_accepted(self) -> None:
         for endpoint in ("tcp:7001", "tcp6:7001:interface=\\:\\:1", "unix:/run/z/peer.sock", "haproxy:tcp:7001"):
             self.assertEqual(parse(BOOTSTRAP, listen__peer=endpoint).peer_endpoint, endpoint)
 
@@ -186,7 +138,7 @@ class AcceptedTests(SynchronousTestCase):
         self.assertEqual(config.consensus, ConsensusConfig())
 
     def test_sample_shows_the_defaults(self) -> None:
-        """With every commented key enabled, the configuration is the same."""
+        """Uncommenting every key does not change the configuration."""
         lines = sample_config().splitlines()
         begin = lines.index("[raft]")
         enabled = [line.removeprefix("# ") if " = " in line else line for line in lines[begin:]]
@@ -196,7 +148,7 @@ class AcceptedTests(SynchronousTestCase):
 class RefusedTests(SynchronousTestCase):
     """Each refusal names the file, the key, the value and the rule, on one line."""
 
-    def refused(self, key: str, value: str | None, rule: str, text: str = BOOTSTRAP, **changes: Any) -> None:
+    def assert_refused(self, key: str, value: str | None, rule: str, text: str = BOOTSTRAP, **changes: Any) -> None:
         error = self.assertRaises(ConfigFileError, first_start, text, **changes)
         shown = f" = {value}" if value is not None else ""
         line = str(error)
@@ -204,85 +156,87 @@ class RefusedTests(SynchronousTestCase):
         self.assertIn(rule, line)
         self.assertNotIn("\n", line)
 
-    def test_unknown_key(self) -> None:
-        self.refused("node.idd", None, 'unknown key; did you mean "id"?', node__idd=1)
-        self.refused("raft.zzz", None, "unknown key; known are profile, ", raft__zzz=1)
-        self.refused("storage.fsync", None, "unknown key", storage__fsync=False)
-        self.refused("raft.cluster_name", '"x"', "belongs in [node]", raft__cluster_name="x")
-        self.refused("id", None, "unknown key", id=1)
-        self.refused("tsl", None, 'unknown key; did you mean "tls"?', tsl={})
-        self.refused("node", None, "must be a table", node=3)
+    def test_unknown_key_is_refused_with_a_suggestion(self) -> None:
+        self.assert_refused("node.idd", None, 'unknown key; did you mean "id"?', node__idd=1)
+        self.assert_refused("raft.zzz", None, "unknown key; known are profile, ", raft__zzz=1)
+        self.assert_refused("storage.fsync", None, "unknown key", storage__fsync=False)
+        self.assert_refused("raft.cluster_name", '"x"', "belongs in [node]", raft__cluster_name="x")
+        self.assert_refused("id", None, "unknown key", id=1)
+        self.assert_refused("tsl", None, 'unknown key; did you mean "tls"?', tsl={})
+        self.assert_refused("node", None, "must be a table", node=3)
         row = {"id": 1, "peer": "a:1", "client": "a:2", "weight": 3}
-        self.refused("cluster.members[1].weight", None, "unknown key", cluster__members=[row])
+        self.assert_refused("cluster.members[1].weight", None, "unknown key", cluster__members=[row])
 
     def test_errors_do_not_suggest_internal_settings(self) -> None:
         error = self.assertRaises(ConfigFileError, parse, BOOTSTRAP, raft__log_cache_bytes=0)
         self.assertIn("unknown key", error.rule)
         self.assertNotIn("log_cache_bytes", error.rule)
 
-    def test_a_fraction_where_an_integer_belongs(self) -> None:
-        """Also when something in the process has resolved the annotations, which changes the class for good."""
+    def test_fraction_is_refused_for_an_integer_setting(self) -> None:
+        """This must still work after other code has resolved the annotations, which modifies the class."""
         attrs.resolve_types(ConsensusConfig)
-        self.refused("raft.heartbeat_interval_ms", "1.5", "must be an integer", raft__heartbeat_interval_ms=1.5)
+        self.assert_refused("raft.heartbeat_interval_ms", "1.5", "must be an integer", raft__heartbeat_interval_ms=1.5)
         self.assertEqual(parse(BOOTSTRAP, raft__rpc_timeout=7.5).consensus.rpc_timeout, 7.5)
 
-    def test_missing(self) -> None:
+    def test_missing_required_key_is_refused(self) -> None:
         own = {"peer": "x:1", "client": "x:2"}
-        self.refused("node.id", None, "is missing", node__id=None, advertise=own)
-        self.refused("node.data_dir", None, "is missing", node__data_dir=None)
-        self.refused("listen.peer", None, "is missing", listen__peer=None)
-        self.refused("listen.client", None, "is missing", listen__client=None)
-        self.refused("cluster.members", None, "is missing", cluster__members=None, advertise=own)
-        self.refused("advertise.peer", None, "is missing", text=JOIN, advertise__peer=None)
-        self.refused("advertise.client", None, "is missing", text=JOIN, advertise__client=None)
+        self.assert_refused("node.id", None, "is missing", node__id=None, advertise=own)
+        self.assert_refused("node.data_dir", None, "is missing", node__data_dir=None)
+        self.assert_refused("listen.peer", None, "is missing", listen__peer=None)
+        self.assert_refused("listen.client", None, "is missing", listen__client=None)
+        self.assert_refused("cluster.members", None, "is missing", cluster__members=None, advertise=own)
+        self.assert_refused("advertise.peer", None, "is missing", text=JOIN, advertise__peer=None)
+        self.assert_refused("advertise.client", None, "is missing", text=JOIN, advertise__client=None)
 
-    def test_wrong_type(self) -> None:
-        self.refused("node.id", '"1"', "must be an integer", node__id="1")
-        self.refused("node.id", "true", "must be an integer", node__id=True)
-        self.refused("node.data_dir", "1", "must be a directory", node__data_dir=1)
-        self.refused("listen.peer", "7001", "must be a Twisted endpoint", listen__peer=7001)
-        self.refused("raft.enable_prevote", "1", "must be true or false", raft__enable_prevote=1)
-        self.refused("raft.heartbeat_interval_ms", "1.5", "must be an integer", raft__heartbeat_interval_ms=1.5)
-        self.refused("raft.rpc_timeout", '"5s"', "must be a number", raft__rpc_timeout="5s")
-        self.refused("cluster.members", "{}", "must be a list", cluster__members={})
-        self.refused("cluster.members[1]", None, "must be {id", cluster__members=[1])
-        self.refused("cluster.join", '"a:1"', "must be a list", text=JOIN, cluster__join="a:1")
-        self.refused("log.level", "3", "must be one of debug", log__level=3)
-        self.refused("listen.allowed_hosts", '"a"', "must be a list", listen__allowed_hosts="a")
+    def test_value_of_wrong_type_is_refused(self) -> None:
+        self.assert_refused("node.id", '"1"', "must be an integer", node__id="1")
+        self.assert_refused("node.id", "true", "must be an integer", node__id=True)
+        self.assert_refused("node.data_dir", "1", "must be a directory", node__data_dir=1)
+        self.assert_refused("listen.peer", "7001", "must be a Twisted endpoint", listen__peer=7001)
+        self.assert_refused("raft.enable_prevote", "1", "must be true or false", raft__enable_prevote=1)
+        self.assert_refused("raft.heartbeat_interval_ms", "1.5", "must be an integer", raft__heartbeat_interval_ms=1.5)
+        self.assert_refused("raft.rpc_timeout", '"5s"', "must be a number", raft__rpc_timeout="5s")
+        self.assert_refused("cluster.members", "{}", "must be a list", cluster__members={})
+        self.assert_refused("cluster.members[1]", None, "must be {id", cluster__members=[1])
+        self.assert_refused("cluster.join", '"a:1"', "must be a list", text=JOIN, cluster__join="a:1")
+        self.assert_refused("log.level", "3", "must be one of debug", log__level=3)
+        self.assert_refused("listen.allowed_hosts", '"a"', "must be a list", listen__allowed_hosts="a")
         for name in ("http://a", "a:80", "*", "", 1):
             key = "listen.allowed_hosts[1]"
-            self.refused(key, json.dumps(name), "must be a host name", listen__allowed_hosts=[name])
+            self.assert_refused(key, json.dumps(name), "must be a host name", listen__allowed_hosts=[name])
 
-    def test_impossible_value(self) -> None:
-        self.refused("node.id", "0", "must be an integer between 1 and", node__id=0)
-        self.refused("node.id", str(1 << 63), "must be an integer between 1 and", node__id=1 << 63)
-        self.refused("node.data_dir", '""', "not be empty", node__data_dir="")
-        self.refused("log.level", '"loud"', "must be one of debug, info", log__level="loud")
-        self.refused("log.format", '"xml"', "must be one of text, json", log__format="xml")
-        self.refused("node.transport", '"udp"', "must be one of stream, http, quic", node__transport="udp")
-        self.refused("storage.segment_bytes", "1", "must be an integer between", storage__segment_bytes=1)
-        self.refused("raft.profile", '"moon"', "must be one of lan, wan", raft__profile="moon")
-        self.refused(
+    def test_value_out_of_range_is_refused(self) -> None:
+        self.assert_refused("node.id", "0", "must be an integer between 1 and", node__id=0)
+        self.assert_refused("node.id", str(1 << 63), "must be an integer between 1 and", node__id=1 << 63)
+        self.assert_refused("node.data_dir", '""', "not be empty", node__data_dir="")
+        self.assert_refused("log.level", '"loud"', "must be one of debug, info", log__level="loud")
+        self.assert_refused("log.format", '"xml"', "must be one of text, json", log__format="xml")
+        self.assert_refused("node.transport", '"udp"', "must be one of stream, http, quic", node__transport="udp")
+        self.assert_refused("storage.segment_bytes", "1", "must be an integer between", storage__segment_bytes=1)
+        self.assert_refused("raft.profile", '"moon"', "must be one of lan, wan", raft__profile="moon")
+        self.assert_refused(
             "raft.rpc_timeout", "NaN", "must be a number between 0.001 and 3600", raft__rpc_timeout=float("nan")
         )
 
-    def test_quic(self) -> None:
-        self.refused("node.transport", '"quic"', "needs certificates in [tls.peer]", node__transport="quic")
+    def test_quic_requires_certificates_a_tcp_endpoint_and_aioquic(self) -> None:
+        self.assert_refused("node.transport", '"quic"', "needs certificates in [tls.peer]", node__transport="quic")
         folder = self.enterContext(tempfile.TemporaryDirectory())
         CertificateAuthority(folder).issue({"node-1": []})
         files = {kind: f"{folder}/node-1/{kind}.pem" for kind in ("certificate", "key", "authority")}
         quic: dict[str, Any] = {"node__transport": "quic", "tls__peer": files}
         self.assertEqual(parse(BOOTSTRAP, **quic).transport, "quic")
-        self.refused("node.transport", '"quic"', "needs a tcp or tcp6 endpoint", listen__peer="unix:/run/p", **quic)
+        self.assert_refused(
+            "node.transport", '"quic"', "needs a tcp or tcp6 endpoint", listen__peer="unix:/run/p", **quic
+        )
         with mock.patch.dict(sys.modules, aioquic=None):
-            self.refused("node.transport", '"quic"', "install this package with its extra quic", **quic)
+            self.assert_refused("node.transport", '"quic"', "install this package with its extra quic", **quic)
 
-    def test_impossible_combination(self) -> None:
-        self.refused("raft.heartbeat_interval_ms", "900", "at most half", raft__heartbeat_interval_ms=900)
-        self.refused("raft.election_timeout_max_ms", "1500", "greater than", raft__election_timeout_max_ms=1500)
+    def test_inconsistent_timeouts_are_refused(self) -> None:
+        self.assert_refused("raft.heartbeat_interval_ms", "900", "at most half", raft__heartbeat_interval_ms=900)
+        self.assert_refused("raft.election_timeout_max_ms", "1500", "greater than", raft__election_timeout_max_ms=1500)
 
-    def test_clients(self) -> None:
-        """A-36: a token that was written into the file itself is not shown."""
+    def test_invalid_client_settings_are_refused(self) -> None:
+        """A token that was written into the file by mistake is not shown (A-36)."""
         for client, key, value, rule in (
             ({}, "token", None, "is missing"),
             ({"token": "secret"}, "token", None, "must name a file with the token"),
@@ -291,9 +245,9 @@ class RefusedTests(SynchronousTestCase):
             ({"token": "a", "administer": 1}, "administer", "1", "must be true or false"),
             ({"token": "a", "rights": []}, "rights", None, "unknown key"),
         ):
-            self.refused(f"clients.shop.{key}", value, rule, clients={"shop": client})
+            self.assert_refused(f"clients.shop.{key}", value, rule, clients={"shop": client})
 
-    def test_no_error_shows_a_secret_in_the_wrong_place(self) -> None:
+    def test_errors_do_not_reveal_misplaced_secrets(self) -> None:
         secret = "1234567890123456"
         files = {"certificate": "c", "authority": "a"}
         mistakes: list[dict[str, Any]] = [
@@ -312,78 +266,80 @@ class RefusedTests(SynchronousTestCase):
             error = self.assertRaises(ConfigFileError, parse, BOOTSTRAP, **changes)
             self.assertNotIn(secret, f"{error} {error.value}")
 
-    def test_application_that_is_no_path(self) -> None:
+    def test_application_must_be_an_import_path(self) -> None:
         for value in ("KV", "package.module", "a b:c", "module:"):
-            self.refused("node.application", f'"{value}"', "package.module:attribute", node__application=value)
+            self.assert_refused("node.application", f'"{value}"', "package.module:attribute", node__application=value)
 
-    def test_an_id_that_the_list_contradicts(self) -> None:
-        self.refused("node.id", "2", "differs from the id of node-1", node__id=2, node__name="node-1")
+    def test_node_id_that_contradicts_members_is_refused(self) -> None:
+        self.assert_refused("node.id", "2", "differs from the id of node-1", node__id=2, node__name="node-1")
 
-    def test_own_id_not_among_the_members(self) -> None:
+    def test_members_must_include_this_node(self) -> None:
         own, listed = {"peer": "d:1", "client": "d:2"}, '["node-1", "node-2", "node-3"]'
-        self.refused("cluster.members", listed, "lacks this node itself, id 9", node__id=9, advertise=own)
-        self.refused("cluster.members", listed, "itself, x (id 9)", node__name="x", node__id=9, advertise=own)
+        self.assert_refused("cluster.members", listed, "lacks this node itself, id 9", node__id=9, advertise=own)
+        self.assert_refused("cluster.members", listed, "itself, x (id 9)", node__name="x", node__id=9, advertise=own)
 
-    def test_empty_lists(self) -> None:
-        self.refused("cluster.members", "[]", "must not be empty", cluster__members=[])
-        self.refused("cluster.join", "[]", "must not be empty", text=JOIN, cluster__join=[])
+    def test_empty_members_or_join_is_refused(self) -> None:
+        self.assert_refused("cluster.members", "[]", "must not be empty", cluster__members=[])
+        self.assert_refused("cluster.join", "[]", "must not be empty", text=JOIN, cluster__join=[])
 
-    def test_duplicate_member_id(self) -> None:
+    def test_duplicate_member_id_is_refused(self) -> None:
         rows = [{"id": 1, "peer": "a:1", "client": "a:2"}, {"id": 1, "peer": "b:1", "client": "b:2"}]
-        self.refused("cluster.members[2].id", "1", "another member", cluster__members=rows)
+        self.assert_refused("cluster.members[2].id", "1", "another member", cluster__members=rows)
 
-    def test_member_without_id_and_name(self) -> None:
-        self.refused("cluster.members[1].name", None, "no id", cluster__members=[{"peer": "a:1", "client": "a:2"}])
+    def test_member_without_id_or_name_is_refused(self) -> None:
+        self.assert_refused(
+            "cluster.members[1].name", None, "no id", cluster__members=[{"peer": "a:1", "client": "a:2"}]
+        )
 
-    def test_duplicate_addresses(self) -> None:
-        """Peer and client addresses are one set: no two of them can be the same listener."""
+    def test_duplicate_addresses_are_refused(self) -> None:
+        """A peer address and a client address cannot be the same either."""
         rows = [{"id": 1, "peer": "a:1", "client": "a:2"}, {"id": 2, "peer": "A:1", "client": "b:2"}]
-        self.refused("cluster.members[2].peer", '"A:1"', "members[1].peer", cluster__members=rows)
+        self.assert_refused("cluster.members[2].peer", '"A:1"', "members[1].peer", cluster__members=rows)
         rows[1].update(peer="b:1", client="a:1")
-        self.refused("cluster.members[2].client", '"a:1"', "members[1].peer", cluster__members=rows)
-        self.refused("cluster.join[2]", '"a:7001"', "join[1]", text=JOIN, cluster__join=["a:7001", "a:7001"])
-        self.refused(
+        self.assert_refused("cluster.members[2].client", '"a:1"', "members[1].peer", cluster__members=rows)
+        self.assert_refused("cluster.join[2]", '"a:7001"', "join[1]", text=JOIN, cluster__join=["a:7001", "a:7001"])
+        self.assert_refused(
             "listen.client", '"tcp:7001:interface=127.0.0.1"', "differ", listen__client=parse(BOOTSTRAP).peer_endpoint
         )
-        self.refused("advertise.client", '"d:7001"', "differ", text=JOIN, advertise__client="d:7001")
+        self.assert_refused("advertise.client", '"d:7001"', "differ", text=JOIN, advertise__client="d:7001")
 
-    def test_join_by_oneself(self) -> None:
-        self.refused("cluster.join", '["d:7001"]', "names this node itself", text=JOIN, cluster__join=["d:7001"])
+    def test_join_through_own_address_is_refused(self) -> None:
+        self.assert_refused("cluster.join", '["d:7001"]', "names this node itself", text=JOIN, cluster__join=["d:7001"])
 
-    def test_advertised_address_against_the_members(self) -> None:
-        self.refused("advertise.peer", '"x:1"', "differs from this node's entry", advertise__peer="x:1")
+    def test_advertised_address_must_match_the_members_entry(self) -> None:
+        self.assert_refused("advertise.peer", '"x:1"', "differs from this node's entry", advertise__peer="x:1")
 
-    def test_addresses_that_are_none(self) -> None:
+    def test_malformed_addresses_are_refused(self) -> None:
         for address in ("a", "a:0", "a:65536", "http://a:1", "a:1/", ":1", "::1:7001", "a:port", "a b:1", "-a:1", ""):
-            self.refused("advertise.peer", f'"{address}"', "host:port", text=JOIN, advertise__peer=address)
-        self.refused("advertise.peer", "7001", "host:port", text=JOIN, advertise__peer=7001)
+            self.assert_refused("advertise.peer", f'"{address}"', "host:port", text=JOIN, advertise__peer=address)
+        self.assert_refused("advertise.peer", "7001", "host:port", text=JOIN, advertise__peer=7001)
 
-    def test_wildcard_is_no_address(self) -> None:
-        self.refused("advertise.peer", '"0.0.0.0:1"', "can connect to", text=JOIN, advertise__peer="0.0.0.0:1")
-        self.refused("advertise.peer", '"[::]:1"', "can connect to", text=JOIN, advertise__peer="[::]:1")
+    def test_wildcard_address_cannot_be_advertised(self) -> None:
+        self.assert_refused("advertise.peer", '"0.0.0.0:1"', "can connect to", text=JOIN, advertise__peer="0.0.0.0:1")
+        self.assert_refused("advertise.peer", '"[::]:1"', "can connect to", text=JOIN, advertise__peer="[::]:1")
 
-    def test_endpoints_that_are_none(self) -> None:
+    def test_malformed_endpoints_are_refused(self) -> None:
         for endpoint in ("7001", "tcp", "tcp:abc", "tcp:7001:colour=red", "systemd:domain=INET:name=none", "bogus:1"):
-            self.refused("listen.peer", f'"{endpoint}"', "must be a Twisted endpoint", listen__peer=endpoint)
+            self.assert_refused("listen.peer", f'"{endpoint}"', "must be a Twisted endpoint", listen__peer=endpoint)
         for endpoint in ("tcp:0", "tcp:65536", "tcp6:99999", "tcp:-1"):
-            self.refused("listen.peer", f'"{endpoint}"', "between 1 and 65535", listen__peer=endpoint)
+            self.assert_refused("listen.peer", f'"{endpoint}"', "between 1 and 65535", listen__peer=endpoint)
 
-    def test_certificates_are_not_named_in_endpoints(self) -> None:
-        """They would not be taken up when they are renewed."""
+    def test_tls_endpoints_are_refused(self) -> None:
+        """Certificates that are named in an endpoint would not be reloaded after a renewal."""
         tls = ("ssl:7001:privateKey=key.pem", "tls:/etc/z/certificates:7001", "haproxy:ssl:7001", "le:/etc/z:7001")
         for endpoint in (*tls, "stdio:"):
-            self.refused("listen.peer", f'"{endpoint}"', "belong in [tls.peer]", listen__peer=endpoint)
-            self.refused("listen.client", f'"{endpoint}"', "belong in [tls.client]", listen__client=endpoint)
+            self.assert_refused("listen.peer", f'"{endpoint}"', "belong in [tls.peer]", listen__peer=endpoint)
+            self.assert_refused("listen.client", f'"{endpoint}"', "belong in [tls.client]", listen__client=endpoint)
 
-    def test_long_value_is_shortened(self) -> None:
+    def test_long_value_is_truncated_in_the_error(self) -> None:
         error = self.assertRaises(ConfigFileError, parse, BOOTSTRAP, log__level="x" * 10_000)
         self.assertLess(len(str(error)), 250)
 
 
 class ListenerTests(SynchronousTestCase):
-    """This node's own addresses against what it listens on, as far as the text tells."""
+    """The advertised addresses are checked against the endpoints on which the node listens."""
 
-    def refused(self, endpoint: str, address: str) -> str:
+    def assert_refused(self, endpoint: str, address: str) -> str:
         error = self.assertRaises(
             ConfigFileError, parse, JOIN, listen__peer=endpoint, advertise__peer=address, cluster__join=["[::1]:1"]
         )
@@ -391,46 +347,48 @@ class ListenerTests(SynchronousTestCase):
         return str(error)
 
     def warning(self, endpoint: str, address: str) -> str:
-        """Returns the one thing that is not refused, but said."""
+        """Return the only warning for this endpoint and advertised address."""
         (line,) = parse(JOIN, listen__peer=endpoint, advertise__peer=address).warnings
         self.assertTrue(line.startswith("/etc/z/node.toml: listen.peer = "), line)
         self.assertNotIn("\n", line)
         return line
 
-    def test_ipv4_listener_of_an_ipv6_member(self) -> None:
-        """The nodes would wait for each other for ever: ``tcp:`` without an interface is IPv4 alone."""
-        line = self.refused("tcp:7001", "[::1]:7001")
+    def test_ipv4_listener_with_ipv6_address_is_refused(self) -> None:
+        """``tcp:`` without an interface is IPv4 only, so the nodes would wait for each other forever."""
+        line = self.assert_refused("tcp:7001", "[::1]:7001")
         self.assertIn("listens on IPv4 only, and others are told [::1]:7001", line)
         self.assertIn("'tcp6:7001:interface=\\:\\:1', or 'tcp6:7001'", line)
 
-    def test_what_it_suggests_is_right(self) -> None:
+    def test_suggested_ipv6_endpoints_are_accepted(self) -> None:
         for endpoint in ("tcp6:7001:interface=\\:\\:1", "tcp6:7001", "tcp:7001:interface=\\:\\:", "tcp6:port=7001"):
             config = parse(JOIN, listen__peer=endpoint, advertise__peer="[::1]:7001", cluster__join=["[::1]:1"])
             self.assertEqual(config.warnings, ())
 
-    def test_ipv6_listener_of_an_ipv4_member(self) -> None:
-        self.assertIn("listens on IPv6 only", self.refused("tcp6:7001:interface=\\:\\:1", "127.0.0.1:7001"))
+    def test_ipv6_listener_with_ipv4_address_is_refused(self) -> None:
+        self.assertIn("listens on IPv6 only", self.assert_refused("tcp6:7001:interface=\\:\\:1", "127.0.0.1:7001"))
 
-    def test_another_interface(self) -> None:
-        self.assertIn("listens at 10.0.0.1 only", self.refused("tcp:7001:interface=10.0.0.1", "127.0.0.1:7001"))
-        self.assertIn("listens at 10.0.0.1 only", self.refused("tcp:7001:interface=10.0.0.1", "localhost:7001"))
-        self.assertIn("listens at 127.0.0.1 only", self.refused("tcp:7001:interface=127.0.0.1", "127.0.0.2:7001"))
+    def test_loopback_address_with_listener_on_another_interface_is_refused(self) -> None:
+        self.assertIn("listens at 10.0.0.1 only", self.assert_refused("tcp:7001:interface=10.0.0.1", "127.0.0.1:7001"))
+        self.assertIn("listens at 10.0.0.1 only", self.assert_refused("tcp:7001:interface=10.0.0.1", "localhost:7001"))
+        self.assertIn(
+            "listens at 127.0.0.1 only", self.assert_refused("tcp:7001:interface=127.0.0.1", "127.0.0.2:7001")
+        )
 
-    def test_what_a_proxy_may_mend_is_said_only(self) -> None:
-        """Containers have their ports mapped, and what ends TLS listens elsewhere."""
+    def test_mismatch_that_a_proxy_could_explain_is_only_a_warning(self) -> None:
+        """Containers map their ports, and a TLS proxy listens at a different address."""
         self.assertIn("listens for this machine only", self.warning("tcp:7001:interface=127.0.0.1", "10.0.0.1:7001"))
         self.assertIn("listens for this machine only", self.warning("tcp:7001:interface=localhost", "d:7001"))
         self.assertIn("listens on IPv4 only", self.warning("tcp:7001", "[2001:db8::1]:7001"))
         self.assertIn("listens at 10.0.0.1 only", self.warning("tcp:7001:interface=10.0.0.1", "10.0.0.2:7001"))
         self.assertIn("listens at port 7001, and others are told d:7002", self.warning("tcp:7001", "d:7002"))
 
-    def test_client_listener(self) -> None:
+    def test_client_listener_is_checked_too(self) -> None:
         error = self.assertRaises(
             ConfigFileError, parse, JOIN, listen__client="tcp:8001", advertise__client="[::1]:8001"
         )
         self.assertIn("listen.client", str(error))
 
-    def test_what_fits_or_cannot_be_told(self) -> None:
+    def test_matching_or_uncheckable_endpoints_give_no_warning(self) -> None:
         for endpoint in (
             "tcp:7001",
             "tcp6:7001",
@@ -440,17 +398,19 @@ class ListenerTests(SynchronousTestCase):
             "tcp:7001:interface=eth.example",
         ):
             self.assertEqual(parse(JOIN, listen__peer=endpoint, advertise__peer="10.0.0.4:7001").warnings, (), endpoint)
-        self.assertEqual(parse(JOIN, listen__peer="tcp:7001:interface=10.0.0.4").warnings, (), "a name may be that")
+        self.assertEqual(
+            parse(JOIN, listen__peer="tcp:7001:interface=10.0.0.4").warnings, (), "the name may resolve to it"
+        )
 
-    def test_name_that_means_only_this_machine(self) -> None:
-        """What it means is known when the port is bound: hosts files have the machine's own name at 127.0.1.1."""
+    def test_interface_name_that_resolves_to_loopback_gives_a_warning(self) -> None:
+        """Hosts files often map the machine's own name to 127.0.1.1. This shows only when the port is bound."""
         for bound, line in (("127.0.1.1", "tcp:1:interface=db1 listens at 127.0.1.1"), ("10.0.0.1", None), ("", None)):
             found = loopback_warning("tcp:1:interface=db1", bound, "db1:1")
             self.assertEqual(found and found.partition(",")[0], line)
         self.assertIsNone(loopback_warning("tcp:1:interface=db1", "127.0.0.1", "localhost:1"))
         self.assertIsNone(loopback_warning("tcp:1:interface=127.0.0.1", "127.0.0.1", "db1:1"), "warned already")
 
-    def test_members_on_several_machines_and_one_at_localhost(self) -> None:
+    def test_localhost_among_remote_members_gives_a_warning(self) -> None:
         rows = [{"id": 1, "peer": "localhost:7001", "client": "a:2"}, {"id": 2, "peer": "b:1", "client": "b:2"}]
         config = parse(BOOTSTRAP, cluster__members=rows, listen__client="tcp:2")
         self.assertEqual(len(config.warnings), 1)
@@ -458,7 +418,7 @@ class ListenerTests(SynchronousTestCase):
 
 
 class TlsTests(SynchronousTestCase):
-    """Which listeners need certificates; what a file may be is in ``tests/tls``."""
+    """Which listeners need certificates. ``tests/tls`` covers the contents of the files."""
 
     def setUp(self) -> None:
         self.issued = certificates(self, "node-1", "node-4")
@@ -466,47 +426,48 @@ class TlsTests(SynchronousTestCase):
     def files(self, name: str) -> dict[str, str]:
         return {kind: f"{self.issued}/{name}/{kind}.pem" for kind in ("certificate", "key", "authority")}
 
-    def refused(self, start: str, rule: str, text: str = JOIN, **changes: Any) -> None:
+    def assert_refused(self, start: str, rule: str, text: str = JOIN, **changes: Any) -> None:
         error = self.assertRaises(ConfigFileError, parse, text, **changes)
         self.assertTrue(str(error).startswith(f"/etc/z/node.toml: {start}"), str(error))
         self.assertIn(rule, str(error))
 
-    def test_peer_listener_that_other_machines_reach(self) -> None:
+    def test_exposed_peer_listener_needs_tls_or_the_insecure_flag(self) -> None:
         for endpoint in ("tcp:7001", "tcp6:7001", "tcp:7001:interface=10.0.0.1", "haproxy:tcp:7001"):
-            nothing: list[dict[str, Any]] = [{}, {"peer": {}}, {"peer": {"insecure": False}}]
-            for tls in nothing:
-                self.refused("listen.peer = ", "would let everybody", listen__peer=endpoint, tls=tls)
-            self.assertIsNone(parse(JOIN, listen__peer=endpoint).peer_tls, "it says that it is insecure")
+            without_certificates: list[dict[str, Any]] = [{}, {"peer": {}}, {"peer": {"insecure": False}}]
+            for tls in without_certificates:
+                self.assert_refused("listen.peer = ", "would let everybody", listen__peer=endpoint, tls=tls)
+            self.assertIsNone(parse(JOIN, listen__peer=endpoint).peer_tls, "insecure = true allows it")
             secure = parse(JOIN, listen__peer=endpoint, tls={"peer": self.files("node-4")})
             self.assertEqual(secure.certificates.keys(), {"peer"})
 
-    def test_peer_listener_of_this_machine(self) -> None:
+    def test_local_peer_listener_needs_no_tls(self) -> None:
         for endpoint in ("tcp:7001:interface=127.0.0.1", "tcp6:7001:interface=\\:\\:1", "unix:/run/z/peer"):
             self.assertIsNone(parse(BOOTSTRAP, listen__peer=endpoint, tls={}).peer_tls)
 
-    def test_client_listener_that_other_machines_reach(self) -> None:
+    def test_exposed_client_listener_needs_authentication_or_allow_anonymous(self) -> None:
         files, known = self.files("node-4"), self.known_clients()
         encrypted = {kind: files[kind] for kind in ("certificate", "key")}
         for endpoint in ("tcp:8001", "tcp6:8001", "tcp:8001:interface=10.0.0.1", "haproxy:tcp:8001"):
             start, rule = f'listen.client = "{endpoint}"', "would let everybody who reaches it read, write"
-            self.refused(start, rule, listen__client=endpoint, clients={})
-            self.refused(start, rule, listen__client=endpoint, listen__allow_anonymous=False)
-            self.refused(start, rule, listen__client=endpoint, tls__client=encrypted)
+            self.assert_refused(start, rule, listen__client=endpoint, clients={})
+            self.assert_refused(start, rule, listen__client=endpoint, listen__allow_anonymous=False)
+            self.assert_refused(start, rule, listen__client=endpoint, tls__client=encrypted)
             self.assertIsNone(parse(JOIN, listen__client=endpoint, listen__allow_anonymous=True).clients)
             self.assertEqual(parse(JOIN, listen__client=endpoint, tls__client=files).exposure, "")
             self.assertEqual(parse(JOIN, listen__client=endpoint, clients=known, tls__client=encrypted).exposure, "")
             self.assertIn("tokens unencrypted", parse(JOIN, listen__client=endpoint, clients=known).exposure)
 
-    def test_client_listener_of_this_machine(self) -> None:
+    def test_local_client_listener_needs_no_authentication(self) -> None:
         for endpoint in ("tcp:8001:interface=127.0.0.1", "tcp6:8001:interface=\\:\\:1", "unix:/run/z/client"):
             self.assertIsNone(parse(BOOTSTRAP, listen__client=endpoint, clients={}).clients)
 
-    def test_anonymous_and_known_clients_contradict_each_other(self) -> None:
+    def test_allow_anonymous_conflicts_with_configured_clients(self) -> None:
         start = "listen.allow_anonymous = true"
-        self.refused(start, "contradicts", listen__allow_anonymous=True, clients=self.known_clients())
-        self.refused(start, "contradicts", listen__allow_anonymous=True, tls__client=self.files("node-4"))
+        self.assert_refused(start, "contradicts", listen__allow_anonymous=True, clients=self.known_clients())
+        self.assert_refused(start, "contradicts", listen__allow_anonymous=True, tls__client=self.files("node-4"))
 
-    def test_a_node_starts_with_a_revoked_client(self) -> None:
+    def test_empty_token_file_is_only_a_warning(self) -> None:
+        """Emptying the file is how a client's token is revoked."""
         clients = self.known_clients()
         os.truncate(clients["shop"]["token"], 0)
         config = parse(JOIN, clients=clients)
@@ -520,38 +481,38 @@ class TlsTests(SynchronousTestCase):
         token.write(b"0123456789abcdef")
         return {"shop": {"token": token.name}}
 
-    def test_incomplete_and_contradictory(self) -> None:
+    def test_incomplete_or_contradictory_tls_settings_are_refused(self) -> None:
         files = self.files("node-4")
-        self.refused("tls.peer.insecure = true", "contradicts", tls__peer={**files, "insecure": True})
-        self.refused("tls.peer.insecure = 1", "true or false", tls__peer={"insecure": 1})
-        self.refused("tls.peer.authority", "is missing", tls__peer={"certificate": "c", "key": "k"})
-        self.refused("tls.peer.colour", "unknown key", tls__peer={**files, "colour": "red"})
-        self.refused("tls.server", "unknown", tls__server={})
-        self.refused("tls.client.key: ", "No such file", tls__client={**files, "key": "absent"})
+        self.assert_refused("tls.peer.insecure = true", "contradicts", tls__peer={**files, "insecure": True})
+        self.assert_refused("tls.peer.insecure = 1", "true or false", tls__peer={"insecure": 1})
+        self.assert_refused("tls.peer.authority", "is missing", tls__peer={"certificate": "c", "key": "k"})
+        self.assert_refused("tls.peer.colour", "unknown key", tls__peer={**files, "colour": "red"})
+        self.assert_refused("tls.server", "unknown", tls__server={})
+        self.assert_refused("tls.client.key: ", "No such file", tls__client={**files, "key": "absent"})
 
-    def test_clients_need_a_certificate_only_if_there_is_an_authority(self) -> None:
+    def test_client_tls_is_accepted_with_or_without_a_ca(self) -> None:
         files = self.files("node-4")
         authority = files.pop("authority")
         for named in (files, {**files, "authority": authority}):
             config = parse(JOIN, tls__client=named, clients=self.known_clients())
             self.assertEqual(config.certificates.keys(), {"client"})
 
-    def test_certificate_without_the_address_for_clients(self) -> None:
-        """They would refuse it; perhaps they all come through a proxy."""
+    def test_certificate_without_the_client_address_gives_a_warning(self) -> None:
+        """Clients would reject it, unless they all connect through a proxy."""
         [warning] = parse(JOIN, tls__client=self.files("node-4")).warnings
         self.assertIn('node-4/certificate.pem": does not name d, the host', warning)
         named = parse(JOIN, tls__client=self.files("node-4"), advertise__client="localhost:8001")
         self.assertEqual(named.warnings, ())
 
-    def test_certificate_of_another_member(self) -> None:
+    def test_certificate_of_another_member_is_refused(self) -> None:
         config = parse(JOIN, tls={"peer": self.files("node-1")})
         error = self.assertRaises(ConfigFileError, effective_config, config)
         self.assertIn("belongs to the member node-1, and this node is node-4", str(error))
 
 
-class DirectoryCase(SynchronousTestCase):
+class DirectoryTestCase(SynchronousTestCase):
     def setUp(self) -> None:
-        """Under pytest, mktemp would litter the working directory."""
+        """Create a temporary directory. Under pytest, ``mktemp`` would litter the working directory."""
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
         self.directory = temporary.name
@@ -563,15 +524,15 @@ class DirectoryCase(SynchronousTestCase):
         return path
 
 
-class FileTests(DirectoryCase):
-    def refused(self, path: str, rule: str) -> None:
+class FileTests(DirectoryTestCase):
+    def assert_refused(self, path: str, rule: str) -> None:
         error = self.assertRaises(ConfigFileError, load_config, path)
         self.assertTrue(str(error).startswith(f"{path}: "), str(error))
         self.assertIn(rule, str(error))
         self.assertNotIn("\n", str(error))
 
-    def test_relative_to_the_file(self) -> None:
-        """The data directory does not depend on the working directory, which twistd changes."""
+    def test_data_dir_is_relative_to_the_configuration_file(self) -> None:
+        """It must not depend on the working directory, which twistd changes."""
         path = self.write(BOOTSTRAP.encode())
         self.addCleanup(os.chdir, os.getcwd())
         os.chdir(self.directory)
@@ -579,19 +540,19 @@ class FileTests(DirectoryCase):
             self.assertEqual(load_config(name).data_dir, os.path.join(os.path.realpath(self.directory), "data"))
         self.assertEqual(os.listdir(self.directory), ["node.toml"])
 
-    def test_what_cannot_be_read(self) -> None:
-        self.refused(os.path.join(self.directory, "absent.toml"), "No such file")
-        self.refused(self.directory, "Is a directory")
+    def test_unreadable_or_invalid_file_is_refused(self) -> None:
+        self.assert_refused(os.path.join(self.directory, "absent.toml"), "No such file")
+        self.assert_refused(self.directory, "Is a directory")
         for content, rule in (
             (b"[node\n", "not valid TOML"),
             (b"[node]\nid = \n", "line 2"),
             (b"\xff\xfe", "not UTF-8"),
             (b"a = " + b"[" * 100_000, "nested too deeply"),
         ):
-            self.refused(self.write(content), rule)
+            self.assert_refused(self.write(content), rule)
 
-    def test_monstrous_numbers_and_keys(self) -> None:
-        """tomllib needs minutes for some, and Python refuses to show others."""
+    def test_huge_numbers_and_deep_nesting_are_refused(self) -> None:
+        """tomllib takes minutes to parse some of them, and Python refuses to format others."""
         for text, rule in (
             (b"1" * 5000, "more than 1000 digits (at line 3)"),
             (b"0x" + b"f" * 5000, "node.x: is not a 64-bit integer"),
@@ -601,21 +562,21 @@ class FileTests(DirectoryCase):
             (b"1\n[" + b".".join([b"a"] * 20) + b"]", "nested too deeply"),
             (b"1\n" + b".".join([b'"a"'] * 1000) + b" = 1", "nested too deeply"),
         ):
-            self.refused(self.write(b"\n[node]\nx = " + text), rule)
+            self.assert_refused(self.write(b"\n[node]\nx = " + text), rule)
 
-    def test_port_of_many_digits(self) -> None:
+    def test_port_with_hundreds_of_digits_is_refused(self) -> None:
         path = self.write(BOOTSTRAP.replace("tcp:7001", "tcp:" + "1" * 900).encode())
-        self.refused(path, "between 1 and 65535")
+        self.assert_refused(path, "between 1 and 65535")
 
-    def test_data_dir_that_is_a_file(self) -> None:
+    def test_data_dir_that_is_a_file_is_refused(self) -> None:
         path = self.write(BOOTSTRAP.replace('"data"', '"plain"').encode())
         with open(os.path.join(self.directory, "plain"), "wb"):
             pass
-        self.refused(path, "is not a directory")
+        self.assert_refused(path, "is not a directory")
 
 
-class EnvironmentTests(DirectoryCase):
-    """Each setting has a variable, which takes precedence over the file."""
+class EnvironmentTests(DirectoryTestCase):
+    """Each setting has an environment variable, which takes precedence over the file."""
 
     def load(self, **variables: str) -> NodeConfig:
         path = self.write(BOOTSTRAP.encode() + b"[tls.peer]\ninsecure = true\n[clients.web-1]\nadminister = true\n")
@@ -624,7 +585,7 @@ class EnvironmentTests(DirectoryCase):
         token.flush()
         return load_config(path, {"ZCONSENSUS_CLIENTS__WEB_1__TOKEN": token.name, **variables})
 
-    def refused(self, variable: str, value: str, rule: str) -> None:
+    def assert_refused(self, variable: str, value: str, rule: str) -> None:
         error = self.assertRaises(ConfigFileError, self.load, **{variable: value})
         self.assertTrue(str(error).startswith(f"{variable}: "), str(error))
         self.assertIn(rule, str(error))
@@ -646,14 +607,14 @@ class EnvironmentTests(DirectoryCase):
         self.assertIn("clients.web-1.token by ZCONSENSUS_CLIENTS__WEB_1__TOKEN", config.sources.overrides())
 
     def test_errors_name_the_variable(self) -> None:
-        self.refused("ZCONSENSUS_NODE__ID", "two", "must be an integer")
-        self.refused("ZCONSENSUS_NODE__IDD", "2", 'did you mean "id"?')
-        self.refused("ZCONSENSUS_NODE__NAME", "1\n[raft]", "control characters")
-        self.refused("ZCONSENSUS_CLUSTER__MEMBERS", '[{ peer = "x" }]', 'cluster.members[1].peer = "x"')
-        self.refused("ZCONSENSUS_RAFT__MAX_SESSIONS", "9" * 30, "64-bit")
+        self.assert_refused("ZCONSENSUS_NODE__ID", "two", "must be an integer")
+        self.assert_refused("ZCONSENSUS_NODE__IDD", "2", 'did you mean "id"?')
+        self.assert_refused("ZCONSENSUS_NODE__NAME", "1\n[raft]", "control characters")
+        self.assert_refused("ZCONSENSUS_CLUSTER__MEMBERS", '[{ peer = "x" }]', 'cluster.members[1].peer = "x"')
+        self.assert_refused("ZCONSENSUS_RAFT__MAX_SESSIONS", "9" * 30, "64-bit")
 
-    def test_other_variables_are_left_alone(self) -> None:
-        """Among them those of the command line, and those of Kubernetes for a service of this name."""
+    def test_unrelated_and_empty_variables_are_ignored(self) -> None:
+        """The command line client uses the same prefix, and so does Kubernetes for a service of this name."""
         others = {"ZCONSENSUS_ENDPOINTS": "x", "ZCONSENSUS_PORT": "tcp://10.0.0.1:8001", "ZCONSENSUS_NODE__ID": ""}
         self.assertEqual(self.load(**others).node_id, 1)
 
@@ -666,8 +627,8 @@ _VALUES = st.recursive(
 )
 
 
-class FuzzTests(DirectoryCase):
-    """Whatever stands in the file, the only exception is the one with the clear line (A-37)."""
+class FuzzTests(DirectoryTestCase):
+    """Whatever the file contains, the only possible error is a one-line ``ConfigFileError`` (A-37)."""
 
     @settings(max_examples=150)
     @given(
@@ -677,7 +638,7 @@ class FuzzTests(DirectoryCase):
         ),
         _VALUES,
     )
-    def test_values(self, table: str, key: str, value: Any) -> None:
+    def test_arbitrary_value_is_accepted_or_refused_in_one_line(self, table: str, key: str, value: Any) -> None:
         document = tomllib.loads(BOOTSTRAP)
         document.setdefault(table, {})[key] = value
         try:
@@ -687,18 +648,18 @@ class FuzzTests(DirectoryCase):
 
 
 class DocumentationTests(SynchronousTestCase):
-    """docs/configuration.rst is the reference: no key is missing there, and no default is wrong."""
+    """docs/configuration.rst lists every key, with the right default."""
 
-    def test_every_raft_key_with_its_default(self) -> None:
+    def test_every_raft_key_is_documented_with_its_default(self) -> None:
         text = (DOCS / "configuration.rst").read_text(encoding="utf-8")
         for field in attrs.fields(ConsensusConfig):
             if field.alias != field.name:
                 self.assertNotIn(field.name, text + sample_config(), "internal settings are not documented")
             elif field.name != "cluster_name":
                 row = f"   * - ``{field.name}``\n     - ``{json.dumps(field.default)}``\n"
-                self.assertIn(row, text, f"{field.name} or its default is not as in the code")
+                self.assertIn(row, text, f"{field.name} or its default differs from the code")
 
-    def test_every_other_key(self) -> None:
+    def test_other_keys_are_documented(self) -> None:
         text = (DOCS / "configuration.rst").read_text(encoding="utf-8")
         keys = ["id", "data_dir", "cluster_name", "application", "peer", "client", "members", "join", "level"]
         keys += StorageConfig.__struct_fields__

@@ -1,4 +1,4 @@
-"""Nodes as services of another program: real sockets and files, and all nodes in this process."""
+"""Tests for nodes as services of a host program, with real sockets and files, all in this process."""
 
 from __future__ import annotations
 
@@ -71,19 +71,19 @@ def members(count: int, *, clients: bool = True) -> list[zc.InitialMember]:
     return [zc.InitialMember(n, next(addresses), next(addresses) if clients else "") for n in range(1, count + 1)]
 
 
-def place(address: str) -> tuple[str, int]:
+def host_and_port(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     return host, int(port)
 
 
-async def ask(address: str, method: str = "GET", token: str = "", **options: Any) -> tuple[int, bytes]:
+async def http_request(address: str, method: str = "GET", token: str = "", **options: Any) -> tuple[int, bytes]:
     headers: Any = {"Authorization": f"Bearer {TOKENS[token]}"} if token else {}
     http = HTTPClient(Agent(reactor))
     response: Any = await http.request(method, f"http://{address}", headers=headers, **options)
     return response.code, await response.content()
 
 
-class Case(TestCase):
+class NodeServiceTestCase(TestCase):
     timeout = 60
 
     def setUp(self) -> None:
@@ -112,9 +112,9 @@ class Case(TestCase):
         await gatherResults([service.node.wait.ready() for service in services], consumeErrors=True)
 
     def assert_released(self, member: zc.InitialMember) -> None:
-        """The ports and the data directory are free."""
+        """Assert that the ports and the data directory are free."""
         for address in filter(None, (member.peer_address, member.client_address)):
-            socket.create_server(place(address)).close()
+            socket.create_server(host_and_port(address)).close()
         if (directory := self.directory / f"data{member.node_id}").exists():
             RealFileSystem().lock(str(directory / "LOCK")).release()
 
@@ -128,19 +128,19 @@ class Case(TestCase):
         }
 
 
-class ClusterTests(Case):
-    async def test_three_services_in_one_process(self) -> None:
-        """Each has its own state, status and metrics. A member that stops can be created again."""
+class ClusterTests(NodeServiceTestCase):
+    async def test_three_services_form_a_cluster_in_one_process(self) -> None:
+        """Each has its own state, status and metrics. A stopped member can be created again."""
         cluster = members(3)
         services = [self.service(cluster, each.node_id) for each in cluster]
         await self.ready(*services)
         self.assertEqual([await each.node.propose(1) for each in services], [1, 2, 3])
-        self.assertEqual(await ask(f"{cluster[0].client_address}/app/4", "POST"), (200, b"7"))
-        self.assertEqual((await ask(f"{cluster[0].client_address}/nothing"))[0], 404)
+        self.assertEqual(await http_request(f"{cluster[0].client_address}/app/4", "POST"), (200, b"7"))
+        self.assertEqual((await http_request(f"{cluster[0].client_address}/nothing"))[0], 404)
         for member in cluster:
-            _, status = await ask(f"{member.client_address}/v1/status")
+            _, status = await http_request(f"{member.client_address}/v1/status")
             self.assertEqual(json.loads(status)["id"], member.node_id)
-            _, metrics = await ask(f"{member.client_address}/metrics")
+            _, metrics = await http_request(f"{member.client_address}/metrics")
             self.assertIn(b'name="node-%d"' % member.node_id, metrics)
             self.assertEqual(b'zconsensus_errors_total{code="not_found"} 1' in metrics, member.node_id == 1)
             self.assertRegex(metrics, rb'etcd_network_peer_received_bytes_total{From="\d"} [1-9]')
@@ -152,7 +152,7 @@ class ClusterTests(Case):
         await self.ready(again)
         self.assertEqual(await again.node.propose(1), 8)
 
-    async def test_tls_tokens_and_backups(self) -> None:
+    async def test_services_accept_tls_client_and_backup_settings(self) -> None:
         cluster = members(2)
         folders = CertificateAuthority(str(self.directory / "ca")).issue(
             {"node-1": ["127.0.0.1"], "node-2": ["127.0.0.1"]}
@@ -172,7 +172,7 @@ class ClusterTests(Case):
         self.assertEqual((set(status.certificates), status.open), ({"peer", "client"}, False))
         self.assertIsNotNone(status.backup)
 
-    async def test_a_node_joins(self) -> None:
+    async def test_service_joins_an_existing_cluster(self) -> None:
         first, second = members(2, clients=False)
         founder, joiner = self.service([first]), self.service([second], 2, join=[first.peer_address])
         joiner.startService()
@@ -183,38 +183,38 @@ class ClusterTests(Case):
         self.assertEqual(await joiner.node.read_state(lambda state: state["count"]), 5)
 
 
-class GuestTests(Case):
-    def process(self) -> list[object]:
+class HostIsolationTests(NodeServiceTestCase):
+    def process_state(self) -> list[object]:
         handlers = [signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)]
         collector = [gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks)]
         patched = {name for name in vars(reactor) if callable(getattr(type(reactor), name, None))}
         return [handlers, collector, patched, sys.getswitchinterval(), resource.getrlimit(resource.RLIMIT_NOFILE)]
 
-    async def test_the_process_stays_as_it_is(self) -> None:
+    async def test_service_does_not_change_process_wide_settings(self) -> None:
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.addCleanup(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         resource.setrlimit(resource.RLIMIT_NOFILE, (1000, limits[1]))
         gc.unfreeze()  # else the count would fall whenever a frozen object of an earlier test is freed
         await deferLater(reactor, 0)  # the reactor installs its own signal handlers
-        cluster, before = members(1), self.process()
+        cluster, before = members(1), self.process_state()
         with mock.patch("os.umask") as umask:
             service = self.service(cluster)
             await self.ready(service)
             for _ in range(20):
                 await service.node.propose(1)
-        self.assertEqual((self.process(), umask.called), (before, False))
-        _, status = await ask(f"{cluster[0].client_address}/v1/status")
+        self.assertEqual((self.process_state(), umask.called), (before, False))
+        _, status = await http_request(f"{cluster[0].client_address}/v1/status")
         self.assertLess(json.loads(status)["clients"]["limit"], 500, "the host keeps half of the descriptors")
 
-    async def test_it_does_not_need_the_thread_pool_of_the_host(self) -> None:
+    async def test_service_does_not_use_the_reactor_thread_pool(self) -> None:
         """The pool may be full of threads that wait for the node."""
         cluster = members(1)
         with mock.patch.object(reactor, "getThreadPool", side_effect=AssertionError):
             await self.ready(self.service(cluster))
-            self.assertEqual((await ask(f"{cluster[0].client_address}/metrics"))[0], 200)
+            self.assertEqual((await http_request(f"{cluster[0].client_address}/metrics"))[0], 200)
 
-    async def test_the_reactor_does_not_touch_the_data_directory(self) -> None:
-        """A slow disk must not stop the host."""
+    async def test_reactor_thread_does_no_file_io_in_the_data_directory(self) -> None:
+        """A slow disk must not block the host."""
         cluster, touched = members(1), set[tuple[str, bool]]()
         service = self.service(cluster, backup={"directory": str(self.directory / "backups")})
 
@@ -229,13 +229,13 @@ class GuestTests(Case):
         for _ in range(3):
             await service.node.propose(1)
             for path in ("/v1/backup", "/v1/status", "/metrics"):
-                self.assertEqual((await ask(cluster[0].client_address + path))[0], 200)
+                self.assertEqual((await http_request(cluster[0].client_address + path))[0], 200)
         await service.stopService()
         self.assertIn(("pwrite", False), touched)
         self.assertEqual([name for name, in_reactor in touched if in_reactor], [])
 
-    async def test_nothing_happens_before_the_start(self) -> None:
-        """twistd may still fork. The node exists already, and a subscriber sees it load its data."""
+    async def test_service_has_no_side_effects_before_it_starts(self) -> None:
+        """twistd may still fork. The node already exists, so subscribers can see it load its data."""
         cluster, threads = members(1), set(threading.enumerate())
         service = self.service(cluster)
         self.assertEqual((os.listdir(self.directory), reactor.getDelayedCalls()[1:]), ([], []))
@@ -251,14 +251,14 @@ class GuestTests(Case):
         await self.ready(again)
         self.assertEqual([type(change) for change in changes], [zc.SnapshotRestored])
 
-    async def test_a_stop_leaves_nothing_behind(self) -> None:
-        """Not even idle connections, which a process of its own would close by ending."""
+    async def test_stop_releases_connections_ports_and_threads(self) -> None:
+        """The host keeps running, so even idle connections must be closed explicitly."""
         [member] = members(1)
         service, threads = self.service([member]), set(threading.enumerate())
         await self.ready(service)
         with (
-            socket.create_connection(place(member.peer_address), 30) as peer,
-            socket.create_connection(place(member.client_address), 30) as client,
+            socket.create_connection(host_and_port(member.peer_address), 30) as peer,
+            socket.create_connection(host_and_port(member.client_address), 30) as client,
         ):
             await service.stopService()
             for connection in (peer, client):
@@ -268,22 +268,22 @@ class GuestTests(Case):
             if "PoolThread" not in thread.name:
                 await deferToThread(thread.join)
 
-    async def test_it_cannot_be_stopped_from_another_thread(self) -> None:
+    async def test_stop_from_another_thread_is_refused(self) -> None:
         service = self.service(members(1))
         await self.ready(service)
         await self.assertFailure(deferToThread(cast(Any, service.stopService)), RuntimeError)
         self.assertEqual(await service.node.propose(1), 1)
 
-    async def test_it_starts_only_once(self) -> None:
+    async def test_stopped_service_cannot_be_started(self) -> None:
         service = self.service(members(1))
         await service.stopService()
         self.assertRaises(RuntimeError, service.privilegedStartService)
         self.assertRaises(RuntimeError, service.startService)
 
 
-class StopTests(Case):
-    async def test_at_every_step_of_the_start(self) -> None:
-        """The other member never comes, so the start never ends."""
+class StopTests(NodeServiceTestCase):
+    async def test_stop_works_at_every_step_of_startup(self) -> None:
+        """The other member never appears, so startup never completes."""
         cluster = members(2)
         for turns in (0, 1, 2, 4, 8, 16, 200):
             service = self.service(cluster)
@@ -296,12 +296,12 @@ class StopTests(Case):
             await self.assertFailure(ready, zc.NodeStopped)
             self.assert_released(cluster[0])
 
-    async def test_main_is_cancelled(self) -> None:
-        begun, work = Deferred[None](), Deferred[None]()
+    async def test_stop_cancels_main(self) -> None:
+        started, work = Deferred[None](), Deferred[None]()
         ended: list[type] = []
 
         async def main(node: zc.ConsensusNode) -> None:
-            begun.callback(None)
+            started.callback(None)
             try:
                 await work
             except CancelledError as error:
@@ -310,16 +310,16 @@ class StopTests(Case):
 
         service = self.service(members(1), application=zc.Application({}, increment, main=main))
         service.startService()
-        await begun
+        await started
         await service.stopService()
         self.assertEqual((ended, service.error), ([CancelledError], None))
 
     async def test_main_can_use_the_node_while_it_cleans_up(self) -> None:
-        begun, results = Deferred[None](), list[int]()
+        started, results = Deferred[None](), list[int]()
 
         async def main(node: zc.ConsensusNode) -> None:
             try:
-                begun.callback(None)
+                started.callback(None)
                 await Deferred()
             finally:
                 await deferLater(reactor, 0.05)
@@ -327,29 +327,29 @@ class StopTests(Case):
 
         service = self.service(members(1), application=zc.Application({"count": 0}, increment, main=main))
         service.startService()
-        await begun
+        await started
         await service.stopService()
         self.assertEqual((results, service.error), ([1], None))
 
-    async def test_main_that_does_not_end_is_left_behind(self) -> None:
+    async def test_stop_does_not_wait_forever_for_main(self) -> None:
         self.patch(_node_service, "_MAIN_SECONDS", 0.05)
-        begun, lines = Deferred[None](), log_lines(self)
+        started, lines = Deferred[None](), log_lines(self)
 
         async def main(node: zc.ConsensusNode) -> None:
             try:
-                begun.callback(None)
+                started.callback(None)
                 await Deferred()
             finally:
                 await Deferred()
 
         service = self.service(members(1), application=zc.Application({}, increment, main=main))
         service.startService()
-        await begun
+        await started
         await service.stopService()
         self.assertIsNone(service.error)
         self.assertIn("main has not ended within 0.05 s", "".join(lines))
 
-    async def test_from_main(self) -> None:
+    async def test_main_can_stop_the_service(self) -> None:
         cluster = members(1, clients=False)
         application: zc.Application = zc.Application({}, increment, main=lambda _: service.stopService())
         service: zc.NodeService = self.service(cluster, application=application)
@@ -357,7 +357,7 @@ class StopTests(Case):
         self.assertIsNone(await service.when_stopped())
         self.assert_released(cluster[0])
 
-    async def test_through_the_node(self) -> None:
+    async def test_node_shutdown_stops_the_service(self) -> None:
         cluster = members(1)
         service = self.service(cluster)
         await self.ready(service)
@@ -366,8 +366,8 @@ class StopTests(Case):
         self.assert_released(cluster[0])
 
 
-class FailureTests(Case):
-    """The service stops alone, says why once, and frees what it has."""
+class FailureTests(NodeServiceTestCase):
+    """A failing service stops without stopping its host, logs the reason once, and releases its resources."""
 
     async def failure(self, service: zc.NodeService) -> Any:
         lines = log_lines(self)
@@ -377,10 +377,10 @@ class FailureTests(Case):
         self.assertEqual(sum("node 1 stops: " in line for line in lines), 1, lines)
         return error
 
-    async def test_a_port_is_in_use(self) -> None:
+    async def test_port_in_use_stops_the_service(self) -> None:
         [member] = members(1)
         for name, address in (("peer", member.peer_address), ("client", member.client_address)):
-            with socket.create_server(place(address)):
+            with socket.create_server(host_and_port(address)):
                 service = self.service([member])
                 error = await self.failure(service)
             self.assertEqual((type(error), error.field), (zc.AddressInUse, f"listen.{name}"))
@@ -388,34 +388,34 @@ class FailureTests(Case):
             self.assertEqual(os.listdir(self.directory), [])
             self.assert_released(member)
 
-    async def test_the_directory_is_in_use(self) -> None:
+    async def test_locked_data_directory_stops_the_service(self) -> None:
         first, [member] = self.service(members(1)), members(1)
         await self.ready(first)
         self.assertIsInstance(await self.failure(self.service([member])), zc.StorageLocked)
-        socket.create_server(place(member.peer_address)).close()
+        socket.create_server(host_and_port(member.peer_address)).close()
         self.assertEqual(await first.node.propose(1), 1)
 
-    async def test_apply_fails(self) -> None:
+    async def test_failure_in_apply_stops_the_service(self) -> None:
         cluster = members(1)
         service = self.service(cluster, application=zc.Application({}, increment, main=lambda node: node.propose(1)))
         self.assertIsInstance(await self.failure(service), zc.ApplyFailed)
         self.flushLoggedErrors(KeyError)
         self.assert_released(cluster[0])
 
-    async def test_main_fails(self) -> None:
+    async def test_failure_in_main_stops_the_service(self) -> None:
         cluster = members(1)
         service = self.service(cluster, application=zc.Application({}, increment, main=lambda _: int("x")))
         self.assertIsInstance(await self.failure(service), zc.MainFailed)
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
         self.assert_released(cluster[0])
 
-    async def test_the_resource_cannot_be_created(self) -> None:
+    async def test_invalid_resource_stops_the_service(self) -> None:
         broken: Any = lambda _: None  # noqa: E731
         service = self.service(members(1), application=zc.Application({}, increment, resource=broken))
         self.assertIn("must return a web resource", str(await self.failure(service)))
 
-    async def test_a_volume_is_mounted_late(self) -> None:
-        """The node stops, so that the next start finds the data."""
+    async def test_volume_mounted_after_startup_stops_the_service(self) -> None:
+        """The next start will then find the data."""
         self.patch(_node_service, "_REFRESH_SECONDS", 0.01)
         service = self.service(members(2))
         service.startService()
@@ -425,7 +425,7 @@ class FailureTests(Case):
         write_identity(RealFileSystem(), str(self.directory / "data1"), Identity(1, b"b" * 16, b"c" * 16))
         self.assertIn("a volume was mounted there after the start", str(await service.when_stopped()))
 
-    def test_wrong_arguments_are_raised_at_once(self) -> None:
+    def test_wrong_arguments_raise_immediately(self) -> None:
         [member], [bare] = members(1), members(1, clients=False)
         cases: list[tuple[zc.InitialMember, dict[str, Any], str]] = [
             (member, {"listen": {"per": "tcp:1"}}, 'listen.per: unknown key; did you mean "peer"?'),
@@ -440,7 +440,7 @@ class FailureTests(Case):
             self.assertIn("zlayer_consensus.node_service", str(error))
         self.assertRaises(TypeError, self.service, [member], application=increment)
 
-    async def test_the_directory_of_another_member(self) -> None:
+    async def test_data_directory_of_another_member_is_refused(self) -> None:
         [member] = members(1)
         service = self.service([zc.InitialMember(1, member.peer_address, name="anna")])
         await self.ready(service)
@@ -449,8 +449,8 @@ class FailureTests(Case):
         self.assertRaises(zc.WrongIdentity, self.service, [other], join=["127.0.0.1:1"])
 
 
-class MountTests(Case):
-    """The resource in a plain site of the host, two levels below its root."""
+class MountTests(NodeServiceTestCase):
+    """The node's resource, mounted two levels below the root of the host's own site."""
 
     def mount(
         self,
@@ -461,10 +461,10 @@ class MountTests(Case):
         inner.putChild(b"cluster", service.resource())
         port = reactor.listenTCP(0, Site(root, timeout=None), interface="127.0.0.1")
         self.addCleanup(port.stopListening)
-        self.addCleanup(deferLater, reactor, 0.05)  # connections end
+        self.addCleanup(deferLater, reactor, 0.05)  # lets the connections close
         return f"127.0.0.1:{port.getHost().port}/health/cluster"
 
-    async def test_rights_are_checked_by_the_path_below_the_resource(self) -> None:
+    async def test_permissions_depend_on_the_path_below_the_mount_point(self) -> None:
         service = self.service(members(1, clients=False), clients=self.clients())
         base = self.mount(service)
         await self.ready(service)
@@ -485,69 +485,69 @@ class MountTests(Case):
             ("POST", "/v1/snapshot", "operator", 415),
             ("GET", "/nothing", "reader", 404),
         ):
-            self.assertEqual((await ask(base + path, method, token))[0], status, (method, path, token))
-        self.assertEqual((await ask(f"{base}/v1/snapshot", "POST", "operator", json={}))[0], 200)
+            self.assertEqual((await http_request(base + path, method, token))[0], status, (method, path, token))
+        self.assertEqual((await http_request(f"{base}/v1/snapshot", "POST", "operator", json={}))[0], 200)
 
-    async def test_the_page_and_the_application(self) -> None:
+    async def test_web_page_application_and_api_work_below_the_mount_point(self) -> None:
         service = self.service(members(1, clients=False), listen={"allow_anonymous": True})
         base = self.mount(service)
         await self.ready(service)
-        status, page = await ask(base)
-        self.assertEqual((status, page), await ask(f"{base}/ui/"))
+        status, page = await http_request(base)
+        self.assertEqual((status, page), await http_request(f"{base}/ui/"))
         self.assertIn(b"<html", page)
-        status, body = await ask(f"{base}/app/-1", "POST")
+        status, body = await http_request(f"{base}/app/-1", "POST")
         self.assertEqual((status, json.loads(body)["code"]), (zc.DomainError.http_status, "negative"))
         client = ConsensusClient(reactor, [f"http://{base}"])
         self.addCleanup(client.close)
         self.assertEqual((await client.status()).role, "leader")
 
-    async def test_before_the_start_and_after_the_stop(self) -> None:
+    async def test_requests_get_503_before_start_and_after_stop(self) -> None:
         service = self.service(members(1, clients=False), listen={"allow_anonymous": True})
         base = self.mount(service)
-        status, body = await ask(f"{base}/v1/status")
+        status, body = await http_request(f"{base}/v1/status")
         self.assertEqual((status, json.loads(body)["code"]), (503, "recovering"))
         await self.ready(service)
         stream: Any = await HTTPClient(Agent(reactor)).get(f"http://{base}/v1/events")
         await service.stopService()
         await self.assertFailure(stream.content(), ResponseFailed)
-        status, body = await ask(f"{base}/health")
+        status, body = await http_request(f"{base}/health")
         self.assertEqual((status, json.loads(body)["code"]), (503, "node_stopped"))
 
-    async def test_certificates_identify_nobody(self) -> None:
-        """The host's site may accept certificates that anybody can make."""
+    async def test_client_certificates_of_the_host_site_are_ignored(self) -> None:
+        """The host's site may accept certificates that anybody can create."""
         [folder] = CertificateAuthority(str(self.directory / "ca")).issue({"node-1": ["127.0.0.1"]})
         tls = {"client": {name: f"{folder}/{name}.pem" for name in ("certificate", "key", "authority")}}
         service = self.service(members(1), tls=tls, clients={"admin": {"certificate": "admin", "administer": True}})
         base = self.mount(service)
         await self.ready(service)
         with mock.patch("zlayer_consensus.daemon.api._access._certified", lambda wire: "admin" if wire else ""):
-            self.assertEqual((await ask(f"{base}/v1/status"))[0], 401)
+            self.assertEqual((await http_request(f"{base}/v1/status"))[0], 401)
 
-    def test_it_is_not_open_by_accident(self) -> None:
+    def test_resource_requires_clients_or_allow_anonymous(self) -> None:
         error = self.assertRaises(zc.ConfigError, self.service(members(1)).resource)
         self.assertIn("allow_anonymous", str(error))
 
 
-class TacTests(Case):
-    """The documentation's file, in real ``twistd`` processes."""
+class TacTests(NodeServiceTestCase):
+    """The ``.tac`` file from the documentation, in real ``twistd`` processes."""
 
     def start(self, number: int) -> ForkedNode:
         log = str(self.directory / f"log{number}")
-        # The process is forked from one that does not have this one's environment.
+        # The process is forked from a helper process, which does not have this environment.
         text = (ROOT / "examples" / "counter.tac").read_text().replace('os.environ["NODE"]', str(number))
         for shown, ports in (("7000 + n", self.peers), ("8000 + n", self.operators), ("9000 + NUMBER", self.sites)):
             text = text.replace(shown, f"{ports}[{shown[7:]} - 1]")
         (self.directory / f"{number}.tac").write_text(text)
-        process = ForkedNode(str(self.directory), ["--pidfile=", "-ny", f"{number}.tac"], log, log)
-        self.addCleanup(process.wait)
-        self.addCleanup(process.kill)
-        return process
+        process_state = ForkedNode(str(self.directory), ["--pidfile=", "-ny", f"{number}.tac"], log, log)
+        self.addCleanup(process_state.wait)
+        self.addCleanup(process_state.kill)
+        return process_state
 
     def log(self, number: int) -> str:
         path = self.directory / f"log{number}"
         return path.read_text() if path.exists() else ""
 
-    async def test_it_serves_and_ends_with_its_node(self) -> None:
+    async def test_twistd_serves_the_node_and_exits_when_it_stops(self) -> None:
         ports = free_ports(9)
         self.peers, self.operators, self.sites = ports[:3], ports[3:6], ports[6:]
         with socket.create_server(("127.0.0.1", self.peers[0])):
@@ -558,7 +558,7 @@ class TacTests(Case):
         while "starts so far: 3" not in "".join(map(self.log, (1, 2, 3))):
             await deferLater(reactor, 0.05)
         for address in (f"127.0.0.1:{self.operators[1]}", f"127.0.0.1:{self.sites[1]}/cluster"):
-            _, status = await ask(f"{address}/v1/status")
+            _, status = await http_request(f"{address}/v1/status")
             self.assertEqual(json.loads(status)["id"], 2)
         processes[1].terminate()
         processes[1].wait(60)

@@ -1,4 +1,4 @@
-"""``run``, with the first program of the embedding page as real processes."""
+"""Tests for ``run``, mostly with example programs in real processes."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 from .. import ROOT
 
 EXAMPLES = ROOT / "examples"
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 class Program:
-    """The README's program in a directory of its own, with ports that are free."""
+    """The README's program, in its own directory and with free ports."""
 
     def __init__(self, directory: str) -> None:
         text = (EXAMPLES / "embedding.py").read_text(encoding="utf-8")
@@ -43,7 +43,7 @@ class Program:
         self.started: list[subprocess.Popen[str]] = []
 
     def start(self, number: int) -> subprocess.Popen[str]:
-        """Start it as one shows how to, its output in a file."""
+        """Start the program as documented, with its output in a file."""
         with open(self.directory / f"log{number}", "a", encoding="utf-8") as log:
             process = subprocess.Popen(
                 [sys.executable, "program.py", str(number)],
@@ -59,22 +59,22 @@ class Program:
     def log(self, number: int) -> str:
         return (self.directory / f"log{number}").read_text(encoding="utf-8")
 
-    def ask(self, number: int, method: str = "GET") -> tuple[int, str]:
-        """Ask the counter's page; status 0 if nobody answers."""
+    def request(self, number: int, method: str = "GET") -> tuple[int, str]:
+        """Request the counter's page. The status is 0 if the connection fails."""
         request = urllib.request.Request(f"http://127.0.0.1:{self.clients[number - 1]}/app/", method=method)
         try:
-            with urllib.request.urlopen(request, timeout=10) as answer:
-                return answer.status, answer.read().decode()
+            with urllib.request.urlopen(request, timeout=10) as response:
+                return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
         except OSError:
             return 0, ""
 
-    def until(self, number: int, method: str = "GET") -> str:
-        """Ask until there is a leader."""
-        deadline = time.monotonic() + PATIENCE
+    def request_until_ok(self, number: int, method: str = "GET") -> str:
+        """Repeat a request until it succeeds, which needs a leader."""
+        deadline = time.monotonic() + TIMEOUT
         while True:
-            status, body = self.ask(number, method)
+            status, body = self.request(number, method)
             if status == 200:
                 return body
             if time.monotonic() > deadline:
@@ -96,29 +96,29 @@ class FirstProgramTests(SynchronousTestCase):
         self.addCleanup(program.close)
         return program
 
-    def test_it_is_the_program_of_the_readme(self) -> None:
+    def test_example_matches_the_readme(self) -> None:
         text = (EXAMPLES / "embedding.py").read_text(encoding="utf-8")
         self.assertIn(f"```python\n{text}```", (ROOT / "README.md").read_text(encoding="utf-8"))
 
     @pytest.mark.slow
-    def test_counts_says_what_is_wrong_and_stops_in_order(self) -> None:
+    def test_example_counts_reports_errors_and_stops_cleanly(self) -> None:
         program = self.program()
         first, second, third = (program.start(number) for number in (1, 2, 3))
-        self.assertEqual(program.until(1, "POST"), "1")
-        self.assertEqual([program.until(number) for number in (1, 2, 3)], ["1", "1", "1"])
+        self.assertEqual(program.request_until_ok(1, "POST"), "1")
+        self.assertEqual([program.request_until_ok(number) for number in (1, 2, 3)], ["1", "1", "1"])
 
-        self.assertEqual(program.start(1).wait(PATIENCE), 3, program.log(1))
+        self.assertEqual(program.start(1).wait(TIMEOUT), 3, program.log(1))
         self.assertIn("Address already in use", program.log(1).splitlines()[-1])
 
         # The terminal is closed.
         for number, process in ((2, second), (3, third)):
             process.send_signal(signal.SIGHUP)
-            self.assertEqual(process.wait(PATIENCE), 0, program.log(number))
+            self.assertEqual(process.wait(TIMEOUT), 0, program.log(number))
             self.assertIn("has stopped", program.log(number).splitlines()[-1])
 
-        # A node without its data must not take part, and says so.
+        # A node that has lost its data must not take part, and must log why.
         shutil.rmtree(program.directory / "counter2")
-        wiped, end = program.start(2), time.monotonic() + PATIENCE
+        wiped, end = program.start(2), time.monotonic() + TIMEOUT
         while "its data directory is empty" not in program.log(2):
             self.assertLess(time.monotonic(), end, program.log(2))
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -126,8 +126,8 @@ class FirstProgramTests(SynchronousTestCase):
         wiped.kill()
         wiped.wait()
 
-        # By now the first one leads no longer; a leader would wait for the others until the proposal's time-out.
-        status, body = program.ask(1, "POST")
+        # Node 1 has stepped down by now. A leader would wait for the others until the proposal timed out.
+        status, body = program.request(1, "POST")
         self.assertIn(status, (421, 503, 504), body)
         self.assertRegex(body, '"code":"(not_leader|no_leader|outcome_unknown)"')
         self.assertIsNone(first.poll())
@@ -135,17 +135,17 @@ class FirstProgramTests(SynchronousTestCase):
         self.assertNotIn("Traceback", logs)
         self.assertNotIn("HTTP/1", logs)  # no access log
 
-    def test_wrong_arguments_show_how_to_start_it(self) -> None:
+    def test_wrong_arguments_print_usage(self) -> None:
         program = self.program()
-        self.assertEqual(program.start(4).wait(PATIENCE), 1)
+        self.assertEqual(program.start(4).wait(TIMEOUT), 1)
         self.assertEqual(program.log(4).count("\n"), 1, program.log(4))
         self.assertIn("with the arguments 1, 2 and 3", program.log(4))
         self.assertEqual(sorted(os.listdir(program.directory)), ["log4", "program.py"])
 
 
 class MainTests(SynchronousTestCase):
-    def test_a_node_whose_main_fails_ends_and_says_why(self) -> None:
-        """A supervisor would else keep a process that does only half of its work."""
+    def test_node_exits_with_the_error_when_main_fails(self) -> None:
+        """Otherwise, a supervisor would keep a process that does only half of its work."""
         ended = self.run_program(
             "import gc, sys\n"
             "async def main(node):\n"
@@ -160,7 +160,7 @@ class MainTests(SynchronousTestCase):
         self.assertIn("Traceback", ended.stdout)
         self.assertIn("the application's main has failed: LookupError: no such machine", ended.stderr)
 
-    def test_timers_and_work_for_the_leader_run(self) -> None:
+    def test_timers_and_while_leader_callback_run(self) -> None:
         ended = self.run_program(
             "import signal\n"
             "async def lead(node, leadership):\n"
@@ -176,7 +176,7 @@ class MainTests(SynchronousTestCase):
         self.assertIn("fired in term 1", ended.stdout)
 
     def run_program(self, definitions: str) -> subprocess.CompletedProcess[str]:
-        """Run a cluster of one node with the ``application`` that the text defines, until it ends."""
+        """Run a one-node cluster with the ``application`` that ``definitions`` defines, until it exits."""
         temporary, [peer, client] = tempfile.TemporaryDirectory(), free_ports(2)
         self.addCleanup(temporary.cleanup)
         program = (
@@ -190,26 +190,26 @@ class MainTests(SynchronousTestCase):
             env=child_environment(),
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
             check=False,
         )
 
 
 class WrongSettingsTests(SynchronousTestCase):
-    """What ``run`` cannot work with is one line that names it, and nothing is opened."""
+    """``run`` refuses invalid settings with a one-line error, before it creates any file."""
 
     def refusal(self, node_id: Any, *members: Any) -> str:
-        said = StringIO()
-        self.patch(sys, "__stderr__", said)
+        stderr = StringIO()
+        self.patch(sys, "__stderr__", stderr)
         directory = self.mktemp()
         application: zc.Application = zc.Application({}, lambda state, command: None)
         stop = self.assertRaises(SystemExit, zc.run, node_id, members, directory, application)
         self.assertEqual(stop.code, 2)
         self.assertFalse(os.path.exists(directory))
-        [line] = said.getvalue().splitlines()
+        [line] = stderr.getvalue().splitlines()
         return line
 
-    def test_each_is_named(self) -> None:
+    def test_error_names_the_invalid_setting(self) -> None:
         first = zc.InitialMember(1, "127.0.0.1:7001", "127.0.0.1:8001")
         self.assertIn("members = [1]: lacks this node itself (id 2)", self.refusal(2, first))
         self.assertIn('node_id = "1": must be a number', self.refusal("1", first))

@@ -1,4 +1,4 @@
-"""The options of ``twistd zconsensus``, its help, and how errors become exit codes; no reactor runs."""
+"""Tests for ``twistd zconsensus`` that need no reactor: options, exit codes, the clock and garbage collection."""
 
 from __future__ import annotations
 
@@ -69,66 +69,67 @@ class OptionsTests(SynchronousTestCase):
         return path
 
     def run_options(self, *arguments: str) -> tuple[int | None, str, str, Options]:
-        """Parses a command line; returns exit code (None if it goes on), standard output and standard error."""
+        """Parse a command line. Return the exit code (None if it did not exit), stdout, stderr and the options."""
         options, out, err, code = Options(), io.StringIO(), io.StringIO(), None
         with contextlib.redirect_stdout(out), mock.patch.object(sys, "__stderr__", err):
             try:
                 options.parseOptions(list(arguments))
-            except SystemExit as leaving:
-                code = leaving.code
+            except SystemExit as stop:
+                code = stop.code
         assert code is None or isinstance(code, int)
         return code, out.getvalue(), err.getvalue(), options
 
-    def refused(self, *arguments: str) -> str:
-        """Expects exit code 2 and one line, which it returns."""
+    def assert_refused(self, *arguments: str) -> str:
+        """Assert exit code 2 and a one-line error, and return that line."""
         code, out, err, _ = self.run_options(*arguments)
         self.assertEqual((code, out), (2, ""))
         self.assertTrue(err.startswith("zconsensus: ") and err.endswith("\n") and err.count("\n") == 1, repr(err))
         return err
 
-    def test_config(self) -> None:
+    def test_config_option_loads_the_file(self) -> None:
         for option in ("--config", "-c"):
             code, out, err, options = self.run_options(option, self.write())
             self.assertEqual((code, out, err), (None, "", ""))
             self.assertEqual(options.settings.node_id, 1)
             self.assertTrue(os.path.isabs(options.settings.data_dir))
 
-    def test_nothing_is_made(self) -> None:
-        """Looking at a configuration leaves the disk as it was."""
+    def test_check_creates_no_files(self) -> None:
         path = self.write()
         self.run_options("--config", path, "--check")
         self.assertEqual(os.listdir(os.path.dirname(path)), ["node.toml"])
 
-    def test_check(self) -> None:
+    def test_check_accepts_a_valid_configuration(self) -> None:
         path = self.write()
         code, out, err, _ = self.run_options("--config", path, "--check")
         self.assertEqual((code, err), (0, ""))
         self.assertIn(f"{path}: node 1", out)
 
-    def test_check_tries_the_certificate(self) -> None:
-        """A member calls the others with it, too."""
+    def test_check_refuses_peer_certificate_without_client_usage(self) -> None:
+        """A member also uses its certificate as a client, when it calls other members."""
         path, root = self.write(), issue("root", None)
         server_only = issue("node-1", root, [x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])])
         files = write(Path(path).absolute().parent, [server_only], [root])
         with open(path, "a", encoding="utf-8") as file:
             file.write('\n[tls.peer]\ncertificate = "{}"\nkey = "{}"\nauthority = "{}"\n'.format(*files))
-        self.assertIn("fails in a handshake: as a client (clientAuth)", self.refused("--config", path, "--check"))
+        self.assertIn(
+            "fails in a handshake: as a client (clientAuth)", self.assert_refused("--config", path, "--check")
+        )
 
-    def test_check_loads_the_application(self) -> None:
+    def test_check_refuses_an_application_that_cannot_be_loaded(self) -> None:
         for application, problem in (
             ("no_such_module:App", 'node.application = "no_such_module:App": no_such_module cannot be imported'),
             ("os:App", "has no attribute App"),
             ("collections:OrderedDict", "must be a zlayer_consensus.Application, not a type"),
         ):
-            self.assertIn(problem, self.refused("--config", self.write(application=application), "--check"))
+            self.assertIn(problem, self.assert_refused("--config", self.write(application=application), "--check"))
 
     def test_missing_module_is_reported_with_the_search_path(self) -> None:
         self.patch(sys, "path", [*sys.path, "/srv/elsewhere"])
-        line = self.refused("--config", self.write(application="no_such_module:app"), "--check")
+        line = self.assert_refused("--config", self.write(application="no_such_module:app"), "--check")
         self.assertRegex(line, "Python has looked in .*/srv/elsewhere; .* PYTHONPATH")
 
     def test_check_compares_the_application_with_the_data_directory(self) -> None:
-        module = self.own(
+        module = self.write_module(
             "def release(request=str, name='seats', version=2):\n"
             "    return zc.Application(machine, types=zc.declare_raft_types(request), name=name, version=version)\n"
             "same, wider, older = release(), release(str | int, version=3), release(version=1)\n"
@@ -157,12 +158,12 @@ class OptionsTests(SynchronousTestCase):
             self.assertIn(message, err)
 
     def test_check_refuses_an_initial_state_that_is_too_large(self) -> None:
-        module = self.own("application = zc.Application([bytes(20 << 20)], lambda state, command: None)\n")
-        line = self.refused("--config", self.write(application=f"{module}:application"), "--check")
+        module = self.write_module("application = zc.Application([bytes(20 << 20)], lambda state, command: None)\n")
+        line = self.assert_refused("--config", self.write(application=f"{module}:application"), "--check")
         self.assertIn("must have room for the initial state", line)
 
-    def own(self, text: str) -> str:
-        """Return the name of a new module, which has a state machine and this."""
+    def write_module(self, text: str) -> str:
+        """Write a module that defines ``machine`` and contains ``text``, and return its name."""
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         name = f"own_application_{next(_modules)}"
@@ -175,7 +176,7 @@ class OptionsTests(SynchronousTestCase):
         self.addCleanup(sys.modules.pop, name, None)
         return name
 
-    def test_application_with_wrong_arguments(self) -> None:
+    def test_check_explains_wrong_application_arguments(self) -> None:
         for arguments, problem in (
             ("machine, ressource=None", "unexpected keyword argument 'ressource'"),
             ("machine, types=types", "types must be a RaftTypes, from declare_raft_types, not <module 'types'"),
@@ -184,11 +185,11 @@ class OptionsTests(SynchronousTestCase):
             ("{}", "an initial state needs an apply function"),
             ("dict", "cannot create its state machine (TypeError: dict does not provide IStateMachine"),
         ):
-            module = self.own(f"application = zc.Application({arguments})\n")
-            line = self.refused("--config", self.write(application=f"{module}:application"), "--check")
+            module = self.write_module(f"application = zc.Application({arguments})\n")
+            line = self.assert_refused("--config", self.write(application=f"{module}:application"), "--check")
             self.assertIn(problem, line)
 
-    def test_application_whose_resource_is_none(self) -> None:
+    def test_invalid_application_resource_is_a_configuration_error(self) -> None:
         def klein(node: Any) -> Any:
             return Klein()
 
@@ -205,7 +206,7 @@ class OptionsTests(SynchronousTestCase):
             self.assertIn(problem, str(error))
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
-    def test_wrong_usage(self) -> None:
+    def test_wrong_usage_exits_with_a_one_line_error(self) -> None:
         path = self.write(CONFIG.replace("id = 1\n", "id = 0\n"))
         for arguments, problem in (
             ((), "--config FILE"),
@@ -213,20 +214,19 @@ class OptionsTests(SynchronousTestCase):
             (("--colour",), "--colour"),
             (("--config", self.write(), "more"), "unexpected argument more"),
         ):
-            self.assertIn(problem, self.refused(*arguments))
+            self.assertIn(problem, self.assert_refused(*arguments))
 
-    def test_sample(self) -> None:
+    def test_sample_configuration_is_valid(self) -> None:
         code, out, err, _ = self.run_options("--sample")
         self.assertEqual((code, err), (0, ""))
         self.assertEqual(self.run_options("--config", self.write(out))[0], None)
 
-    def test_version_is_ours(self) -> None:
+    def test_version_option_prints_the_version_of_this_package(self) -> None:
         code, out, _, _ = self.run_options("--version")
         self.assertEqual(code, 0)
         self.assertRegex(out, r"\Azlayer-consensus \d")
 
-    def test_help(self) -> None:
-        """It shows the options, an example that keeps its lines, and every exit code."""
+    def test_help_shows_options_example_and_exit_codes(self) -> None:
         code, out, _, _ = self.run_options("--help")
         self.assertEqual(code, 0)
         for text in ("--config=", "--check", "--sample", "\n    curl http://127.0.0.1:8001/v1/kv/greeting\n"):
@@ -235,14 +235,14 @@ class OptionsTests(SynchronousTestCase):
             self.assertRegex(out, rf"\n +{exit_code}   \w")
         self.assertLessEqual(max(map(len, out.splitlines())), 120)
 
-    def test_usage_errors_stay_one_line(self) -> None:
+    def test_extra_argument_raises_usage_error(self) -> None:
         with self.assertRaises(UsageError):
             Options().parseArgs("more")
 
 
 class ExitCodeTests(SynchronousTestCase):
-    def test_codes(self) -> None:
-        """Our own errors declare theirs (docs/errors.rst); others, and the cause of a stop, have one as well."""
+    def test_each_error_has_its_exit_code(self) -> None:
+        """The project's errors declare their codes (docs/errors.rst), and other errors are mapped to one."""
         expected: list[tuple[BaseException, int]] = [
             (ConfigFileError("f", "k", 1, "rule"), 2),
             (CannotListenError("127.0.0.1", 1, OSError(98, "in use")), 3),
@@ -254,11 +254,11 @@ class ExitCodeTests(SynchronousTestCase):
         for error, code in expected:
             self.assertEqual(explain(error)[0], code, repr(error))
 
-    def test_one_line(self) -> None:
+    def test_explanation_is_a_single_line(self) -> None:
         for error in (ValueError("two\nlines"), errors.StorageCorrupt("f", 1, "a\nb"), errors.NodeStopped()):
             self.assertNotIn("\n", explain(error)[1])
 
-    def test_says_what_to_do(self) -> None:
+    def test_explanation_says_what_to_do(self) -> None:
         self.assertIn("replace the member", explain(errors.IncarnationMismatch(1, "aa", "bb"))[1])
         self.assertIn("new id", explain(errors.NodeRemoved(1))[1])
         self.assertIn("never delete it", explain(errors.StorageCorrupt("f", 1, "x"))[1])
@@ -267,19 +267,19 @@ class ExitCodeTests(SynchronousTestCase):
 
 class ClockTests(SynchronousTestCase):
     def test_source_does_not_follow_the_wall_clock(self) -> None:
-        """H-14: nothing is scheduled by the time of day."""
+        """Timers must not be affected when the time of day is changed (H-14)."""
         source = monotonic_source()
         with mock.patch.object(time, "time", return_value=0.0):
             first, second = source(), source()
         self.assertGreater(first, 0)
         self.assertGreaterEqual(second, first)
 
-    def test_kernel_without_boot_time(self) -> None:
+    def test_source_falls_back_to_monotonic_without_boot_time_clock(self) -> None:
         with mock.patch.object(time, "clock_gettime", side_effect=OSError(22, "Invalid argument")):
             self.assertIs(monotonic_source(), time.monotonic)
 
-    def test_reactor_continues_from_its_time_and_ignores_steps(self) -> None:
-        """Calls that are scheduled already would otherwise come decades late."""
+    def test_reactor_time_is_continuous_and_ignores_clock_steps(self) -> None:
+        """If the time jumped at installation, calls that are already scheduled would run decades late."""
         clock, now = Clock(), [50.0]
         clock.advance(1000)
         with mock.patch("zlayer_consensus._clock.monotonic_source", return_value=lambda: now[0]):
@@ -295,65 +295,65 @@ class CollectorTests(SynchronousTestCase):
         self.addCleanup(gc.set_threshold, *thresholds)
         self.addCleanup(gc.callbacks.__setitem__, slice(None), callbacks)
 
-    def test_no_collection_comes_upon_many_new_objects(self) -> None:
+    def test_no_collection_examines_all_objects_of_a_large_state(self) -> None:
         recovered = [[number] for number in range(1_000_000)]
         seconds = count()  # so that each collection is a long one
         tune_collector(CollectorStats(lambda: next(seconds)))
-        looked_at = [0, 0, 0]
+        examined = [0, 0, 0]
 
-        def note(phase: str, info: dict[str, int]) -> None:
+        def record(phase: str, info: dict[str, int]) -> None:
             if phase == "start":
                 oldest = info["generation"]
                 objects = sum(len(gc.get_objects(generation)) for generation in range(oldest + 1))
-                looked_at[oldest] = max(looked_at[oldest], objects)
+                examined[oldest] = max(examined[oldest], objects)
 
-        gc.callbacks.append(note)
+        gc.callbacks.append(record)
         state = [[number] for number in range(500_000)]
-        self.assertGreater(looked_at[2], 0, "of so many objects some are looked at by a full collection")
-        self.assertLess(looked_at[1], 100_000)
-        self.assertLess(looked_at[2], len(state) / 2, f"also after {len(recovered)} were frozen")
+        self.assertGreater(examined[2], 0, "a full collection must have run")
+        self.assertLess(examined[1], 100_000)
+        self.assertLess(examined[2], len(state) / 2, f"even with {len(recovered)} frozen objects")
 
-    def test_what_comes_and_goes_is_collected_too(self) -> None:
-        """The collector counts new objects less freed ones: a history that is full would never let it begin."""
+    def test_collections_run_when_allocations_and_frees_balance(self) -> None:
+        """Python counts allocations minus frees, so a full history would never trigger a collection."""
         seconds = count()  # so that each collection is a long one
         tune_collector(CollectorStats(lambda: next(seconds)))
         clock = Clock()
-        collect_periodically(BackgroundTasks(clock, mock.Mock()).repeat, clock.seconds)  # the loop works all the time
+        collect_periodically(BackgroundTasks(clock, mock.Mock()).repeat, clock.seconds)  # the process is always busy
         history = deque([number] for number in range(300_000))
-        looked_at = []
+        examined = []
 
-        def note(phase: str, info: dict[str, int]) -> None:
+        def record(phase: str, info: dict[str, int]) -> None:
             if phase == "start":
-                looked_at.append(sum(len(gc.get_objects(each)) for each in range(info["generation"] + 1)))
+                examined.append(sum(len(gc.get_objects(each)) for each in range(info["generation"] + 1)))
 
-        gc.callbacks.append(note)
+        gc.callbacks.append(record)
         for number in range(200_000):
             history.popleft()
             history.append([number])
             if number % 1000 == 0:
                 clock.advance(0.2)
-        self.assertGreater(len(looked_at), 190)
-        self.assertLess(max(looked_at[40:]), 50_000)
+        self.assertGreater(len(examined), 190)
+        self.assertLess(max(examined[40:]), 50_000)
 
     def test_idle_process_collects_less_often(self) -> None:
-        """Every round wakes the processor; as soon as there is work again, the rounds are as frequent as before."""
+        """Each collection wakes the CPU. The normal frequency returns as soon as there is work."""
         clock = Clock()
-        worked = 0.0
-        collect_periodically(BackgroundTasks(clock, mock.Mock()).repeat, lambda: worked)
+        cpu_time = 0.0
+        collect_periodically(BackgroundTasks(clock, mock.Mock()).repeat, lambda: cpu_time)
         rounds = 0
 
-        def note(phase: str, _info: dict[str, int]) -> None:
+        def record(phase: str, _info: dict[str, int]) -> None:
             nonlocal rounds
             rounds += phase == "start"
 
         gc.disable()
         self.addCleanup(gc.enable)
-        gc.callbacks.append(note)
+        gc.callbacks.append(record)
         clock.pump([0.01] * 1000)
         self.assertLessEqual(rounds, 21)
         rounds = 0
         for _ in range(1000):
-            worked += 0.005
+            cpu_time += 0.005
             clock.advance(0.01)
         self.assertGreaterEqual(rounds, 48)
 
@@ -377,7 +377,7 @@ class CollectorTests(SynchronousTestCase):
             self.assertIsNone(cycle())
             self.assertLess(len(gc.get_objects()), 1000, "the survivors are frozen again")
 
-    def test_growth_that_comes_with_more_connections_does_not_count(self) -> None:
+    def test_memory_growth_from_more_connections_triggers_no_full_collection(self) -> None:
         clock, connections, memory = Clock(), 0, 100
         collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: connections, lambda: (memory,))
         cycle = self.frozen_cycle()
@@ -389,7 +389,7 @@ class CollectorTests(SynchronousTestCase):
         clock.advance(2)
         self.assertIsNone(cycle())
 
-    def test_memory_that_was_unknown_has_not_grown(self) -> None:
+    def test_first_memory_measurement_does_not_count_as_growth(self) -> None:
         clock, memory = Clock(), 0
         collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: (memory,))
         cycle, memory = self.frozen_cycle(), 100
@@ -407,7 +407,7 @@ class CollectorTests(SynchronousTestCase):
         gc.collect()
         self.assertLessEqual(gc.get_freeze_count(), frozen, "a short collection freezes nothing")
         gc.collect()
-        self.assertGreaterEqual(gc.get_freeze_count(), frozen + len(more), "a long one freezes what survived it")
+        self.assertGreaterEqual(gc.get_freeze_count(), frozen + len(more), "a long collection freezes survivors")
         self.assertEqual(
             (collector_stats.full, collector_stats.longest_full, collector_stats.longest_young), (2, 1.0, 0.0)
         )
@@ -418,8 +418,8 @@ class CollectorTests(SynchronousTestCase):
 
 
 class RecoveringTests(SynchronousTestCase):
-    def test_answers_503(self) -> None:
-        """Whatever is asked, until the data is there: a balancer then looks elsewhere, a client tries again."""
+    def test_requests_get_503_during_recovery(self) -> None:
+        """Load balancers then use another node, and clients retry."""
         for method in (b"GET", b"PUT", b"DELETE"):
             request: Any = DummyRequest([b"v1", b"kv", b"key"])
             request.method = method
@@ -429,8 +429,8 @@ class RecoveringTests(SynchronousTestCase):
             self.assertEqual(request.responseHeaders.getRawHeaders(b"content-length"), [b"%d" % len(body)])
             self.assertEqual(request.responseHeaders.getRawHeaders(b"retry-after"), [b"1"])
 
-    def test_the_web_page_is_there(self) -> None:
-        """Only people ask for it, and it tells them to wait."""
+    def test_web_page_is_served_during_recovery(self) -> None:
+        """The page can tell the operator that the node is still recovering."""
         request: Any = DummyRequest([b"ui", b"page.js"])
         request.method = b"GET"
         request.setETag = lambda _: None
@@ -439,8 +439,8 @@ class RecoveringTests(SynchronousTestCase):
         Recovering(ErrorResponses(None)).render(root)
         self.assertEqual(root.responseHeaders.getRawHeaders(b"location"), [b"ui/"])
 
-    def test_it_lives(self) -> None:
-        """A supervisor that asks for life would else kill a node whose recovery takes long, again and again."""
+    def test_health_check_succeeds_during_recovery(self) -> None:
+        """Otherwise, a supervisor would repeatedly kill a node whose recovery is slow."""
         request: Any = DummyRequest([b"health"])
         self.assertEqual(
             json.loads(Recovering(ErrorResponses(None)).render(request)),

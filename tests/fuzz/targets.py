@@ -34,8 +34,8 @@ from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
-from tests.daemon.test_config import BOOTSTRAP, JOIN, parse
 from tests.kits.backups import Directory, real_snapshot
+from tests.kits.config_files import BOOTSTRAP, JOIN, parse
 from tests.kits.disasters import back_up_directory
 from tests.kits.etcd_messages import RPCS
 from tests.kits.fake_node import FakeNode

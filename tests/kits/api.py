@@ -15,8 +15,8 @@ from zlayer_consensus.kv import KeyValueMachine
 JSON = {"Content-Type": "application/json", "X-ZLayer-Errors": "native"}
 
 
-class Answer:
-    """A response, read to its end."""
+class Response:
+    """An HTTP response with its complete body."""
 
     def __init__(self, response: Any, body: bytes) -> None:
         self.status = response.code
@@ -34,7 +34,7 @@ class Answer:
 
 
 class ApiTestCase(SynchronousTestCase):
-    """Base class for tests of the client interface."""
+    """Base class for tests of the client API."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -43,32 +43,34 @@ class ApiTestCase(SynchronousTestCase):
 
     def serve(self) -> None:
         self.resource = client_resource(self.node, self.node.machine, clock=self.clock)
-        self.http: Any = StubTreq(self.resource)  # its methods are made at run time
+        self.http: Any = StubTreq(self.resource)  # its methods are created at run time
 
-    def ask(self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> Answer:
+    def request(
+        self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
+    ) -> Response:
         headers = JSON if headers is None else headers
-        asked = self.http.request(method, "http://127.0.0.1" + path, data=body, headers=headers)
+        pending = self.http.request(method, "http://127.0.0.1" + path, data=body, headers=headers)
         self.http.flush()
-        response = self.successResultOf(asked)
-        answer = Answer(response, self.successResultOf(response.content()))
-        # Not UNKNOWN_LENGTH, as it would be if the body came in chunks; and the body has no more than was said.
+        raw = self.successResultOf(pending)
+        response = Response(raw, self.successResultOf(raw.content()))
+        # Every response must have a correct Content-Length, and must not be chunked.
         if method != "HEAD":
-            self.assertEqual(answer.length, len(answer.body))
-        return answer
+            self.assertEqual(response.length, len(response.body))
+        return response
 
-    def ask_json(self, method: str, path: str, value: Any) -> Answer:
-        return self.ask(method, path, json.dumps(value).encode(), JSON)
+    def request_json(self, method: str, path: str, value: Any) -> Response:
+        return self.request(method, path, json.dumps(value).encode(), JSON)
 
-    def expect_error(self, answer: Answer, status: int, code: str) -> dict[str, Any]:
-        """An error is JSON with a code, a sentence and attributes, whatever went wrong."""
-        self.assertEqual((answer.status, answer.json["code"]), (status, code), answer.body)
-        self.assertEqual(answer.header("content-type"), "application/json")
-        self.assertEqual(set(answer.json), {"code", "message", "attributes"})
-        self.assertTrue(answer.json["message"])
-        attributes: dict[str, Any] = answer.json["attributes"]
+    def assert_error(self, response: Response, status: int, code: str) -> dict[str, Any]:
+        """Assert a JSON error with this status and code, and return its attributes."""
+        self.assertEqual((response.status, response.json["code"]), (status, code), response.body)
+        self.assertEqual(response.header("content-type"), "application/json")
+        self.assertEqual(set(response.json), {"code", "message", "attributes"})
+        self.assertTrue(response.json["message"])
+        attributes: dict[str, Any] = response.json["attributes"]
         return attributes
 
-    def put(self, key: bytes, value: bytes) -> Answer:
-        answer = self.ask("PUT", "/v1/kv/" + quote(key, safe=""), value)
-        self.assertEqual(answer.status, 200, answer.body)
-        return answer
+    def put(self, key: bytes, value: bytes) -> Response:
+        response = self.request("PUT", "/v1/kv/" + quote(key, safe=""), value)
+        self.assertEqual(response.status, 200, response.body)
+        return response

@@ -14,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 from twisted.web.server import Site
 
-from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site

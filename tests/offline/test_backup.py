@@ -220,7 +220,7 @@ class ResponseTests(ApiTestCase):
         self.node.readers = [self.parts]
 
     def test_response_is_a_valid_backup_file(self) -> None:
-        response = self.ask("GET", "/v1/backup")
+        response = self.request("GET", "/v1/backup")
         self.assertEqual((200, "application/octet-stream", "70"), (
             response.status, response.header("content-type"), response.header("x-zlayer-index")
         ))  # fmt: skip
@@ -232,15 +232,15 @@ class ResponseTests(ApiTestCase):
         self.assertLessEqual(max(size for _, _, size in self.parts.reads), 256 << 10)
 
     def test_query_options_are_validated_and_passed_to_the_node(self) -> None:
-        self.ask("GET", "/v1/backup?timeout=7&forward=no")
+        self.request("GET", "/v1/backup?timeout=7&forward=no")
         self.assertEqual(("backup", 7.0, False, True), self.node.calls[-1])
-        self.expect_error(self.ask("GET", "/v1/backup?consistency=lease"), 400, "invalid_option")
-        self.expect_error(self.ask("GET", "/v1/backup?force=yes"), 400, "unknown_option")
+        self.assert_error(self.request("GET", "/v1/backup?consistency=lease"), 400, "invalid_option")
+        self.assert_error(self.request("GET", "/v1/backup?force=yes"), 400, "unknown_option")
 
     def test_stale_backup_records_which_node_it_came_from(self) -> None:
         for consistency, linearizable, stale_of in (("stale", False, self.node.node_id), ("linearizable", True, None)):
             self.node.readers = [self.parts]
-            backup = BackupFile(io.BytesIO(self.ask("GET", f"/v1/backup?consistency={consistency}").body))
+            backup = BackupFile(io.BytesIO(self.request("GET", f"/v1/backup?consistency={consistency}").body))
             self.assertEqual(("backup", None, None, linearizable), self.node.calls[-1])
             self.assertEqual(stale_of, backup.header.stale_of)
 
@@ -250,22 +250,22 @@ class ResponseTests(ApiTestCase):
             (NodeStopped(), 503, "node_stopped"),
         ):
             self.node.failure = failure
-            self.expect_error(self.ask("GET", "/v1/backup"), status, code)
+            self.assert_error(self.request("GET", "/v1/backup"), status, code)
         self.node.failure = None
         self.node.leader_id = 2
-        self.expect_error(self.ask("GET", "/v1/backup?forward=no"), 421, NotLeader.code)
+        self.assert_error(self.request("GET", "/v1/backup?forward=no"), 421, NotLeader.code)
 
     def test_second_concurrent_backup_is_refused(self) -> None:
         self.node.hold = True
         first = self.http.get("http://127.0.0.1/v1/backup")
         self.http.flush()
-        self.expect_error(self.ask("GET", "/v1/backup"), 429, "overloaded")
+        self.assert_error(self.request("GET", "/v1/backup"), 429, "overloaded")
         self.node.release()
         self.http.flush()
         self.successResultOf(first)
         self.node.hold = False
         self.node.readers = [self.parts]
-        self.assertEqual(200, self.ask("GET", "/v1/backup").status)
+        self.assertEqual(200, self.request("GET", "/v1/backup").status)
 
     def test_damaged_part_aborts_the_response(self) -> None:
         """The status has already been sent, so closing the connection is the only way to signal the error."""
@@ -278,7 +278,7 @@ class ResponseTests(ApiTestCase):
         self.assertEqual(1, self.parts.closed)
         self.parts.failure = None
         self.node.readers = [self.parts]
-        self.assertEqual(200, self.ask("GET", "/v1/backup").status)
+        self.assertEqual(200, self.request("GET", "/v1/backup").status)
 
     def test_client_disconnect_releases_the_snapshot(self) -> None:
         self.parts.held = []
@@ -289,7 +289,7 @@ class ResponseTests(ApiTestCase):
         channel.connectionLost(Failure(ConnectionError()))
         self.assertEqual(1, self.parts.closed)
         self.node.readers = [Parts(b"x")]
-        self.assertEqual(200, self.ask("GET", "/v1/backup").status)
+        self.assertEqual(200, self.request("GET", "/v1/backup").status)
 
 
 class Buffer:

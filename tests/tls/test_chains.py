@@ -1,4 +1,4 @@
-"""Certificates of other authorities: OpenSSL judges whether they work, and by which path they expire."""
+"""Tests for certificates from external CAs: which are usable, and when their chain expires."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SERVER = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 CLIENT = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
 
 
-class Case(SynchronousTestCase):
+class ChainTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.folder = Path(self.mktemp())
         self.root = issue("root", None, days=3650)
@@ -31,9 +31,9 @@ class Case(SynchronousTestCase):
         return round((tls.expires - in_days(0)).total_seconds() / 86400)
 
 
-class TrialTests(Case):
-    def test_files_that_fail_in_a_handshake(self) -> None:
-        """They are refused at the start. At a reload, those before stay in use, until there are good ones."""
+class ValidationTests(ChainTestCase):
+    def test_certificates_that_would_fail_a_handshake_are_refused(self) -> None:
+        """On reload, the previous files stay in use until valid ones appear."""
         unknown = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00")
         only_signs_lists = x509.KeyUsage(False, False, False, False, False, False, True, False, False)
         weak = rsa.generate_private_key(65537, 1024)
@@ -58,23 +58,23 @@ class TrialTests(Case):
         self.write(issue("node-1", self.root, days=200))
         self.assertEqual((tls.refresh(), self.days_left(tls)), ("", 200))
 
-    def test_other_kinds_of_keys(self) -> None:
+    def test_rsa_and_ed25519_keys_are_accepted(self) -> None:
         for key in (rsa.generate_private_key(65537, 2048), ed25519.Ed25519PrivateKey.generate()):
             self.assertTrue(PeerTls(*self.write(issue("node-1", self.root, key=key))).valid)
 
-    def test_listener_for_clients_is_only_a_server(self) -> None:
-        """Its certificate need not come from the clients' authority."""
+    def test_client_listener_needs_only_a_server_certificate(self) -> None:
+        """The certificate need not be issued by the clients' CA."""
         clients = [issue("clients", None)]
         for count in (2, 3):
             ListenerTls(*self.write(issue("node-1", self.root, [SERVER]), authorities=clients)[:count])
             files = self.write(issue("node-1", self.root, [CLIENT]), authorities=clients)[:count]
             self.assertIn("serverAuth", self.assertRaises(ConfigError, ListenerTls, *files).rule)
 
-    def test_weak_key_of_a_client(self) -> None:
+    def test_weak_client_key_is_refused(self) -> None:
         certificate, key, authority = self.write(issue("node-1", self.root, key=rsa.generate_private_key(65537, 1024)))
         self.assertIn("key too small", self.assertRaises(ConfigError, ClientTls, authority, certificate, key).rule)
 
-    def test_unforeseen_error_does_not_end_the_reloading(self) -> None:
+    def test_unexpected_error_does_not_stop_reloading(self) -> None:
         tls = PeerTls(*self.write(self.good))
         self.write(issue("node-1", self.root, days=200))
         broken = self.patch(_credentials, "read_certificates", lambda *_: 1 / 0)
@@ -83,7 +83,7 @@ class TrialTests(Case):
         broken.restore()
         self.assertEqual((tls.refresh(), self.days_left(tls)), ("", 200))
 
-    def test_files_that_are_wrong_in_a_new_way_at_each_check(self) -> None:
+    def test_problem_is_reported_even_if_the_bad_files_keep_changing(self) -> None:
         tls = PeerTls(*self.write(self.good))
         for _ in range(2):
             self.write(issue("node-1", self.root, [SERVER]))
@@ -91,45 +91,45 @@ class TrialTests(Case):
         self.assertIn("clientAuth", tls.problem)
 
 
-class ExpiryTests(Case):
+class ExpiryTests(ChainTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.signer = issue("signer", self.root, days=1)
         self.node = issue("node-1", self.signer)
 
-    def test_intermediate_among_the_authorities(self) -> None:
+    def test_expiry_includes_intermediate_in_the_ca_file(self) -> None:
         for kind in (PeerTls, ListenerTls):
             tls = kind(*self.write(self.node, authorities=[self.root, self.signer]))
             self.assertEqual(self.days_left(tls), 1)
             self.assertIn('depends on the authority "CN=signer", which expires in 0 days', tls.warning)
 
-    def test_intermediate_behind_the_certificate(self) -> None:
+    def test_expiry_includes_intermediate_in_the_certificate_file(self) -> None:
         files = self.write(self.node, self.signer)
         self.assertEqual([self.days_left(PeerTls(*files)), self.days_left(ListenerTls(*files[:2]))], [1, 1])
 
-    def test_root_beside_one_that_lasts_longer(self) -> None:
+    def test_expiry_uses_the_root_that_issued_the_certificate(self) -> None:
         old = issue("old", None, days=5)
         self.assertEqual(self.days_left(PeerTls(*self.write(issue("node-1", old), authorities=[self.root, old]))), 5)
 
-    def test_certificates_that_are_not_on_the_path(self) -> None:
+    def test_expiry_ignores_certificates_outside_the_chain(self) -> None:
         expired = issue("expired", self.root, days=-1)
         tls = PeerTls(*self.write(self.good, expired, authorities=[self.signer, expired, self.root]))
         self.assertEqual((self.days_left(tls), tls.warning), (365, ""))
 
-    def test_renewed_intermediate(self) -> None:
-        """OpenSSL changes to it when the one before expires."""
+    def test_expiry_uses_the_renewed_intermediate(self) -> None:
+        """OpenSSL switches to it when the old one expires."""
         renewed = issue("signer", self.root, key=self.signer.key, days=100)
         for authorities in ([self.signer, renewed], [renewed, self.signer]):
             for kind in (PeerTls, ListenerTls):
                 self.assertEqual(self.days_left(kind(*self.write(self.node, authorities=authorities))), 100)
 
-    def test_expired_intermediate(self) -> None:
-        """The node starts, and says what is wrong."""
+    def test_expired_intermediate_is_loaded_but_reported_as_invalid(self) -> None:
+        """The node must still be able to start and report the problem."""
         expired = issue("signer", self.root, key=self.signer.key, days=-1)
         tls = PeerTls(*self.write(self.node, authorities=[self.root, expired]))
         self.assertEqual((self.days_left(tls), tls.valid), (-1, False))
 
-    def test_authorities_of_clients(self) -> None:
-        """Any of them may be in use, unless it has expired."""
+    def test_expiry_includes_every_unexpired_client_ca(self) -> None:
+        """Clients may be using any of them."""
         authorities = [self.root, self.signer, issue("expired", None, days=-1)]
         self.assertEqual(self.days_left(ListenerTls(*self.write(self.good, authorities=authorities))), 1)

@@ -1,4 +1,4 @@
-"""Who gets through the handshake of a peer listener, over real sockets (A-02, A-03)."""
+"""Tests for TLS handshakes: authentication of peers, and limits on unauthenticated clients (A-02, A-03)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def tracked(network: HttpNetwork) -> list[Any]:
 
 
 class HandshakeTests(TestCase):
-    """Node 2 listens. Its log lines are not limited here, so that each refusal is seen."""
+    """Node 2 listens on a real socket. Its log is not rate limited here, so every refusal is logged."""
 
     def setUp(self) -> None:
         temporary = tempfile.TemporaryDirectory()
@@ -92,7 +92,7 @@ class HandshakeTests(TestCase):
         error: PeerUnreachable = await self.assertFailure(call, PeerUnreachable)
         return error
 
-    async def test_member_is_known_by_its_certificate(self) -> None:
+    async def test_member_is_identified_by_its_certificate(self) -> None:
         for name in ("node-2", "", "node-2~2"):
             self.assertEqual(await self.call(name), REPLIES["vote"])
         self.assertEqual(self.service.callers, ["node-1"] * 3)
@@ -111,44 +111,46 @@ class HandshakeTests(TestCase):
         for offered, chosen in ((("grpc-exp", "h2"), "h2"), (("h2", "http/1.1"), "http/1.1"), (("other",), None)):
             self.assertEqual(await deferToThread(choose, *offered), chosen)
 
-    async def test_address_that_another_member_has_taken_over(self) -> None:
-        """It learns nothing, also if there is an open connection from the time when it was the right one."""
+    async def test_request_is_not_sent_to_a_different_member_at_the_same_address(self) -> None:
+        """This holds even if a connection to that address is already open."""
         await self.call("node-2")
         with capturedLogs() as logged:
             error = await self.unreachable(self.call("node-3"))
-            while not logged:  # the other side hears of it later
+            while not logged:  # the listener notices the failure later
                 await deferLater(reactor, 0)
         self.assertIn('"node-2" responds there, not node-3', error.reason)
-        self.assertFalse(error.sent, "so that the outcome is known")
+        self.assertFalse(error.sent, "the caller must know that nothing was sent")
         self.assertEqual(len(self.service.callers), 1)
         self.assertIn("it expected another name", logged[0]["reason"])
 
-    async def test_stop_after_a_connection_was_lost(self) -> None:
+    async def test_network_stops_cleanly_after_a_connection_was_lost(self) -> None:
         await self.call("node-2")
-        [connection] = tracked(self.network)  # which the garbage collector may find later
+        [connection] = tracked(self.network)  # keeps it from being garbage collected
         connection.transport.abortConnection()
         while connection.transport.connected:
             await deferLater(reactor, 0)
         await self.network.stop()
 
-    async def test_strangers(self) -> None:
-        """Each is refused with one line that says why, and without a traceback."""
+    async def test_unauthenticated_clients_are_refused(self) -> None:
+        """Each refusal logs one line with the reason, and no traceback."""
         other = os.path.join(self.directory, "other")
         CertificateAuthority(other).issue({"node-1": []})
         shutil.rmtree(os.path.join(self.directory, "node-1"))
         CertificateAuthority(self.directory).issue({"node-1": []}, lifetime=timedelta(minutes=-30))
-        for reason, stranger in (
+        for reason, other_client in (
             ("comes from an authority that is not trusted here", self.files("node-1", other)),
             ("has expired", self.files("node-1")),
             ("is not a member's", self.files("alice")),
             ("it has sent no certificate", []),
         ):
-            await self.refused(reason, self.greet, stranger, ssl.TLSVersion.TLSv1_3)
-        await self.refused("no version of TLS from 1.2 on", self.greet, self.files("alice"), ssl.TLSVersion.TLSv1)
-        await self.refused("plain HTTP", self.exchange, None)
+            await self.assert_refused(reason, self.request_over_tls, other_client, ssl.TLSVersion.TLSv1_3)
+        await self.assert_refused(
+            "no version of TLS from 1.2 on", self.request_over_tls, self.files("alice"), ssl.TLSVersion.TLSv1
+        )
+        await self.assert_refused("plain HTTP", self.exchange, None)
         self.assertEqual(self.service.callers, [])
 
-    async def refused(self, reason: str, *work: Any) -> None:
+    async def assert_refused(self, reason: str, *work: Any) -> None:
         with capturedLogs() as logged:
             self.assertEqual(await deferToThread(*work), b"")
         lines = [event["log_format"].format(**event) for event in logged if "log_failure" not in event]
@@ -157,8 +159,8 @@ class HandshakeTests(TestCase):
         self.assertIn("with 127.0.0.1 on the listener for members failed: ", line)
         self.assertIn(reason, line)
 
-    def greet(self, files: list[str], version: ssl.TLSVersion) -> bytes:
-        """Speak TLS as a stranger, with these files and this version; return the answer."""
+    def request_over_tls(self, files: list[str], version: ssl.TLSVersion) -> bytes:
+        """Send a request with the given certificate files and TLS version, and return the response."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.set_ciphers("DEFAULT@SECLEVEL=0")  # else OpenSSL offers no old version
@@ -178,8 +180,8 @@ class HandshakeTests(TestCase):
             except OSError:
                 return b""
 
-    async def test_call_that_ends_during_the_handshake(self) -> None:
-        """The next one gets the connection. Else none would succeed while handshakes take longer than calls may."""
+    async def test_handshake_continues_for_the_next_call_after_a_timeout(self) -> None:
+        """Otherwise, no call could succeed while handshakes take longer than the call timeout."""
         clock = Clock()
         network = HttpNetwork(reactor, clock=clock, tls=PeerTls(*self.files("node-1")))
         self.addCleanup(network.stop)
@@ -191,23 +193,22 @@ class HandshakeTests(TestCase):
         self.assertEqual(await self.call("node-2", network), REPLIES["vote"])
         self.assertEqual(len(tracked(network)), 1)
 
-    async def test_renewed_files(self) -> None:
-        """Both sides take them up while they run; a new authority is trusted beside the old one."""
+    async def test_reloaded_files_apply_to_new_connections_and_keep_old_ones(self) -> None:
         await self.call("node-2")
         fresh = os.path.join(self.directory, "fresh")
         CertificateAuthority(fresh).issue({"node-1": [], "node-2": []})
-        newcomer = HttpNetwork(reactor, tls=PeerTls(*self.files("node-1", fresh)))
-        self.addCleanup(newcomer.stop)
-        await self.unreachable(self.call("node-2", newcomer))
+        new_network = HttpNetwork(reactor, tls=PeerTls(*self.files("node-1", fresh)))
+        self.addCleanup(new_network.stop)
+        await self.unreachable(self.call("node-2", new_network))
         for old, new in zip(self.files("node-2"), self.files("node-2", fresh), strict=True):
             shutil.copy(new, old)
         self.tls.refresh()
-        await self.call("node-2", newcomer)
+        await self.call("node-2", new_network)
         await self.call("node-2")  # over its old connection
 
 
-class Greeting:
-    """A caller in memory, with as much of TLS as it has sent."""
+class MemoryClient:
+    """An in-memory TLS client whose handshake the test drives step by step."""
 
     def __init__(self, listener: Any) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -237,8 +238,8 @@ class Greeting:
         self.connection.connectionLost(Failure(ConnectionLost()))
 
 
-class CrowdTests(SynchronousTestCase):
-    """Callers whose handshake is not complete: everybody can be one."""
+class ListenerLimitTests(SynchronousTestCase):
+    """Limits on the time and memory that a TLS client can use, before and after its handshake."""
 
     def setUp(self) -> None:
         temporary = tempfile.TemporaryDirectory()
@@ -248,9 +249,9 @@ class CrowdTests(SynchronousTestCase):
         self.clock = Clock()
         self.listener: Any = ListenerTls(*files).listen(Factory.forProtocol(Protocol), self.clock)
 
-    def test_caller_that_never_ends_its_handshake(self) -> None:
-        """It is cut off, and the log has no line for it: a check of the port does the same."""
-        caller = Greeting(self.listener)
+    def test_unfinished_handshake_times_out_without_logging(self) -> None:
+        """Port checks behave in the same way, and must not fill the log."""
+        caller = MemoryClient(self.listener)
         caller.connection.dataReceived(caller.hello[:5])
         with capturedLogs() as logged:
             self.clock.advance(7.9)
@@ -263,9 +264,9 @@ class CrowdTests(SynchronousTestCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
         self.assertEqual(self.listener.admission.kept, 0)
 
-    def test_records_of_one_byte(self) -> None:
-        """The protocol gets their data in one call. A call for each would take a hundred times as long as the data."""
-        caller = Greeting(self.listener)
+    def test_one_byte_records_are_delivered_in_one_call(self) -> None:
+        """A call for each record would cost about a hundred times as much."""
+        caller = MemoryClient(self.listener)
         caller.finish()
         received: list[bytes] = []
         self.patch(caller.connection.wrappedProtocol, "dataReceived", received.append)
@@ -274,21 +275,21 @@ class CrowdTests(SynchronousTestCase):
         caller.connection.dataReceived(caller.sent.read())
         self.assertEqual(received, [b"x" * 50])
 
-    def test_data_behind_the_last_message(self) -> None:
-        """It stays in order while a part of it waits for a later turn, whatever the protocol asks for meanwhile."""
+    def test_data_sent_with_the_last_handshake_message_stays_in_order(self) -> None:
+        """Part of it waits for a later turn, while the protocol pauses and resumes the transport."""
         data = bytes(range(256)) * 400
         for pauses in (False, True):
-            caller = Greeting(self.listener)
+            caller = MemoryClient(self.listener)
             protocol = caller.connection.wrappedProtocol
             received: list[bytes] = []
 
-            def take(data: bytes, protocol: Any = protocol, received: list[bytes] = received) -> None:
+            def receive(data: bytes, protocol: Any = protocol, received: list[bytes] = received) -> None:
                 received.append(data)
                 protocol.transport.pauseProducing()
                 if not pauses:  # noqa: B023 - the loop waits for it
                     protocol.transport.resumeProducing()
 
-            self.patch(protocol, "dataReceived", take)
+            self.patch(protocol, "dataReceived", receive)
             caller.finish(data[:50_000])
             while caller.transport.producerState != "producing" and caller.connection._input:
                 turn(self.clock)
@@ -298,9 +299,9 @@ class CrowdTests(SynchronousTestCase):
             turn(self.clock)
             self.assertEqual(b"".join(received), data)
 
-    def established(self, count: int, received: list[bytes]) -> list[Greeting]:
+    def established(self, count: int, received: list[bytes]) -> list[MemoryClient]:
         """Return callers whose handshake is complete. From now on, OpenSSL needs 0.01 ms for each record."""
-        callers = [Greeting(self.listener) for _ in range(count)]
+        callers = [MemoryClient(self.listener) for _ in range(count)]
         for caller in callers:
             caller.finish()
             self.patch(caller.connection.wrappedProtocol, "dataReceived", received.append)
@@ -314,23 +315,23 @@ class CrowdTests(SynchronousTestCase):
         self.patch(SSL.Connection, "recv", slowly)
         return callers
 
-    def longest_turn(self, callers: list[Greeting], records: list[bytes]) -> float:
+    def longest_turn(self, callers: list[MemoryClient], records: list[bytes]) -> float:
         """Let all callers send these records at once, and return the longest turn until all are decrypted."""
-        began = self.clock.seconds()
+        started = self.clock.seconds()
         for caller in callers:
             for record in records:
                 caller.tls.write(record)
             caller.send(b"")
-        longest = self.clock.seconds() - began
+        longest = self.clock.seconds() - started
         while self.listener.admission.kept:
-            began = self.clock.seconds()
+            started = self.clock.seconds()
             turn(self.clock)
-            longest = max(longest, self.clock.seconds() - began)
+            longest = max(longest, self.clock.seconds() - started)
         turn(self.clock)
         return float(longest)
 
-    def test_rush_of_small_records(self) -> None:
-        """They are spread over turns of the event loop from the first one on, also behind a normal one."""
+    def test_flood_of_small_records_is_spread_over_turns(self) -> None:
+        """This applies from the first record, and also after a record of normal size."""
         received: list[bytes] = []
         callers = self.established(20, received)
         for records in ([b"12345678"] * 1500, [bytes(5000), *[b"x"] * 900], [bytes(9000)]):
@@ -339,8 +340,8 @@ class CrowdTests(SynchronousTestCase):
             self.assertEqual(sum(map(len, received)), 20 * sum(map(len, records)))
         self.assertEqual({(each.transport.producerState, each.transport.disconnected) for each in callers}, {OPEN})
 
-    def test_records_that_only_cause_work(self) -> None:
-        """Earlier data does not pay for them, and the log names the caller."""
+    def test_client_that_sends_many_tiny_records_is_disconnected_and_logged(self) -> None:
+        """Large records that it sent earlier earn it no credit."""
         [caller] = self.established(1, [])
         with capturedLogs() as logged:
             self.longest_turn([caller], [bytes(100_000), *[b"x"] * 1300])
@@ -348,11 +349,11 @@ class CrowdTests(SynchronousTestCase):
         [line] = map(formatEvent, logged)
         self.assertIn("with 192.168.1.1 on the listener for clients failed: it sends many records with little", line)
 
-    def test_renegotiation(self) -> None:
-        """OpenSSL would refuse each request, and keep the connection."""
+    def test_renegotiation_closes_the_connection(self) -> None:
+        """OpenSSL alone would refuse each attempt but keep the connection open."""
         context = SSL.Context(SSL.TLS_METHOD)
         context.set_max_proto_version(SSL.TLS1_2_VERSION)
-        client, caller = SSL.Connection(context), Greeting(self.listener)
+        client, caller = SSL.Connection(context), MemoryClient(self.listener)
         client.set_connect_state()
 
         def exchange() -> None:
@@ -373,8 +374,8 @@ class CrowdTests(SynchronousTestCase):
         self.assertTrue(caller.transport.disconnected)
         self.assertIn("it asks for a renegotiation", formatEvent(logged[0]))
 
-    def test_time_of_the_protocol(self) -> None:
-        """It does not count: a protocol that is behind must still see a request to know whether it is urgent."""
+    def test_slow_protocol_does_not_use_up_the_decryption_budget(self) -> None:
+        """An overloaded protocol must still see a request to decide whether it is urgent."""
         received: list[bytes] = []
         slow, other = self.established(2, received)
         self.patch(slow.connection.wrappedProtocol, "dataReceived", lambda _: setattr(self.clock, "rightNow", 1.0))
@@ -382,33 +383,32 @@ class CrowdTests(SynchronousTestCase):
         other.send(b"health check")
         self.assertEqual(received, [b"health check"])
 
-    def test_established_callers_overtake_handshakes(self) -> None:
+    def test_established_connections_are_served_before_handshakes(self) -> None:
         received: list[bytes] = []
         [member] = self.established(1, received)
-        strangers = self.rush()
+        pending = self.start_many_handshakes()
         member.send(b"heartbeat")
         turn(self.clock)
         self.assertEqual(received, [b"heartbeat"])
-        self.assertFalse(strangers[10].transport.value())
+        self.assertFalse(pending[10].transport.value())
 
-    def rush(self) -> list[Greeting]:
-        """Let a hundred callers begin a handshake, each step of which takes 2 ms."""
+    def start_many_handshakes(self) -> list[MemoryClient]:
+        """Start a hundred handshakes, in which each step takes 2 ms."""
         do_handshake = SSL.Connection.do_handshake
 
         def slowly(connection: SSL.Connection) -> None:
             self.clock.rightNow += 0.002
             do_handshake(connection)
 
-        callers = [Greeting(self.listener) for _ in range(100)]
+        callers = [MemoryClient(self.listener) for _ in range(100)]
         turn(self.clock)
         self.patch(SSL.Connection, "do_handshake", slowly)
         for caller in callers:
             caller.connection.dataReceived(caller.hello)
         return callers
 
-    def test_rush(self) -> None:
-        """Handshakes are spread over turns of the event loop."""
-        callers = self.rush()
+    def test_many_handshakes_are_spread_over_turns(self) -> None:
+        callers = self.start_many_handshakes()
         for turns in range(1, 35):
             answered = [caller for caller in callers if caller.transport.value()]
             self.assertEqual(len(answered), min(3 * turns, 100))
@@ -416,17 +416,17 @@ class CrowdTests(SynchronousTestCase):
         callers[0].lose()
         self.assertEqual({caller.transport.producerState for caller in callers}, {"producing"})
 
-    def test_crowd(self) -> None:
-        """The oldest make room, but nobody whose handshake is complete."""
-        friend = Greeting(self.listener)
-        friend.finish()
+    def test_oldest_unfinished_handshakes_are_evicted_at_the_memory_limit(self) -> None:
+        """Established connections are not evicted."""
+        established = MemoryClient(self.listener)
+        established.finish()
         self.listener.admission.memory = 320 << 10
-        strangers = [Greeting(self.listener) for _ in range(30)]
-        left = [stranger.transport.disconnected for stranger in strangers]
-        self.assertEqual(left, [True] * 20 + [False] * 10)
-        self.assertFalse(friend.transport.disconnected)
+        pending = [MemoryClient(self.listener) for _ in range(30)]
+        evicted = [other_client.transport.disconnected for other_client in pending]
+        self.assertEqual(evicted, [True] * 20 + [False] * 10)
+        self.assertFalse(established.transport.disconnected)
 
-    def test_refused_by_the_application(self) -> None:
-        """As a site does that is full."""
+    def test_connection_is_refused_if_the_wrapped_factory_refuses_it(self) -> None:
+        """A site does this when it is at its connection limit."""
         self.listener.wrappedFactory.buildProtocol = lambda _address: None
         self.assertIsNone(self.listener.buildProtocol(None))

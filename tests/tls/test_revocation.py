@@ -1,4 +1,4 @@
-"""Revocation lists: whom they keep out, which connections they end, and how ``CertificateAuthority`` makes them."""
+"""Tests for certificate revocation lists (CRLs), and for how ``CertificateAuthority`` writes them."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Link:
 
 
 class RevocationTests(SynchronousTestCase):
-    """Node 1 has a list, which is out of date. The others have none."""
+    """Node 1 has a CRL whose next update is overdue. The other nodes have no CRL."""
 
     def setUp(self) -> None:
         self.directory = Path(self.mktemp())
@@ -83,7 +83,7 @@ class RevocationTests(SynchronousTestCase):
         other = self.peer(*chain)
         return [Link(other, self.tls), Link(self.tls, other)]
 
-    def test_members_in_both_directions(self) -> None:
+    def test_revoked_member_is_disconnected_and_refused_in_both_directions(self) -> None:
         before, others = self.links(self.two), self.links(self.three)
         self.assertEqual([link.open for link in before], [True, True])
         self.revoke(self.two)
@@ -120,7 +120,7 @@ class RevocationTests(SynchronousTestCase):
         link.ends[1].dataReceived(link.wires[0].value())
         self.assertEqual((len(received), len(link.wires[1].value())), (0, 0))
 
-    def test_no_data_arrives_afterwards(self) -> None:
+    def test_no_data_is_delivered_after_revocation(self) -> None:
         """The transport reports the end of the connection only in a later turn."""
         link = self.links(self.two)[0]
         received: list[bytes] = []
@@ -131,20 +131,20 @@ class RevocationTests(SynchronousTestCase):
         link.ends[1].dataReceived(link.wires[0].value())
         self.assertEqual(received, [])
 
-    def test_clients_in_both_directions(self) -> None:
-        """A client's certificate at a node, and a node's at a client, which reads the list for each new connection."""
+    def test_revocation_applies_to_client_connections_in_both_directions(self) -> None:
+        """The node checks the client's certificate, and the client checks the node's."""
         certificate, key, authority = self.write(self.two)
         listener, removed = ListenerTls(*self.files, str(self.crl)), ListenerTls(certificate, key)
-        revoked, careful = ClientTls(authority, certificate, key), ClientTls(authority, crl=str(self.crl))
-        links = [Link(revoked, listener), Link(careful, removed)]
+        revoked, checking = ClientTls(authority, certificate, key), ClientTls(authority, crl=str(self.crl))
+        links = [Link(revoked, listener), Link(checking, removed)]
         self.assertEqual([link.open for link in links], [True, True])
         self.revoke(self.two)
         listener.refresh()
-        links += [Link(revoked, listener), Link(careful, removed)]
+        links += [Link(revoked, listener), Link(checking, removed)]
         self.assertEqual([link.open for link in links], [False] * 4)
 
-    def test_revoked_intermediate(self) -> None:
-        """Whether the other side sends it, or it is among the authorities."""
+    def test_certificate_from_a_revoked_intermediate_is_refused(self) -> None:
+        """The intermediate may be sent by the peer or listed in the CA file."""
         signer = issue("signer", self.root)
         self.revoke(signer)
         for authorities in ([self.root], [self.root, signer]):
@@ -154,22 +154,22 @@ class RevocationTests(SynchronousTestCase):
             for link in self.links(issue("node-2", signer), signer):
                 self.assertIn('the certificate of its authority "CN=signer" is revoked', link.problems)
 
-    def test_several_authorities(self) -> None:
-        """A serial number counts only for its issuer, and an authority needs no list."""
+    def test_revoked_serial_number_applies_only_to_its_issuer(self) -> None:
+        """A CA does not need to have a CRL."""
         second, third = issue("second", None), issue("third", None)
         self.authorities += [second, third]
         self.write(self.one)
-        twins = [issue("node-2", each, serial=7) for each in self.authorities]
-        self.crl.write_bytes(revocation_list(self.root) + revocation_list(second, [twins[1]]))
+        same_serial = [issue("node-2", each, serial=7) for each in self.authorities]
+        self.crl.write_bytes(revocation_list(self.root) + revocation_list(second, [same_serial[1]]))
         self.tls.refresh()
-        self.assertEqual([self.links(twin)[0].open for twin in twins], [True, False, True])
+        self.assertEqual([self.links(holder)[0].open for holder in same_serial], [True, False, True])
 
-    def test_der(self) -> None:
+    def test_crl_in_der_format_is_accepted(self) -> None:
         self.crl.write_bytes(revocation_list(self.root, [self.two], encoding=Encoding.DER))
         self.assertEqual((self.tls.refresh(), self.tls.revoked), ("", 1))
 
-    def test_lists_that_cannot_be_used(self) -> None:
-        """They are refused at the start. At a reload, they neither lift a revocation nor delay a renewal."""
+    def test_unusable_crl_is_refused(self) -> None:
+        """On reload, it neither lifts a revocation nor delays a certificate renewal."""
         self.revoke(self.two)
         self.tls.refresh()
         empty = revocation_list(self.root)
@@ -202,8 +202,8 @@ class RevocationTests(SynchronousTestCase):
         self.tls.refresh()
         self.assertFalse(self.links(self.two)[0].open)
 
-    def test_own_certificate(self) -> None:
-        """The list is used all the same: whoever has stolen the key must not get in here either."""
+    def test_crl_that_revokes_the_own_certificate_is_still_applied(self) -> None:
+        """Someone who has stolen this node's key must not be able to connect to it either."""
         thief = PeerTls(*self.files)
         self.revoke(self.one)
         self.assertIn("the certificate in use is revoked", self.tls.refresh())
@@ -216,12 +216,12 @@ class RevocationTests(SynchronousTestCase):
         self.assertIn("is revoked by", self.tls.refresh())
         self.assertTrue(Link(self.tls, PeerTls(*self.write(self.two), str(self.crl))).open)
 
-    def test_list_without_an_authority(self) -> None:
+    def test_crl_without_a_ca_is_refused(self) -> None:
         self.assertRaises(ConfigError, ListenerTls, *self.files[:2], crl=str(self.crl))
         self.assertRaises(ConfigError, ClientTls, crl=str(self.crl))
 
-    def test_session_cannot_be_resumed(self) -> None:
-        """That would skip the check of the certificate."""
+    def test_revoked_client_cannot_resume_its_session(self) -> None:
+        """Resumption would skip the certificate check."""
         for version in (SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION):
             self.revoke()
             self.tls.refresh()
@@ -230,27 +230,27 @@ class RevocationTests(SynchronousTestCase):
             context.use_certificate(self.two.certificate)
             context.use_privatekey(self.two.key)
             first, second = SSL.Connection(context), SSL.Connection(context)
-            self.assertTrue(self.gets_in(first))
+            self.assertTrue(self.is_accepted(first))
             self.revoke(self.two)
             self.tls.refresh()
             session = first.get_session()
             assert session is not None
             second.set_session(session)
             with capturedLogs() as logged:
-                self.assertFalse(self.gets_in(second))
+                self.assertFalse(self.is_accepted(second))
             self.assertIn("is revoked", formatEvent(logged[0]))
-            self.tls = PeerTls(*self.files, str(self.crl))  # which may log again
+            self.tls = PeerTls(*self.files, str(self.crl))  # resets the log's rate limit
 
-    def test_certificate_that_only_openssl_can_read(self) -> None:
-        """Anybody can send one, and must not fill the log with tracebacks."""
+    def test_certificate_that_only_openssl_can_parse_is_refused_cleanly(self) -> None:
+        """Anybody can send one, so it must not fill the log with tracebacks."""
         party = x509.UnrecognizedExtension(x509.OID_SUBJECT_ALTERNATIVE_NAME, bytes.fromhex("3007a505a1030c0178"))
-        odd = issue("odd", None, [party])
+        unusual = issue("odd", None, [party])
         context = SSL.Context(SSL.TLS_METHOD)
-        context.use_certificate(odd.certificate)
-        context.use_privatekey(odd.key)
-        self.assertFalse(self.gets_in(SSL.Connection(context)))
+        context.use_certificate(unusual.certificate)
+        context.use_privatekey(unusual.key)
+        self.assertFalse(self.is_accepted(SSL.Connection(context)))
 
-    def gets_in(self, client: SSL.Connection) -> bool:
+    def is_accepted(self, client: SSL.Connection) -> bool:
         wire, clock = StringTransport(), Clock()
         server: Any = self.tls.listen(Factory.forProtocol(Protocol), clock).buildProtocol(wire.getPeer())
         server.makeConnection(wire)
@@ -288,8 +288,8 @@ class AuthorityTests(SynchronousTestCase):
     def read(self, name: str, kind: str) -> bytes:
         return (self.directory / name / f"{kind}.pem").read_bytes()
 
-    def test_all_certificates_of_a_name(self) -> None:
-        """Those before a renewal, too, and those of an earlier key. The name goes on with a new key."""
+    def test_revoking_a_name_revokes_all_its_certificates_and_issues_a_new_key(self) -> None:
+        """This includes certificates from before a renewal and for earlier keys."""
         key, old = self.directory / "node-2" / "key.pem", [self.tls("node-2")]
         self.authority.issue({"node-2": []})
         old.append(self.tls("node-2"))
@@ -307,14 +307,14 @@ class AuthorityTests(SynchronousTestCase):
         self.authority.issue({"node-2": []})
         self.assertNotEqual(key.read_bytes(), stolen)
 
-    def test_key_that_was_copied_to_another_name(self) -> None:
+    def test_revocation_includes_other_names_with_the_same_key(self) -> None:
         shutil.copy(self.directory / "node-2" / "key.pem", self.directory / "alice")
         self.authority.issue({}, ["alice"])
         self.assertEqual([Path(each).name for each in self.authority.revoke(["node-2"])], ["node-2", "alice"])
         self.assertEqual(self.tls("node-1", True).revoked, 2)
 
-    def test_list_grows(self) -> None:
-        """Also if the name's folder is gone. Later folders get it, and OpenSSL can use it."""
+    def test_crl_accumulates_revocations(self) -> None:
+        """A name can be revoked after its directory is deleted. New directories get the CRL, and OpenSSL accepts it."""
         certificate = crypto.load_certificate(crypto.FILETYPE_PEM, self.read("alice", "certificate"))
         shutil.rmtree(self.directory / "alice")
         self.assertEqual(self.authority.revoke(["alice"]), [])
@@ -328,18 +328,18 @@ class AuthorityTests(SynchronousTestCase):
         check = crypto.X509StoreContext(store, certificate).verify_certificate
         self.assertIn("revoked", str(self.assertRaises(crypto.X509StoreContextError, check)))
 
-    def test_unknown_name(self) -> None:
+    def test_revoking_an_unknown_name_fails_and_changes_nothing(self) -> None:
         before = self.read("node-1", "crl")
         self.assertIn("node-9", str(self.assertRaises(ConfigError, self.authority.revoke, ["node-2", "node-9"])))
         self.assertEqual(self.read("node-1", "crl"), before)
 
-    def test_new_authority_keeps_the_list_of_the_old_one(self) -> None:
+    def test_new_ca_keeps_the_crl_of_the_old_ca(self) -> None:
         self.authority.revoke(["node-2"])
         shutil.rmtree(self.directory / "authority")
         self.authority.issue({"node-1": []})
         self.assertEqual(self.read("node-1", "crl").count(b"BEGIN"), 2)
         self.assertEqual(self.tls("node-1", True).revoked, 1)
 
-    def test_lost_list_is_not_begun_again(self) -> None:
+    def test_missing_crl_is_an_error_and_is_not_recreated(self) -> None:
         (self.directory / "authority" / "crl.pem").unlink()
         self.assertRaises(ConfigError, CertificateAuthority, str(self.directory))

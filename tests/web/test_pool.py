@@ -1,4 +1,4 @@
-"""Pooled connections that a NAT has forgotten: only the first one costs a timeout."""
+"""Tests for pooled connections that a NAT has silently dropped. Only the first one may cost a timeout."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class RelayedTestCase(TestCase):
 
 
 class ForgottenConnectionTests(RelayedTestCase):
-    async def test_call_under_way_does_not_take_its_whole_timeout(self) -> None:
+    async def test_heartbeat_timeout_fails_a_pending_call_early(self) -> None:
         await gatherResults([self.call("propose"), self.call("heartbeat")])
         self.clock.advance(1)
         self.relay.forget()
@@ -59,7 +59,7 @@ class ForgottenConnectionTests(RelayedTestCase):
         for call in calls:
             self.failureResultOf(call, PeerUnreachable)
 
-    async def test_calls_that_are_silent_for_a_reason_outlast_a_late_heartbeat(self) -> None:
+    async def test_slow_calls_survive_a_heartbeat_timeout(self) -> None:
         """The end of a large request may still be on a slow link, and an operation may wait for a new member."""
         large = AppendRequest(5, 2, 3, LogId(4, 10), (Entry.make(11, 4, EntryKind.COMMAND, bytes(100_000)),), 11)
         self.service.hold()
@@ -74,7 +74,7 @@ class ForgottenConnectionTests(RelayedTestCase):
             reply.callback(REPLIES["append" if isinstance(request, AppendRequest) else "operate"])
         self.assertEqual(await gatherResults(calls), [REPLIES["append"], REPLIES["operate"]])
 
-    async def test_one_timeout_closes_those_of_every_kind_of_traffic(self) -> None:
+    async def test_one_timeout_closes_all_pooled_connections_to_the_peer(self) -> None:
         names = ["append"] * 10 + ["vote"] * 3
         await gatherResults([self.call(name) for name in names])
         self.relay.forget()
@@ -84,8 +84,8 @@ class ForgottenConnectionTests(RelayedTestCase):
         await self.assertFailure(lost, PeerUnreachable)
         self.assertEqual(await gatherResults(calls), [REPLIES[name] for name in names])
 
-    async def test_connection_that_has_worked_meanwhile_is_kept(self) -> None:
-        """A slow disk must not cost each heartbeat a handshake."""
+    async def test_connection_used_since_the_slow_call_started_is_kept(self) -> None:
+        """Otherwise, a slow disk would force a new handshake for each heartbeat."""
         await self.call("heartbeat")
         self.service.hold(AppendRequest)
         slow = self.call("append")
@@ -105,8 +105,8 @@ class ForgottenTlsConnectionTests(ForgottenConnectionTests):
             *(os.path.join(directory, "node-1", f"{kind}.pem") for kind in ("certificate", "key", "authority"))
         )
 
-    async def test_timeout_starts_anew_when_the_request_is_sent(self) -> None:
-        """The handshake takes most of the timeout, and so does the reply, as on a long link."""
+    async def test_timeout_restarts_when_the_request_is_sent(self) -> None:
+        """On a high-latency link, the handshake and the reply can each take most of the timeout."""
         self.service.hold()
         self.relay.received = lambda: self.clock.advance(0.9 - min(0.9, self.clock.seconds()))
         call = self.call("heartbeat")
@@ -127,7 +127,7 @@ class ForgottenStreamTests(RelayedTestCase):
         await gatherResults([self.call(name) for name in names])
         return list(streams)
 
-    async def test_one_dead_stream_ends_the_others(self) -> None:
+    async def test_one_dead_stream_closes_the_other_streams(self) -> None:
         names = "heartbeat", "append", "propose"
         await self.open_streams(*names)
         self.clock.advance(1)
@@ -139,7 +139,7 @@ class ForgottenStreamTests(RelayedTestCase):
         self.clock.advance(1)
         self.failureResultOf(busy, PeerUnreachable)
 
-    async def test_small_frames_are_not_delayed(self) -> None:
+    async def test_streams_use_tcp_nodelay(self) -> None:
         [stream] = await self.open_streams("append")
         ends = [stream.transport, *(cast(Any, each).transport for each in self.site._idle)]
         self.assertTrue(all(end.getTcpNoDelay() for end in ends))

@@ -1,4 +1,4 @@
-"""Names of peers: one that hangs costs the others nothing, nor the end of the process."""
+"""Tests for resolving peer names. A lookup that hangs must not delay other lookups or process exit."""
 
 from __future__ import annotations
 
@@ -26,34 +26,34 @@ def entry(address: str, family: int = socket.AF_INET) -> tuple[Any, ...]:
     return family, socket.SOCK_STREAM, 6, "", (address, 0)
 
 
-class Case(SynchronousTestCase):
-    """A look-up ends when the test lets it."""
+class ResolverTestCase(SynchronousTestCase):
+    """Base class: a resolver whose lookups finish only when the test says so."""
 
     def setUp(self) -> None:
         self.reactor: Any = self.make_reactor()
         self.reactor.callFromThread = lambda call, *args: call(*args)
         self.answers: dict[str, Any] = {}
         self.threads: list[Callable[[], None]] = []
-        self.names = Names(self.reactor, self.ask, self.threads.append)
+        self.names = Names(self.reactor, self.getaddrinfo, self.threads.append)
 
     def make_reactor(self) -> Any:
         return Clock()
 
-    def ask(self, host: str, port: None, type: int) -> Sequence[tuple[Any, ...]]:
+    def getaddrinfo(self, host: str, port: None, type: int) -> Sequence[tuple[Any, ...]]:
         found = self.answers.get(host, socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"))
         if isinstance(found, Exception):
             raise found
         return [entry(each) if "." in each else entry(each, socket.AF_INET6) for each in found]
 
-    def end(self) -> None:
-        """Lets all look-ups under way end."""
+    def finish_lookups(self) -> None:
+        """Finish all pending lookups."""
         threads, self.threads[:] = self.threads[:], []
         for work in threads:
             work()
 
 
 class Receiver:
-    """Collects what an asker is told; None until that is complete."""
+    """A resolution receiver. ``found`` is None until the resolution is complete."""
 
     def __init__(self) -> None:
         self._found: list[Any] = []
@@ -70,30 +70,30 @@ class Receiver:
         self.found = self._found
 
 
-class NamesTests(Case):
+class NamesTests(ResolverTestCase):
     def look_up(self, host: str, **options: Any) -> Receiver:
         receiver = Receiver()
         self.names.resolveHostName(cast(Any, receiver), host, 7001, **options)
         self.assertEqual(receiver.name, host)
         return receiver
 
-    def test_contract(self) -> None:
+    def test_resolver_provides_ihostnameresolver(self) -> None:
         verifyObject(IHostnameResolver, self.names)
 
-    def test_one_look_up_for_all_who_ask(self) -> None:
+    def test_concurrent_requests_share_one_lookup(self) -> None:
         self.answers["a"] = ["192.0.2.1", "::1"]
-        asked = [self.look_up("a") for _ in range(20)]
-        self.assertEqual([each.found for each in asked], [None] * 20)
+        receivers = [self.look_up("a") for _ in range(20)]
+        self.assertEqual([each.found for each in receivers], [None] * 20)
         self.assertEqual(len(self.threads), 1)
-        self.end()
+        self.finish_lookups()
         both = [IPv4Address("TCP", "192.0.2.1", 7001), IPv6Address("TCP", "::1", 7001)]
-        self.assertEqual([each.found for each in asked], [both] * 20)
+        self.assertEqual([each.found for each in receivers], [both] * 20)
         self.assertEqual(self.look_up("a").found, both)
         self.assertEqual(self.look_up("a", addressTypes=[IPv6Address]).found, both[1:])
         self.assertEqual(self.threads, [])
 
-    def test_one_that_hangs(self) -> None:
-        """It takes one thread, however often it is asked for; others are found meanwhile; later askers do not wait."""
+    def test_hanging_lookup_blocks_one_thread_and_no_other_name(self) -> None:
+        """Later requests for the same name fail immediately instead of waiting."""
         self.answers["good"] = ["192.0.2.1"]
         with capturedLogs() as events:
             early = late = self.look_up("hangs")
@@ -103,7 +103,7 @@ class NamesTests(Case):
                 late = self.look_up("hangs")
                 self.threads[:] = [each for each in self.threads if each is not stuck]
                 good = self.look_up("good")
-                self.end()
+                self.finish_lookups()
                 self.assertEqual(good.found, [IPv4Address("TCP", "192.0.2.1", 7001)])
         self.assertEqual((early.found, late.found), (None, []))
         self.assertIn("has not responded for 200 s", self.names.reason("hangs"))
@@ -112,51 +112,50 @@ class NamesTests(Case):
         self.assertEqual(early.found, [])
         self.assertIn("Temporary failure", self.names.reason("hangs"))
 
-    def test_last_answer_serves(self) -> None:
-        """While it is asked for anew, and while the name server is silent or fails."""
+    def test_cached_address_is_used_while_the_refresh_hangs_or_fails(self) -> None:
         self.answers["a"] = ["192.0.2.1"]
         self.look_up("a")
-        self.end()
+        self.finish_lookups()
         del self.answers["a"]
         for _ in range(3):
             self.reactor.advance(100)
             for _ in range(5):
                 self.assertEqual(self.look_up("a").found, [IPv4Address("TCP", "192.0.2.1", 7001)])
             self.assertEqual(len(self.threads), 1)
-            self.end()
+            self.finish_lookups()
         self.answers["a"] = ["192.0.2.2"]
         self.reactor.advance(1)
         self.look_up("a")
-        self.end()
+        self.finish_lookups()
         self.assertEqual(self.look_up("a").found, [IPv4Address("TCP", "192.0.2.2", 7001)])
 
-    def test_failures_are_not_repeated_at_once(self) -> None:
+    def test_failed_lookup_is_not_retried_immediately(self) -> None:
         first = self.look_up("a")
-        self.end()
+        self.finish_lookups()
         self.assertEqual((first.found, self.look_up("a").found), ([], []))
         self.assertEqual(self.threads, [])
         self.reactor.advance(1)
         self.answers["a"] = ["192.0.2.1"]
         again = self.look_up("a")
-        self.end()
+        self.finish_lookups()
         self.assertEqual(len(again.found or ()), 1)
 
-    def test_many_names_hang(self) -> None:
+    def test_number_of_lookup_threads_is_limited(self) -> None:
         for number in range(100):
             self.look_up(f"name{number}")
         self.assertEqual(len(self.threads), 64)
         self.assertEqual(self.look_up("one more").found, [])
 
-    def test_no_thread(self) -> None:
+    def test_lookup_fails_if_no_thread_can_be_started(self) -> None:
         def refuse(work: Callable[[], None]) -> None:
             raise RuntimeError("can't start new thread")
 
-        self.names = Names(self.reactor, self.ask, refuse)
+        self.names = Names(self.reactor, self.getaddrinfo, refuse)
         self.assertEqual(self.look_up("a").found, [])
         self.assertEqual(self.names.reason("a"), "can't start new thread")
 
 
-class NamedEndpointTests(Case):
+class NamedEndpointTests(ResolverTestCase):
     def make_reactor(self) -> Any:
         return MemoryReactorClock()
 
@@ -164,57 +163,57 @@ class NamedEndpointTests(Case):
         super().setUp()
         self.endpoint = NamedEndpoint(self.reactor, self.names, "peer", 7001, 5)
 
-    def test_connects(self) -> None:
+    def test_endpoint_connects_to_the_resolved_address(self) -> None:
         self.answers["peer"] = ["192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         self.assertNoResult(connecting)
-        self.end()
+        self.finish_lookups()
         self.assertEqual([client[:2] for client in self.reactor.tcpClients], [("192.0.2.1", 7001)])
 
-    def test_reason(self) -> None:
+    def test_lookup_error_names_the_host_and_the_reason(self) -> None:
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
-        self.end()
+        self.finish_lookups()
         error = self.failureResultOf(connecting, DNSLookupError).value
         self.assertIn("peer: Temporary failure in name resolution", str(error))
 
-    def test_who_gave_up_is_not_told(self) -> None:
+    def test_cancelled_connect_does_not_connect_after_the_lookup(self) -> None:
         self.answers["peer"] = ["192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         connecting.cancel()
         self.failureResultOf(connecting)
-        self.end()
+        self.finish_lookups()
         self.assertEqual(self.reactor.tcpClients, [])
 
-    def test_a_refusal_is_reported_soon(self) -> None:
-        """Fast failover waits for it."""
+    def test_refused_connection_is_reported_promptly(self) -> None:
+        """Fast failover depends on this error."""
         self.answers["peer"] = ["::1", "192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
-        self.end()
+        self.finish_lookups()
         for _ in range(5):
             while self.reactor.tcpClients:
                 self.reactor.tcpClients.pop()[2].clientConnectionFailed(None, ConnectionRefusedError())
             self.reactor.advance(0.01)
         self.failureResultOf(connecting, ConnectionRefusedError)
 
-    def test_nobody_answers_there(self) -> None:
-        """The peer may have moved: its name is asked for again soon, not when the answer is old."""
+    def test_failed_connection_triggers_a_new_lookup(self) -> None:
+        """The peer may have moved, so the cached address must not be kept until it expires."""
         self.answers["peer"] = ["192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
-        self.end()
+        self.finish_lookups()
         self.reactor.tcpClients[0][2].clientConnectionFailed(None, ConnectionRefusedError())
         self.reactor.advance(0.01)  # there might be a second address
         self.failureResultOf(connecting)
         self.answers["peer"] = ["192.0.2.2"]
         self.reactor.advance(1)
         _ = self.endpoint.connect(Factory.forProtocol(Protocol)).addErrback(lambda _: None)
-        self.end()
+        self.finish_lookups()
         _ = self.endpoint.connect(Factory.forProtocol(Protocol)).addErrback(lambda _: None)
         self.assertEqual(self.reactor.tcpClients[-1][0], "192.0.2.2")
 
 
 class ProcessTests(SynchronousTestCase):
-    def test_end_of_the_process(self) -> None:
-        """It does not wait for a look-up that hangs, whose thread nothing can end."""
+    def test_process_exits_while_a_lookup_hangs(self) -> None:
+        """The thread of the lookup cannot be interrupted, so the process must not wait for it."""
         program = (
             "import socket, threading\n"
             "socket.getaddrinfo = lambda *_, **__: print('asked', flush=True) or threading.Event().wait(600)\n"

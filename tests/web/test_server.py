@@ -1,8 +1,7 @@
-"""The server connection: what it refuses while a request arrives, and how it paces a response."""
+"""Tests for the HTTP/1.1 server: limits on incoming requests, and flow control of responses."""
 
 import re
 import socket
-from functools import partial
 from io import BytesIO
 from itertools import cycle
 from types import SimpleNamespace
@@ -11,26 +10,21 @@ from typing import Any, ClassVar, cast
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet import tcp
-from twisted.internet.address import IPv4Address
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
-from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactor, StringTransport
 from twisted.logger import capturedLogs
 from twisted.protocols.basic import FileSender
 from twisted.python.failure import Failure
-from twisted.trial.unittest import SynchronousTestCase, TestCase
-from twisted.web.resource import Resource
-from twisted.web.server import NOT_DONE_YET, Request
+from twisted.trial.unittest import TestCase
+from twisted.web.server import Request
 
-from tests.kits.turns import turn
-from zlayer_consensus.admission import Kind
+from tests.kits.site import ClosingTransport, Echo, SiteTestCase
 from zlayer_consensus.web import (
     Head,
     HttpRefusal,
     HttpResponse,
-    LimitedSite,
     Route,
     SiteLimits,
     _server,
@@ -41,145 +35,8 @@ from zlayer_consensus.web._server import State
 _TRICKY = st.sampled_from([b"x", b"\n", b"\r\n", b"\r\n\r\n", b"0\r\n\r\n", b"\r\n0\r\n\r\nGET / HTTP/1.1\r\n\r\n"])
 
 
-class Echo(Resource):
-    """Answers a POST with its body, and ``/wait`` when it is told to."""
-
-    isLeaf = True
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.seen: list[bytes] = []
-        self.requests: list[Request] = []
-        self.waiting: list[Request] = []
-        self.form_fields = 0
-
-    def render(self, request: Request) -> bytes | int:
-        assert request.content is not None
-        body: bytes = request.content.read()
-        self.seen.append(body)
-        self.requests.append(request)
-        self.form_fields += len(request.args or {})
-        if request.path == b"/wait":
-            self.waiting.append(request)
-            return NOT_DONE_YET
-        return b"<" + body + b">"
-
-
-class DirectRequest:
-    """As much of a request as the tests need when no library has made one."""
-
-    args = None
-
-    def __init__(self, head: Head, body: bytes) -> None:
-        self.content = BytesIO(body)
-        self.uri, self.path, self.getHeader = head.target, head.raw_path, head.header
-        self.answer: Deferred[HttpResponse] = Deferred(self._cancelled)
-        self._gone: list[Deferred[None]] = []
-        self._body = b""
-
-    def _cancelled(self, _answer: object) -> None:
-        for each in self._gone:
-            each.errback(ConnectionDone())
-
-    def notifyFinish(self) -> Deferred[None]:
-        self._gone.append(Deferred())
-        return self._gone[-1]
-
-    def setHeader(self, name: bytes, value: bytes) -> None:
-        assert name == b"Content-Length"
-
-    def write(self, data: bytes) -> None:
-        self._body += data
-
-    def finish(self) -> None:
-        self.answer.callback(HttpResponse(200, b"", self._body))
-
-
-class Wire(StringTransport):
-    """Delivers nothing more once it is closed, as a socket."""
-
-    protocol: Any = None
-
-    def loseConnection(self) -> None:
-        if self.connected:
-            super().loseConnection()
-            self.connected = False
-            self.protocol.connectionLost(Failure(ConnectionDone()))
-
-    def abortConnection(self) -> None:
-        self.loseConnection()
-
-
-class Case(SynchronousTestCase):
-    limits: ClassVar[dict[str, Any]] = {}
-    direct = False
-    """Whether requests are served without twisted.web."""
-
-    def setUp(self) -> None:
-        self.clock = Clock()
-        self.echo = Echo()
-        self.site: LimitedSite = limited_site(self.echo, limits=SiteLimits(**self.limits), reactor=self.clock)
-        self.site.route = self.route
-        self.wire, self.channel = self.connect()
-
-    def route(self, head: Head) -> Route:
-        limit = 10 << 20 if head.segments == (b"large",) else self.site.limits.body or 100
-        kind = {b"health": Kind.PROBE, b"members": Kind.ADMINISTRATION}.get(head.segments[0], Kind.DATA)
-        direct = self.direct and head.target != b"*"
-        return Route(limit, kind, serve=partial(self.serve_directly, head) if direct else None)
-
-    def serve_directly(self, head: Head, body: bytes) -> Deferred[HttpResponse]:
-        request: Any = DirectRequest(head, body)
-        answer = self.echo.render(request)
-        return succeed(HttpResponse(200, b"", answer)) if isinstance(answer, bytes) else request.answer
-
-    def connect(self, wire: Any = None, host: str = "192.0.2.1") -> tuple[Any, Any]:
-        wire = wire or Wire()
-        channel = self.site.buildProtocol(IPv4Address("TCP", host, 1))
-        if channel is not None:
-            wire.protocol = channel
-            channel.makeConnection(wire)
-        return wire, channel
-
-    def send(self, *lines: bytes, body: bytes = b"") -> None:
-        """Send a head and what follows it."""
-        self.channel.dataReceived(b"\r\n".join([*lines, b"", b""]) + body)
-
-    def post(self, *headers: bytes, path: bytes = b"/", body: bytes = b"") -> None:
-        self.send(b"POST %s HTTP/1.1" % path, b"Host: x", *headers, body=body)
-
-    def status(self) -> int:
-        """Return the status of the only answer; its body is as long as it says."""
-        head, _, body = self.wire.value().partition(b"\r\n\r\n")
-        lines = head.split(b"\r\n")
-        [length] = [int(line.split(b":")[1]) for line in lines if line.lower().startswith(b"content-length:")]
-        self.assertEqual(len(body), length)
-        return int(lines[0].split(b" ")[1])
-
-    def turns(self, count: int = 1) -> None:
-        """Let the event loop turn; it takes no time."""
-        for _ in range(count):
-            turn(self.clock)
-
-    def assert_no_timers(self) -> None:
-        self.turns()
-        self.assertEqual(self.clock.getDelayedCalls(), [])
-
-    def assert_refused(self, status: int) -> None:
-        """The answer is there, nothing reached the resource, and the connection ends."""
-        self.assertEqual(self.status(), status, self.wire.value())
-        self.assertIn(b"Connection: close", self.wire.value())
-        self.assertNotIn(b"Traceback", self.wire.value())
-        self.assertEqual(self.echo.seen, [])
-        self.clock.advance(2)
-        self.assertTrue(self.wire.disconnecting)
-        self.assert_no_timers()
-        self.assertEqual(self.site.connections, 0)
-        self.assertEqual(self.flushLoggedErrors(), [])
-
-
-class BodyTests(Case):
-    def test_bodies_within_the_limit(self) -> None:
+class BodyTests(SiteTestCase):
+    def test_bodies_within_the_limit_are_served(self) -> None:
         self.post(b"Content-Length: 100", body=b"x" * 100)
         self.assertEqual(self.echo.seen, [b"x" * 100])
         self.assertEqual(self.status(), 200)
@@ -191,39 +48,39 @@ class BodyTests(Case):
         self.assertEqual(self.echo.seen[2], b"")
         self.assertFalse(self.wire.disconnecting)
 
-    def test_client_that_speaks_tls(self) -> None:
-        """It learns at once that this port does not, instead of waiting until its request is too late."""
+    def test_tls_handshake_on_plain_port_is_refused_immediately(self) -> None:
+        """The client should not have to wait for a timeout to learn that the port does not use TLS."""
         self.channel.dataReceived(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
         self.assert_refused(400)
 
-    def test_declared_length(self) -> None:
-        """A-10: refused at the headers, before a byte of the body."""
+    def test_content_length_over_the_limit_is_refused_before_the_body(self) -> None:
+        """No byte of the body has to arrive for the refusal (A-10)."""
         self.post(b"Content-Length: 101")
         self.assert_refused(413)
 
-    def test_declared_length_with_expect(self) -> None:
-        """A-10: and without ``100 Continue``, which twisted.web sends by itself."""
+    def test_oversized_request_does_not_get_100_continue(self) -> None:
+        """By default, twisted.web would invite the client to send the body (A-10)."""
         self.post(b"Content-Length: 101", b"Expect: 100-continue")
         self.assertNotIn(b"100 Continue", self.wire.value())
         self.assert_refused(413)
 
-    def test_expect_within_the_limit(self) -> None:
+    def test_request_within_the_limit_gets_100_continue(self) -> None:
         self.post(b"Content-Length: 3", b"Expect: 100-continue")
         self.assertEqual(self.wire.value(), b"HTTP/1.1 100 Continue\r\n\r\n")
         self.channel.dataReceived(b"abc")
         self.assertEqual(self.echo.seen, [b"abc"])
 
-    def test_other_methods(self) -> None:
-        """A-10: a body is a body, whatever the method."""
+    def test_body_limit_also_applies_to_get(self) -> None:
+        """A request with any method can carry a body (A-10)."""
         self.send(b"GET / HTTP/1.1", b"Host: x", b"Content-Length: 101")
         self.assert_refused(413)
 
-    def test_limit_by_path(self) -> None:
+    def test_route_can_have_a_larger_body_limit(self) -> None:
         self.post(b"Content-Length: 101", path=b"/large?x=y", body=b"x" * 101)
         self.assertEqual(self.echo.seen, [b"x" * 101])
 
-    def test_endless_chunks(self) -> None:
-        """A-11: counted, also when each chunk is one byte; what follows is thrown away."""
+    def test_chunked_body_over_the_limit_is_refused(self) -> None:
+        """One-byte chunks count too, and data after the refusal is discarded (A-11)."""
         self.post(b"Transfer-Encoding: chunked")
         for _ in range(100):
             self.channel.dataReceived(b"1\r\nx\r\n")
@@ -233,19 +90,19 @@ class BodyTests(Case):
         self.channel.dataReceived(b"0\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n")
         self.assert_refused(413)
 
-    def test_chunk_of_enormous_size(self) -> None:
-        """A-11"""
+    def test_enormous_chunk_size_is_refused(self) -> None:
+        """A size that does not fit in 64 bits is a syntax error (A-11)."""
         self.post(b"Transfer-Encoding: chunked", body=b"F" * 16 + b"\r\n" + b"x" * 101)
         self.assert_refused(413)
         self.setUp()
         self.post(b"Transfer-Encoding: chunked", body=b"1" + b"0" * 16 + b"\r\n")  # it would wrap around to 0
         self.assert_refused(400)
 
-    def test_whole_body_too_large_in_one_packet(self) -> None:
+    def test_oversized_request_in_one_packet_is_refused(self) -> None:
         self.post(b"Content-Length: 101", body=b"x" * 101 + b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         self.assert_refused(413)
 
-    def test_flood_after_a_refusal_ends_at_once(self) -> None:
+    def test_flood_after_a_refusal_closes_the_connection(self) -> None:
         self.post(b"Content-Length: 999999999")
         for _ in range(5):
             self.assertFalse(self.wire.disconnecting)
@@ -253,7 +110,7 @@ class BodyTests(Case):
         self.assertTrue(self.wire.disconnecting)
         self.assert_no_timers()
 
-    def test_large_bodies_are_whole(self) -> None:
+    def test_large_bodies_arrive_complete(self) -> None:
         for size in (100_000, (4 << 20) + 1):
             self.post(b"Content-Length: %d" % size, path=b"/large", body=b"x" * size)
             self.assertEqual(len(self.echo.seen.pop()), size)
@@ -266,8 +123,8 @@ class BodyTests(Case):
         self.assertEqual(self.echo.seen, [b"a=b", b"--x"])
         self.assertEqual(self.echo.form_fields, 0)
 
-    def test_client_hangs_up_in_the_middle(self) -> None:
-        """A-17: nothing is left."""
+    def test_disconnect_during_the_body_releases_all_resources(self) -> None:
+        """No buffer, connection or timer may be left behind (A-17)."""
         self.post(b"Content-Length: 5000", path=b"/large", body=b"x")
         self.channel.dataReceived(b"y" * 4000)
         self.assertGreater(self.site.admission.kept, 4000)
@@ -276,8 +133,8 @@ class BodyTests(Case):
         self.assert_no_timers()
 
 
-class UnauthenticatedTests(Case):
-    """A-01: who may not send a request is told so before its body is read."""
+class UnauthenticatedTests(SiteTestCase):
+    """An unauthorized request is refused before its body is read (A-01)."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -286,12 +143,12 @@ class UnauthenticatedTests(Case):
     def route(self, head: Head) -> Route:
         self.heads.append(head)
         route = super().route(head)
-        if head.header(b"name") == b"friend":
+        if head.header(b"name") == b"alice":
             return route
         return route._replace(refuse=lambda: HttpResponse(401, b"Why: unknown\r\n", b"go away"))
 
-    def test_body_of_a_stranger(self) -> None:
-        """Nothing of it is kept, whatever has come with the head; and it is not asked for."""
+    def test_unauthenticated_body_is_neither_requested_nor_buffered(self) -> None:
+        """This includes the part of the body that arrived with the head."""
         for line in (b"Content-Length: 100", b"Transfer-Encoding: chunked"):
             for more in ([], [b"Expect: 100-continue"]):
                 self.setUp()
@@ -304,35 +161,35 @@ class UnauthenticatedTests(Case):
                 [head] = self.heads
                 self.assertEqual((head.method, head.target, head.caller), (b"POST", b"/x?y=z", "192.168.1.1"))
 
-    def test_a_stranger_that_expects_an_answer_before_it_sends(self) -> None:
-        """Also if it does not wait."""
+    def test_unauthenticated_request_with_expect_and_body_is_refused(self) -> None:
+        """A client may send ``Expect: 100-continue`` and then not wait."""
         self.post(b"Content-Length: 3", b"Expect: 100-continue", body=b"abc")
         self.assert_refused(401)
 
-    def test_body_of_a_friend(self) -> None:
-        self.post(b"Name: friend", b"Content-Length: 3", b"Expect: 100-continue")
+    def test_authenticated_request_gets_100_continue(self) -> None:
+        self.post(b"Name: alice", b"Content-Length: 3", b"Expect: 100-continue")
         self.assertEqual(self.wire.value(), b"HTTP/1.1 100 Continue\r\n\r\n")
         self.channel.dataReceived(b"abc")
         self.assertEqual(self.echo.seen, [b"abc"])
 
-    def test_complete_requests_keep_their_connection(self) -> None:
+    def test_refusal_of_a_complete_request_keeps_the_connection_open(self) -> None:
         self.post(b"Content-Length: 3", body=b"abc")
         self.send(b"GET / HTTP/1.1", b"Host: x")
-        self.post(b"Name: friend", b"Content-Length: 3", body=b"def")
+        self.post(b"Name: alice", b"Content-Length: 3", body=b"def")
         self.assertEqual(re.findall(rb"HTTP/1.1 (...)", self.wire.value()), [b"401", b"401", b"200"])
         self.assertEqual(self.echo.seen, [b"def"])
 
 
-class FriendlyTests(Case):
-    """The site as the clients' listener has it."""
+class ClientListenerTests(SiteTestCase):
+    """The site, configured as it is for the client listener."""
 
     limits: ClassVar = {"body": 10}
 
-    def test_no_length_is_an_empty_body(self) -> None:
+    def test_post_without_content_length_has_an_empty_body(self) -> None:
         self.post()
         self.assertEqual(self.echo.seen, [b""])
 
-    def test_refusals_in_the_form_of_the_application(self) -> None:
+    def test_refusals_use_the_error_format_of_the_application(self) -> None:
         def render_error(error: BaseException | None, head: Head | None) -> HttpResponse:
             assert isinstance(error, HttpRefusal) and head is not None and head.method == b"POST"
             return HttpResponse(error.status, b"Content-Type: application/json\r\n", b'{"status": %d}' % error.status)
@@ -344,16 +201,16 @@ class FriendlyTests(Case):
         self.assert_refused(413)
 
 
-class SyntaxTests(Case):
-    """A-13: what is not HTTP gets 400, and nothing that follows it is looked at."""
+class SyntaxTests(SiteTestCase):
+    """Invalid HTTP is refused with 400, and the data after it is ignored (A-13)."""
 
-    def test_lengths(self) -> None:
+    def test_malformed_content_length_is_refused(self) -> None:
         for bad in (b"1" * 5000, b"0" * 4400 + b"1", b"+5", b"-1", b"5,5", b"", b"5 5", b"0x5", b"1e3", b"\xb2"):
             self.setUp()
             self.post(b"Content-Length: " + bad, body=b"hello")
             self.assert_refused(400)
 
-    def test_length_twice_or_with_chunks(self) -> None:
+    def test_conflicting_framing_headers_are_refused(self) -> None:
         for lines in (
             [b"Content-Length: 5", b"Content-Length: 5"],
             [b"Content-Length: 5", b"Transfer-Encoding: chunked"],
@@ -366,7 +223,7 @@ class SyntaxTests(Case):
                 self.post(*lines, *more, body=b"hello")
                 self.assert_refused(400)
 
-    def test_other_nonsense(self) -> None:
+    def test_malformed_requests_are_refused(self) -> None:
         for head in (
             b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n",
             b"GET /\r\n\r\n",
@@ -389,14 +246,14 @@ class SyntaxTests(Case):
             self.channel.dataReceived(head)
             self.assert_refused(400)
 
-    def test_enormous_head(self) -> None:
+    def test_oversized_head_is_refused_with_431(self) -> None:
         for rest in (b"X: " + b"y" * 20_000, b"X: %s\r\n" % (b"y" * 8000) * 3 + b"\r\n", b"X" * 257 + b": y\r\n\r\n"):
             self.setUp()
             self.channel.dataReceived(b"GET / HTTP/1.1\r\nHost: x\r\n" + rest)
             self.assert_refused(431)
 
-    def test_empty_lines_between_requests(self) -> None:
-        """They are not the start of a request, and do not keep the connection open."""
+    def test_empty_lines_between_requests_are_ignored(self) -> None:
+        """They do not start a request, and they do not reset the idle timeout."""
         self.post(b"Content-Length: 1", body=b"1\r\n")
         self.post(b"Content-Length: 1", body=b"2\r\n")
         self.turns()
@@ -408,15 +265,15 @@ class SyntaxTests(Case):
             self.clock.advance(5)
         self.assertEqual((self.wire.disconnecting, self.wire.value()), (True, b""))
 
-    def test_pipelined_requests_come_in_order(self) -> None:
-        """A-16"""
+    def test_pipelined_requests_are_answered_in_order(self) -> None:
+        """HTTP/1.1 matches responses to requests only by their order (A-16)."""
         for n in range(100):
             self.post(b"Content-Length: 3", body=b"%03d" % n)
-        answers = [part for part in self.wire.value().split(b"HTTP/1.1 200 OK") if part]
-        self.assertEqual([answer[-5:] for answer in answers], [b"<%03d>" % n for n in range(100)])
+        responses = [part for part in self.wire.value().split(b"HTTP/1.1 200 OK") if part]
+        self.assertEqual([response[-5:] for response in responses], [b"<%03d>" % n for n in range(100)])
 
-    def test_refusal_behind_an_answer_under_way(self) -> None:
-        """A-16: a pipelined request that is refused waits for its turn."""
+    def test_refusal_of_pipelined_request_waits_for_the_earlier_response(self) -> None:
+        """Otherwise, the client would match it to the wrong request (A-16)."""
         self.post(b"Content-Length: 1", path=b"/wait", body=b"1")
         self.post(b"Content-Length: 999")
         self.assertEqual(self.wire.value(), b"")
@@ -429,7 +286,7 @@ class SyntaxTests(Case):
         self.assertTrue(first.startswith(b"HTTP/1.1 200 "))
         self.assertTrue(second.startswith(b"413 "))
 
-    def test_thousands_of_options_and_cookies(self) -> None:
+    def test_more_than_1000_query_parameters_or_cookies_are_refused(self) -> None:
         for head in (b"GET /?%b HTTP/1.1", b"GET / HTTP/1.1\r\nCookie: %b"):
             for separator in (b";", b"a=&")[: 1 + (b"?" in head)]:
                 for count, status in ((1000, 200), (1001, 400)):
@@ -438,8 +295,8 @@ class SyntaxTests(Case):
                     self.assertEqual(self.status(), status, head)
 
 
-class DeadlineTests(Case):
-    """A-14: deadlines are absolute, so that a byte now and then wins nothing."""
+class DeadlineTests(SiteTestCase):
+    """Deadlines are absolute, so a client cannot extend them by sending a byte now and then (A-14)."""
 
     limits: ClassVar = {"headers_timeout": 10.0, "body_timeout": 30.0, "body_rate": 10, "idle_timeout": 75.0}
 
@@ -450,20 +307,20 @@ class DeadlineTests(Case):
             self.channel.dataReceived(data[at : at + 1])
             self.clock.advance(every)
 
-    def test_silence(self) -> None:
-        """Nothing was asked, so nothing is refused: browsers open connections in reserve."""
+    def test_unused_connection_is_closed_without_a_response(self) -> None:
+        """Browsers open spare connections, and that is not an error."""
         self.clock.advance(9.9)
         self.assertFalse(self.wire.disconnecting)
         self.clock.advance(0.2)
         self.assertTrue(self.wire.disconnecting)
         self.assertEqual(self.wire.value(), b"")
 
-    def test_slow_headers(self) -> None:
+    def test_slowly_sent_headers_time_out(self) -> None:
         self.trickle(b"GET / HTTP/1.1\r\nHost: x\r\nX: " + b"y" * 1000, 5, 100)
         self.assertLess(self.clock.seconds(), 11)
         self.assert_refused(408)
 
-    def test_headers_that_never_end(self) -> None:
+    def test_endless_headers_time_out(self) -> None:
         self.channel.dataReceived(b"GET / HTTP/1.1\r\n")
         for _ in range(20):
             if self.channel.state is not State.REFUSED:
@@ -472,28 +329,28 @@ class DeadlineTests(Case):
         self.assertEqual(self.clock.seconds(), 10)
         self.assert_refused(408)
 
-    def test_body_that_stalls(self) -> None:
-        """Its time grows with what it declares: 30 s and 100 bytes at 10 bytes a second."""
+    def test_body_timeout_grows_with_the_content_length(self) -> None:
+        """Here it is 30 s, plus 10 s for 100 bytes at 10 bytes per second."""
         self.post(b"Content-Length: 100")
         self.trickle(b"x" * 99, 0.9, 39.7)
         self.assertEqual(self.wire.value(), b"")
         self.clock.advance(1)
         self.assert_refused(408)
 
-    def test_chunks_that_stall(self) -> None:
-        """A-11"""
+    def test_stalled_chunked_body_times_out(self) -> None:
+        """It declares no length, so only the base timeout applies (A-11)."""
         self.post(b"Transfer-Encoding: chunked", body=b"5\r\nab")
         self.clock.advance(30)
         self.assert_refused(408)
 
-    def test_request_in_pieces_within_its_time(self) -> None:
+    def test_request_sent_byte_by_byte_before_the_deadline_is_served(self) -> None:
         for byte in b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabc":
             self.channel.dataReceived(bytes([byte]))
             self.clock.advance(0.1)
         self.assertEqual(self.echo.seen, [b"abc"])
         self.assertEqual(self.status(), 200)
 
-    def test_second_request_has_its_own_time(self) -> None:
+    def test_second_request_gets_a_new_deadline(self) -> None:
         self.send(b"GET / HTTP/1.1", b"Host: x")
         self.wire.clear()
         self.clock.advance(40)
@@ -511,17 +368,16 @@ class DeadlineTests(Case):
         self.assertTrue(self.wire.disconnecting)
         self.assert_no_timers()
 
-    def test_client_that_does_not_let_go(self) -> None:
-        """With TLS it has to agree to the end. If it does not, it is cut off, and cannot fill the log with that."""
+    def test_client_that_ignores_the_close_is_aborted_without_logging(self) -> None:
+        """Closing TLS needs the client's cooperation. A client that withholds it must not be able to fill the log."""
         self.patch(self.wire, "loseConnection", lambda: None)
-        self.patch(self.wire, "abortConnection", lambda: Wire.loseConnection(self.wire))
+        self.patch(self.wire, "abortConnection", lambda: ClosingTransport.loseConnection(self.wire))
         with capturedLogs() as events:
             self.clock.pump([10, 2, 15])
         self.assertTrue(self.wire.disconnecting)
         self.assertEqual(events, [])
 
-    def test_answer_may_take_its_time(self) -> None:
-        """The time for an idle connection begins with the end of the answer."""
+    def test_idle_timeout_starts_only_after_the_response(self) -> None:
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
         self.clock.advance(1000)
         self.echo.waiting[0].finish()
@@ -531,8 +387,8 @@ class DeadlineTests(Case):
         self.assertTrue(self.wire.disconnecting)
         self.assert_no_timers()
 
-    def test_usual_request_starts_no_timer(self) -> None:
-        """It arrives whole; thousands of timers a second would cost more than it takes to parse them."""
+    def test_complete_request_starts_no_timer(self) -> None:
+        """Creating a timer for each request would cost more than parsing it."""
         self.send(b"GET / HTTP/1.1", b"Host: x")
         self.clock.advance(20)
         timers = self.clock.getDelayedCalls()[:]
@@ -541,36 +397,36 @@ class DeadlineTests(Case):
         self.assertEqual(self.clock.getDelayedCalls(), timers)
 
 
-class ConnectionTests(Case):
-    """A-15: the number of connections is limited, and those that work are the last to go."""
+class ConnectionTests(SiteTestCase):
+    """The number of connections is limited, and active connections are evicted last (A-15)."""
 
     limits: ClassVar = {"connections": 5}
 
-    def work(self, channel: Any) -> None:
+    def send_request(self, channel: Any) -> None:
         channel.dataReceived(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
 
-    def test_idle_strangers_make_room_for_each_other(self) -> None:
-        self.work(self.channel)
-        strangers = [self.connect() for _ in range(2000)]
+    def test_unused_connections_are_evicted_before_used_ones(self) -> None:
+        self.send_request(self.channel)
+        unused = [self.connect() for _ in range(2000)]
         self.assertFalse(self.wire.disconnecting)
-        self.assertEqual([wire.disconnecting for wire, _ in strangers].count(False), 4)
-        self.assertFalse(strangers[-1][0].disconnecting)
-        self.work(self.channel)
+        self.assertEqual([wire.disconnecting for wire, _ in unused].count(False), 4)
+        self.assertFalse(unused[-1][0].disconnecting)
+        self.send_request(self.channel)
         self.assertEqual(self.wire.value().count(b"200 OK"), 2)
         self.assertLessEqual(len(self.clock.getDelayedCalls()), 10)
 
-    def test_longest_idle_goes_before_a_newcomer_is_refused(self) -> None:
+    def test_longest_idle_connection_is_evicted_for_a_new_one(self) -> None:
         others = [self.connect() for _ in range(4)]
         for _, channel in others:
-            self.work(channel)
-        self.work(self.channel)
-        self.work(others[0][1])
-        newcomer, _ = self.connect()
-        self.assertFalse(newcomer.disconnecting)
+            self.send_request(channel)
+        self.send_request(self.channel)
+        self.send_request(others[0][1])
+        new_wire, _ = self.connect()
+        self.assertFalse(new_wire.disconnecting)
         self.assertEqual([wire.disconnecting for wire, _ in others], [False, True, False, False])
         self.assertFalse(self.wire.disconnecting)
 
-    def test_work_is_never_cut_off(self) -> None:
+    def test_connection_with_request_in_progress_is_never_evicted(self) -> None:
         for _ in range(4):
             _, channel = self.connect()
             channel.dataReceived(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -579,29 +435,31 @@ class ConnectionTests(Case):
         self.assertFalse(self.wire.disconnecting)
 
     def test_one_client_does_not_lock_out_another(self) -> None:
-        """If its requests take all places, one that has not begun makes room for the other's."""
+        """If one client's requests fill all slots, one that has not started is evicted for the other client."""
         while not self.site.admission.budget.over:
             self.clock.rightNow += 1
-        crowd = [(self.wire, self.channel), *(self.connect() for _ in range(4))]
-        for _, channel in crowd:
-            self.work(channel)
+        busy = [(self.wire, self.channel), *(self.connect() for _ in range(4))]
+        for _, channel in busy:
+            self.send_request(channel)
         self.assertIs(self.connect()[1], None)
         wires = [self.connect(host=f"192.0.2.{number}")[0] for number in (2, 3, 4)]
-        self.assertEqual([wire.disconnecting for wire, _ in crowd], [True, False, False, False, False])
-        self.assertEqual([wire.disconnecting for wire in wires], [True, True, False], "idle ones go first")
+        self.assertEqual([wire.disconnecting for wire, _ in busy], [True, False, False, False, False])
+        self.assertEqual(
+            [wire.disconnecting for wire in wires], [True, True, False], "idle connections are evicted first"
+        )
         self.turns(6)
-        self.assertEqual([wire.value()[9:12] for wire, _ in crowd], [b"", *[b"200"] * 4])
+        self.assertEqual([wire.value()[9:12] for wire, _ in busy], [b"", *[b"200"] * 4])
 
-    def test_the_log_says_once_that_all_places_are_taken(self) -> None:
+    def test_reaching_the_connection_limit_is_logged_once(self) -> None:
         for _ in range(2):
             with capturedLogs() as events:
                 wires = [self.connect()[0] for _ in range(20)]
-            told = [event for event in events if "is reached" in event["log_format"]]
-            self.assertEqual([(event["limit"], event["clients"]) for event in told], [(5, "clients")])
+            warnings = [event for event in events if "is reached" in event["log_format"]]
+            self.assertEqual([(event["limit"], event["clients"]) for event in warnings], [(5, "clients")])
             for wire in wires:
                 wire.loseConnection()
 
-    def test_closed_connections_make_room(self) -> None:
+    def test_closed_connections_free_their_slots(self) -> None:
         for _ in range(50):
             wire, channel = self.connect()
             channel.dataReceived(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -609,8 +467,8 @@ class ConnectionTests(Case):
         self.assertFalse(self.wire.disconnecting)
 
 
-class Reader(Wire):
-    """Tells its producer to pause while more than 64 KiB wait to be read, as a socket."""
+class SlowReaderTransport(ClosingTransport):
+    """A transport that, like a socket, pauses its producer while more than 64 KiB are unread."""
 
     def write(self, data: bytes) -> None:
         super().write(data)
@@ -623,8 +481,8 @@ class Reader(Wire):
         self.protocol.resumeProducing()
 
 
-class OverloadTests(Case):
-    """Time passes only while requests are answered: 4 ms for each. A turn has 10 ms, so it answers three."""
+class OverloadTests(SiteTestCase):
+    """Each request advances the clock by 4 ms, so a 10 ms turn of the event loop serves three requests."""
 
     limits: ClassVar = {"connections": 400, "reserved": 100}
 
@@ -634,100 +492,99 @@ class OverloadTests(Case):
 
         def slowly(request: Request) -> bytes | int:
             self.clock.rightNow += 0.004
-            answer = render(request)
-            return answer if request.path != b"/page" else b"x" * 1_000_000
+            response = render(request)
+            return response if request.path != b"/page" else b"x" * 1_000_000
 
         self.echo.render = slowly  # type: ignore[method-assign]
 
-    def ask(self, channel: Any, path: bytes = b"/", times: int = 1) -> None:
+    def get(self, channel: Any, path: bytes = b"/", times: int = 1) -> None:
         channel.dataReceived(b"GET %s HTTP/1.1\r\nHost: x\r\n\r\n" % path * times)
 
-    def answered(self) -> int:
+    def response_count(self) -> int:
         return len(self.echo.seen)
 
-    def test_a_connection_has_one_request_in_a_turn(self) -> None:
-        self.ask(self.channel, times=1000)
+    def test_connection_is_served_one_request_per_turn(self) -> None:
+        self.get(self.channel, times=1000)
         for number in range(1, 1001):
-            self.assertEqual(self.answered(), number)
+            self.assertEqual(self.response_count(), number)
             self.turns()
-        self.assertEqual(self.answered(), 1000)
+        self.assertEqual(self.response_count(), 1000)
         self.assertEqual(self.wire.value().count(b"200 OK"), 1000)
         self.assertEqual(self.site.admission.kept, 0)
 
-    def test_client_that_reads_nothing(self) -> None:
-        """The next request waits until the answer before it is on its way, and nothing more is read meanwhile."""
-        wire, channel = self.connect(Reader())
-        self.ask(channel, b"/page", times=1000)
+    def test_client_that_does_not_read_is_paused(self) -> None:
+        """The next request is neither read nor served until the previous response has been sent."""
+        wire, channel = self.connect(SlowReaderTransport())
+        self.get(channel, b"/page", times=1000)
         self.turns(50)
-        self.assertEqual(self.answered(), 1)
+        self.assertEqual(self.response_count(), 1)
         self.assertEqual(wire.producerState, "paused")
         self.assertLess(self.site.admission.kept, 1_100_000)
         wire.read()
         self.turns(50)
-        self.assertEqual(self.answered(), 2)
+        self.assertEqual(self.response_count(), 2)
         self.assertLess(len(wire.value()), 1_001_000)
 
-    def test_many_clients_that_read_nothing(self) -> None:
-        """Together they keep no more than the site has memory for; who has not read for the longest is cut off."""
-        wires = [self.connect(Reader())[0] for _ in range(100)]
+    def test_unread_responses_stay_within_the_memory_limit(self) -> None:
+        """The client that has not read for the longest time is disconnected first."""
+        wires = [self.connect(SlowReaderTransport())[0] for _ in range(100)]
         for wire in wires:
-            self.ask(wire.protocol, b"/page")
+            self.get(wire.protocol, b"/page")
             self.turns()
             self.assertLessEqual(self.site.admission.kept, 64 << 20)
         cut = [wire.disconnecting for wire in wires]
         self.assertEqual(cut, sorted(cut, reverse=True))
         self.assertGreater(cut.count(False), 60)
 
-    def test_a_turn_ends_between_clients(self) -> None:
+    def test_turn_ends_when_its_time_budget_is_used(self) -> None:
         channels = [self.connect()[1] for _ in range(300)]
         for channel in channels:
-            self.ask(channel)
+            self.get(channel)
         for number in range(1, 101):
-            self.assertEqual(self.answered(), 3 * number)
+            self.assertEqual(self.response_count(), 3 * number)
             self.turns()
         self.assertEqual(self.site._busy, {})
 
-    def test_time_in_the_queue_is_not_the_clients(self) -> None:
-        """A request that is here in time is answered, however long it waits for its turn."""
+    def test_time_in_the_queue_does_not_count_against_the_deadline(self) -> None:
         channels = [self.connect()[1] for _ in range(10)]
         for channel in channels:
-            self.ask(channel)
+            self.get(channel)
         self.clock.rightNow += 60.0
         self.turns(10)
-        self.assertEqual(self.answered(), 10)
+        self.assertEqual(self.response_count(), 10)
 
-    def test_probes_and_administration_go_first(self) -> None:
+    def test_probes_and_administration_are_served_first(self) -> None:
         for _ in range(290):
-            self.ask(self.connect()[1])
+            self.get(self.connect()[1])
         for path in (b"/health", b"/members"):
             wire, channel = self.connect()
-            self.ask(channel, path)
+            self.get(channel, path)
             self.turns()
             self.assertIn(b"200 OK", wire.value())
-        self.assertLess(self.answered(), 20)
+        self.assertLess(self.response_count(), 20)
 
-    def test_requests_that_wait_leave_places(self) -> None:
-        """A thousand reads wait for a quorum. The health check and the administrator are served."""
+    def test_waiting_requests_leave_slots_for_probes_and_administration(self) -> None:
+        """This happens when many reads are waiting for a quorum."""
         wires = []
         for _ in range(1000):
             wire, channel = self.connect()
-            self.ask(channel, b"/wait")
+            self.get(channel, b"/wait")
             self.turns()
             wires.append(wire)
         self.assertEqual(len(self.echo.waiting), 300)
         refused = [wire.value() for wire in wires if wire.value()]
         self.assertEqual(len(refused), 700)
-        for answer in refused:
-            self.assertTrue(answer.startswith(b"HTTP/1.1 503 "), answer)
-            self.assertIn(b"Retry-After: 1", answer)
+        for response in refused:
+            self.assertTrue(response.startswith(b"HTTP/1.1 503 "), response)
+            self.assertIn(b"Retry-After: 1", response)
         for path in (b"/health", b"/members"):
             wire, channel = self.connect()
-            self.ask(channel, path)
+            self.get(channel, path)
             self.turns()
             self.assertIn(b"200 OK", wire.value())
 
-    def test_bodies_that_never_end(self) -> None:
-        """All unfinished bodies share one budget, and the oldest is refused first."""
+    def test_unfinished_bodies_share_one_memory_limit(self) -> None:
+        """The oldest request is refused first."""
         wires = []
         for _ in range(100):
             wire, channel = self.connect()
@@ -740,14 +597,14 @@ class OverloadTests(Case):
         wires[-1].protocol.dataReceived(b"x")
         self.assertIn(b"200 OK", wires[-1].value())
 
-    def test_body_in_single_bytes(self) -> None:
-        """A-11: each chunk takes 6 µs, a million of them 6 s."""
+    def test_long_body_in_one_byte_chunks_is_refused(self) -> None:
+        """Each chunk takes 6 µs to decode, so a million of them would take 6 s (A-11)."""
         self.post(b"Transfer-Encoding: chunked", path=b"/large", body=b"1\r\nx\r\n" * 100_000)
         self.turns(20)
         self.assert_refused(400)
 
-    def test_request_behind_a_body_in_chunks(self) -> None:
-        """Nothing is lost or out of order at the border of two pieces."""
+    def test_request_after_a_chunked_body_arrives_intact(self) -> None:
+        """The sizes put the end of the body near the boundary between two slices of input."""
         for size in range(8100, 8300):
             self.setUp()
             chunk = b"%x\r\n%s\r\n0\r\n\r\n" % (size, b"x" * size)
@@ -757,7 +614,7 @@ class OverloadTests(Case):
             self.assertEqual(self.echo.seen, [b"x" * size, b"y" * 90])
 
     def test_heads_are_parsed_within_a_budget(self) -> None:
-        """Each takes 1 ms here. A probe behind them waits only until they are parsed."""
+        """Each head takes 1 ms here. A probe waits for earlier requests to be parsed, but not to be served."""
         route, parsed = self.site.route, []
 
         def slowly(head: Head) -> Route:
@@ -767,17 +624,17 @@ class OverloadTests(Case):
 
         self.site.route = slowly
         for _ in range(200):
-            self.ask(self.connect()[1])
+            self.get(self.connect()[1])
         wire, channel = self.connect()
-        self.ask(channel, b"/health")
+        self.get(channel, b"/health")
         while not wire.value():
             self.assertLessEqual(len(parsed), 10)
             parsed.clear()
             self.turns()
-        self.assertLess(self.answered(), 150)
+        self.assertLess(self.response_count(), 150)
 
     def test_chunks_are_decoded_within_a_budget(self) -> None:
-        """Each look at the clock takes 1 ms here. The body has the most places at which it could end."""
+        """Each clock reading takes 1 ms here. A body of line ends is the decoder's worst case."""
         seconds = self.clock.seconds
 
         def ticking() -> float:
@@ -791,18 +648,17 @@ class OverloadTests(Case):
         self.turns(30)
         self.assertEqual((self.echo.seen, self.wire.producerState), ([body], "producing"))
 
-    def test_body_in_lines(self) -> None:
-        """Chunks of the length of a line are decoded in pieces."""
+    def test_long_body_in_line_sized_chunks_is_accepted(self) -> None:
         lines = b"14\r\n" + b"x" * 20 + b"\r\n"
         self.post(b"Transfer-Encoding: chunked", path=b"/large", body=lines * 10_000 + b"0\r\n\r\n")
         self.turns(50)
         self.assertEqual(self.echo.seen, [b"x" * 200_000])
 
 
-class TargetTests(Case):
+class TargetTests(SiteTestCase):
     """RFC 9112, sections 3.2 and 3.2.2: the absolute form of a target, and the Host header."""
 
-    def ask(self, target: bytes, *headers: bytes) -> tuple[bytes, bytes | None]:
+    def get(self, target: bytes, *headers: bytes) -> tuple[bytes, bytes | None]:
         """Return what the resource sees as the target and as the host."""
         self.send(b"GET %s HTTP/1.1" % target, *headers)
         self.assertEqual(self.status(), 200, self.wire.value())
@@ -811,38 +667,37 @@ class TargetTests(Case):
         self.assertEqual(request.uri.partition(b"?")[0], request.path)
         return request.uri, request.getHeader(b"host")
 
-    def test_absolute_form(self) -> None:
-        """It is served like the origin form, and its host counts, whatever the header says."""
-        self.assertEqual(self.ask(b"/v1/kv/a%2Fb?x=y", b"Host: one"), (b"/v1/kv/a%2Fb?x=y", b"one"))
+    def test_absolute_form_is_served_and_overrides_the_host_header(self) -> None:
+        self.assertEqual(self.get(b"/v1/kv/a%2Fb?x=y", b"Host: one"), (b"/v1/kv/a%2Fb?x=y", b"one"))
         for target, seen in (
             (b"http://two:8001/v1/kv/a%2Fb?x=y", (b"/v1/kv/a%2Fb?x=y", b"two:8001")),
             (b"HTTPS://two/a//b", (b"/a//b", b"two")),
             (b"http://[::1]:8001", (b"/", b"[::1]:8001")),
             (b"http://two?x=http://three/", (b"/?x=http://three/", b"two")),
         ):
-            self.assertEqual(self.ask(target, b"Host: one"), seen)
+            self.assertEqual(self.get(target, b"Host: one"), seen)
 
-    def test_limits_go_by_the_path(self) -> None:
+    def test_absolute_form_gets_the_body_limit_of_its_path(self) -> None:
         self.post(b"Content-Length: 101", path=b"http://x/large", body=b"x" * 101)
         self.assertEqual(self.echo.seen, [b"x" * 101])
 
-    def test_other_forms(self) -> None:
+    def test_invalid_targets_are_refused(self) -> None:
         for target in (b"v1/kv/x", b"x:443", b"ftp://x/y", b"http:///x", b"http://user@x/y", b"http://x:y/z", b"*"):
             self.setUp()
             self.send(b"GET %s HTTP/1.1" % target, b"Host: x")
             self.assert_refused(400)
 
-    def test_options_of_the_whole_server(self) -> None:
-        """The absolute form without a path, not even a slash, stands for the asterisk (section 3.2.4)."""
+    def test_options_for_url_without_path_is_treated_as_asterisk(self) -> None:
+        """RFC 9112, section 3.2.4, requires this."""
         for target, seen in ((b"http://x:1", b"*"), (b"http://x/", b"/"), (b"http://x?y", b"/?y")):
             self.setUp()
             self.send(b"OPTIONS %s HTTP/1.1" % target, b"Host: x")
             self.assertEqual(self.status(), 200)
             self.assertEqual([each.uri for each in self.echo.requests], [] if seen == b"*" else [seen])
 
-    def test_hosts(self) -> None:
-        """One that is empty is valid; HTTP/1.0 knows none."""
-        self.assertEqual(self.ask(b"/", b"Host:"), (b"/", b""))
+    def test_missing_repeated_or_malformed_host_is_refused(self) -> None:
+        """An empty Host header is valid, and HTTP/1.0 does not need one."""
+        self.assertEqual(self.get(b"/", b"Host:"), (b"/", b""))
         for headers in ([], [b"Host: a", b"Host: a"], [b"Host: a b"], [b"Host: http://a"], [b"Host: a/b"]):
             for target in (b"/", b"http://a/"):
                 self.setUp()
@@ -853,10 +708,10 @@ class TargetTests(Case):
         self.assertEqual(self.echo.seen, [b""])
 
 
-class ConnectionHeaderTests(Case):
-    """RFC 9112, section 9.6: who asks for ``close`` waits for the end of the connection."""
+class ConnectionHeaderTests(SiteTestCase):
+    """A client that sends ``Connection: close`` waits for the server to close (RFC 9112, section 9.6)."""
 
-    def test_close_in_a_list(self) -> None:
+    def test_close_is_recognized_in_any_position_of_the_header(self) -> None:
         for headers in (
             [b"Connection: close"],
             [b"Connection: close, TE"],
@@ -869,17 +724,17 @@ class ConnectionHeaderTests(Case):
             self.assertTrue(self.wire.disconnecting, headers)
             self.assertIn(b"Connection: close", self.wire.value())
 
-    def test_others_stay(self) -> None:
+    def test_connection_stays_open_without_close(self) -> None:
         for headers in ([], [b"Connection: keep-alive"], [b"Connection: closed, TE"]):
             self.setUp()
             self.send(b"GET / HTTP/1.1", b"Host: x", *headers)
             self.assertFalse(self.wire.disconnecting, headers)
 
 
-class EndOfInputCase(Case):
-    """A client that has sent all that it wants to say may still want to hear the answer."""
+class HalfCloseTestCase(SiteTestCase):
+    """A client that has closed its sending side may still be waiting for the response."""
 
-    def end(self) -> None:
+    def half_close(self) -> None:
         """The client closes its side."""
         self.channel.readConnectionLost()
 
@@ -890,29 +745,29 @@ class EndOfInputCase(Case):
         request.finish()
         self.turns(3)
 
-    def assert_over(self) -> None:
+    def assert_closed(self) -> None:
         self.assertTrue(self.wire.disconnecting)
         self.assert_no_timers()
         self.assertEqual(self.site.connections, 0)
 
 
-class EndOfInputTests(EndOfInputCase):
-    def test_answer_under_way(self) -> None:
+class HalfCloseTests(HalfCloseTestCase):
+    def test_response_in_progress_is_delivered(self) -> None:
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
-        self.end()
+        self.half_close()
         self.clock.advance(9.9)
         self.assertFalse(self.wire.disconnecting)
         self.finish()
         self.assertTrue(self.wire.value().endswith(b"late"))
-        self.assert_over()
+        self.assert_closed()
 
-    def test_answers_to_all_that_was_asked(self) -> None:
+    def test_all_complete_pipelined_requests_are_answered(self) -> None:
         for _ in range(3):
             self.send(b"GET /wait HTTP/1.1", b"Host: x")
         self.post(b"Content-Length: 1", body=b"4")
         self.post(b"Content-Length: 1", body=b"5")
         self.channel.dataReceived(b"GET /cut-off HTTP/1.1\r\nHo")
-        self.end()
+        self.half_close()
         for n in range(3):
             self.assertFalse(self.wire.disconnecting)
             self.finish(b"answer %d" % n)
@@ -920,84 +775,84 @@ class EndOfInputTests(EndOfInputCase):
             re.findall(b"answer [0-9]|<[0-9]>", self.wire.value()),
             [b"answer 0", b"answer 1", b"answer 2", b"<4>", b"<5>"],
         )
-        self.assert_over()
+        self.assert_closed()
 
-    def test_not_for_ever(self) -> None:
-        """Who has gone for good looks the same until something is sent."""
+    def test_half_closed_connection_times_out(self) -> None:
+        """Until the server writes, it cannot distinguish a half-close from a client that has gone."""
         lost: list[Failure] = []
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
         _ = self.echo.waiting[0].notifyFinish().addErrback(lost.append)
-        self.end()
+        self.half_close()
         self.clock.advance(9.9)
-        self.end()  # a socket that is read again says it again
+        self.half_close()  # a socket reports the end again on every read
         self.assertEqual(lost, [])
         self.clock.advance(0.1)
         self.assertEqual(len(lost), 1)
-        self.assert_over()
+        self.assert_closed()
 
-    def test_nothing_asked(self) -> None:
-        """An idle connection is over, and so is a request that can never become whole."""
-        for begun in (b"", b"GET / HTTP/1.1\r\nHo", b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nabc"):
+    def test_connection_with_no_request_to_answer_is_closed(self) -> None:
+        """It is idle, or its request can never be completed."""
+        for incomplete in (b"", b"GET / HTTP/1.1\r\nHo", b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nabc"):
             self.setUp()
-            self.channel.dataReceived(begun)
-            self.end()
-            self.assert_over()
+            self.channel.dataReceived(incomplete)
+            self.half_close()
+            self.assert_closed()
         self.setUp()
         self.send(b"GET / HTTP/1.1", b"Host: x")
-        self.end()
-        self.assert_over()
+        self.half_close()
+        self.assert_closed()
 
-    def test_refused(self) -> None:
-        """Nothing is left to read for the sake of the answer."""
+    def test_connection_is_closed_immediately_after_a_refusal(self) -> None:
+        """The server need not linger, because no more input can arrive."""
         self.post(b"Content-Length: 999")
-        self.end()
+        self.half_close()
         self.assertEqual(self.status(), 413)
-        self.assert_over()
+        self.assert_closed()
 
-    def test_refused_at_last(self) -> None:
+    def test_pipelined_refusal_is_delivered_before_closing(self) -> None:
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
         self.post(b"Content-Length: 999")
-        self.end()
+        self.half_close()
         self.finish()
         self.assertIn(b"late", self.wire.value())
         self.assertIn(b"HTTP/1.1 413 ", self.wire.value())
-        self.assert_over()
+        self.assert_closed()
 
 
-class EndOfStreamTests(EndOfInputCase):
-    def test_stream(self) -> None:
-        """An answer that is under way and does not say how long it is has no end."""
+class HalfCloseStreamTests(HalfCloseTestCase):
+    def test_half_close_ends_a_streaming_response(self) -> None:
+        """A started response without a length might otherwise never end."""
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
         self.echo.waiting[0].write(b"first")
-        self.end()
-        self.assert_over()
+        self.half_close()
+        self.assert_closed()
 
-    def test_stream_that_begins_afterwards(self) -> None:
+    def test_stream_that_starts_after_half_close_is_ended(self) -> None:
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
-        self.end()
+        self.half_close()
         self.echo.waiting[0].write(b"first")
         self.clock.advance(0)
-        self.assert_over()
+        self.assert_closed()
 
-    def test_answer_without_a_length(self) -> None:
-        """It is whole as soon as it begins: no stream."""
+    def test_finished_response_without_a_length_is_delivered(self) -> None:
+        """It is finished in the turn in which it starts, so it is not a stream."""
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
-        self.end()
+        self.half_close()
         request = self.echo.waiting.pop()
         request.write(b"all")
         request.finish()
         self.assertIn(b"3\r\nall\r\n0\r\n\r\n", self.wire.value())
         self.clock.advance(0)
-        self.assert_over()
+        self.assert_closed()
 
 
-class SmugglingTests(Case):
-    """Where a proxy could see the end of a request elsewhere, the request is refused, and nothing after it is read."""
+class SmugglingTests(SiteTestCase):
+    """If a proxy could disagree about where a request ends, it is refused, and nothing after it is read."""
 
     HIDDEN = b"GET /hidden HTTP/1.1\r\nHost: x\r\n\r\n"
     CHUNKED = b"Transfer-Encoding: chunked"
 
-    def test_heads(self) -> None:
+    def test_ambiguous_framing_headers_are_refused(self) -> None:
         for lines in (
             b"Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked-false",  # CVE-2020-8287
             b"Content-Length : 5",  # CVE-2021-22959
@@ -1019,11 +874,11 @@ class SmugglingTests(Case):
             self.send(b"GET / HTTP/1.1", b"Host: x", lines, body=b"0\r\n\r\n" + self.HIDDEN)
             self.assert_refused(400)
 
-    def test_chunks_in_http_1_0(self) -> None:
+    def test_chunked_encoding_in_http_1_0_is_refused(self) -> None:
         self.send(b"POST / HTTP/1.0", self.CHUNKED, body=b"0\r\n\r\n")
         self.assert_refused(400)
 
-    def test_chunks(self) -> None:
+    def test_malformed_chunks_are_refused(self) -> None:
         for chunks in (
             b"2;\nxx\r\nab\r\n0\r\n\r\n",  # CVE-2021-22960
             b'2;a="\r\n"\r\nab\r\n0\r\n\r\n',
@@ -1042,8 +897,8 @@ class SmugglingTests(Case):
             self.post(self.CHUNKED, body=chunks + self.HIDDEN)
             self.assert_refused(400)
 
-    def test_offer_of_an_upgrade(self) -> None:
-        """Java's client and ``curl --http2`` send it. httptools would drop the body, or take it for a request."""
+    def test_body_of_request_with_upgrade_header_is_read_as_a_body(self) -> None:
+        """Java's client and ``curl --http2`` send it. httptools would drop the body, or parse it as a request."""
         size = len(self.HIDDEN)
         for framing, body in (
             (b"Content-Length: %d" % size, self.HIDDEN),
@@ -1061,8 +916,10 @@ class SmugglingTests(Case):
         st.lists(st.tuples(st.booleans(), st.lists(_TRICKY, max_size=3), st.booleans()), min_size=1, max_size=4),
         st.lists(st.integers(1, 40), min_size=1),
     )
-    def test_any_packets(self, requests: list[tuple[bool, list[bytes], bool]], sizes: list[int]) -> None:
-        """Requests end in the same places, whatever their bodies contain and however they are cut."""
+    def test_request_boundaries_do_not_depend_on_packet_boundaries(
+        self, requests: list[tuple[bool, list[bytes], bool]], sizes: list[int]
+    ) -> None:
+        """This holds even for bodies that look like HTTP framing."""
         self.setUp()
         data = b""
         for chunked, parts, trailer in requests:
@@ -1081,25 +938,25 @@ class SmugglingTests(Case):
         self.assertEqual(self.echo.seen, [b"".join(parts) for _, parts, _ in requests])
 
 
-class ResponseTests(Case):
-    """What resources of twisted.web rely on."""
+class ResponseTests(SiteTestCase):
+    """The behavior that twisted.web resources rely on."""
 
-    def start(self) -> tuple[Reader, Any]:
-        wire, channel = self.connect(Reader())
+    def start(self) -> tuple[SlowReaderTransport, Any]:
+        wire, channel = self.connect(SlowReaderTransport())
         channel.dataReceived(b"GET /wait?a=b HTTP/1.1\r\nHost: x\r\nCookie: c=d\r\nX: 1\r\nx: 2 \r\n\r\n")
         return wire, self.echo.waiting.pop()
 
-    def test_request(self) -> None:
+    def test_request_exposes_arguments_cookies_headers_and_addresses(self) -> None:
         wire, request = self.start()
         self.assertEqual((request.args, request.getCookie(b"c")), ({b"a": [b"b"]}, b"d"))
         self.assertEqual(request.requestHeaders.getRawHeaders(b"x"), [b"1", b"2"])
         self.assertEqual((request.getClientAddress(), request.getHost()), (wire.getPeer(), wire.getHost()))
         self.assertFalse(request.isSecure())
 
-    def test_stream(self) -> None:
-        """Each write is one chunk, no timeout ends it, and it goes at the client's pace until the client leaves."""
+    def test_streaming_response_has_flow_control_and_no_timeout(self) -> None:
+        """Each write is one chunk, and the producer stops when the client disconnects."""
         wire, request = self.start()
-        producer = StringTransport()  # it remembers what it was told
+        producer = StringTransport()  # records whether it is paused or stopped
         request.registerProducer(producer, True)
         ended = request.notifyFinish()
         request.write(b"one")
@@ -1115,8 +972,8 @@ class ResponseTests(Case):
         self.assertEqual(producer.producerState, "stopped")
         self.failureResultOf(ended, ConnectionDone)
 
-    def test_pull_producer(self) -> None:
-        """As that of a static file. It is not asked for more while the client does not read."""
+    def test_pull_producer_is_paused_while_the_client_does_not_read(self) -> None:
+        """Static files are sent by a pull producer."""
         wire, request = self.start()
         request.setHeader(b"Content-Length", b"1000000")
         sent = FileSender().beginFileTransfer(BytesIO(b"x" * 1_000_000), request)
@@ -1129,28 +986,27 @@ class ResponseTests(Case):
             wire.read()
         self.assertEqual(received.partition(b"\r\n\r\n")[2], b"x" * 1_000_000)
 
-    def test_exception_before_the_response(self) -> None:
+    def test_exception_before_the_response_gives_500(self) -> None:
         self.patch(self.echo, "render", lambda _: 1 / 0)
         self.send(b"GET / HTTP/1.1", b"Host: x")
         self.assertEqual((self.status(), self.wire.disconnecting), (500, False))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_exception_during_the_response(self) -> None:
-        """The client must not get the last chunk, which says that the response is complete."""
+    def test_exception_during_the_response_closes_the_connection(self) -> None:
+        """The client must not get the last chunk, which would mark the response as complete."""
         self.patch(self.echo, "render", lambda request: request.write(b"part") or 1 / 0)
         self.send(b"GET / HTTP/1.1", b"Host: x")
         self.assertTrue(self.wire.value().endswith(b"4\r\npart\r\n"))
         self.assertTrue(self.wire.disconnecting)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_exception_in_the_route(self) -> None:
+    def test_exception_in_routing_closes_the_connection(self) -> None:
         self.patch(self.site, "route", lambda _: 1 / 0)
         self.send(b"GET / HTTP/1.1", b"Host: x")
         self.assertEqual((self.wire.disconnecting, self.site.connections), (True, 0))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_site_that_stops(self) -> None:
-        """Also a response to an earlier request closes its connection, and says so."""
+    def test_response_after_the_site_stops_closes_its_connection(self) -> None:
         wire, request = self.start()
         self.site.stopFactory()
         request.finish()
@@ -1158,8 +1014,8 @@ class ResponseTests(Case):
         self.assertTrue(wire.disconnecting)
 
 
-class Socket(Wire):
-    """Notes the options that are set."""
+class Socket(ClosingTransport):
+    """A transport that records its socket options."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -1172,25 +1028,25 @@ class Socket(Wire):
         self.options.append((level, option, value))
 
 
-class AcknowledgementTests(Case):
+class AcknowledgementTests(SiteTestCase):
     """A client that sends head and body in two packets waits for the acknowledgement of the first."""
 
-    def test_only_incomplete_requests_are_acknowledged_at_once(self) -> None:
+    def test_only_incomplete_requests_are_acknowledged_immediately(self) -> None:
         self.patch(_server, "socket", SimpleNamespace(IPPROTO_TCP=6, TCP_QUICKACK=12))
         for with_tls in (False, True):
             tcp = Socket()
-            wire: Any = Wire() if with_tls else tcp
+            wire: Any = ClosingTransport() if with_tls else tcp
             if with_tls:
                 wire.transport = tcp
             self.wire, self.channel = self.connect(wire)
-            for number in (1, 2):  # the kernel forgets the option
+            for number in (1, 2):  # the kernel resets the option
                 self.post(b"Content-Length: 1")
                 self.assertEqual(tcp.options, [(6, 12, 1)] * number)
                 self.channel.dataReceived(b"x")
                 self.post(b"Content-Length: 1", body=b"x")
                 self.assertEqual(len(tcp.options), number)
 
-    def test_system_without_the_option(self) -> None:
+    def test_request_is_served_on_a_system_without_tcp_quickack(self) -> None:
         self.patch(_server, "socket", SimpleNamespace(IPPROTO_TCP=6))
         self.wire, self.channel = self.connect(Socket())
         self.post(b"Content-Length: 1")
@@ -1198,8 +1054,8 @@ class AcknowledgementTests(Case):
         self.assertEqual(self.status(), 200)
 
 
-class UnbufferedTests(Case):
-    """A complete response goes to a plain socket at once, but never past what the transport still has."""
+class UnbufferedTests(SiteTestCase):
+    """A complete response is written directly to a plain socket, but never ahead of buffered data."""
 
     direct = True
 
@@ -1225,17 +1081,17 @@ class UnbufferedTests(Case):
             received += self.client.recv(1 << 20)
         return received
 
-    def test_at_once(self) -> None:
+    def test_complete_response_bypasses_the_transport_buffer(self) -> None:
         self.post(b"Content-Length: 1", body=b"a")
         self.assertTrue(self.client.recv(1000).endswith(b"<a>"))
 
-    def test_behind_a_buffered_response(self) -> None:
+    def test_response_does_not_overtake_a_buffered_response(self) -> None:
         for direct, body in ((False, b"a"), (True, b"b")):
             self.direct = direct
             self.post(b"Content-Length: 1", body=body)
         self.assertEqual(re.findall(b"<.>", self.receive_all()), [b"<a>", b"<b>"])
 
-    def test_behind_the_rest_of_a_large_response(self) -> None:
+    def test_response_does_not_overtake_the_rest_of_a_large_response(self) -> None:
         large = b"a" * (self.transport.SEND_LIMIT + 100)
         self.post(b"Content-Length: %d" % len(large), path=b"/large", body=large)
         self.post(b"Content-Length: 1", body=b"b")
@@ -1252,7 +1108,7 @@ class DirectUnauthenticatedTests(UnauthenticatedTests):
     direct = True
 
 
-class DirectFriendlyTests(FriendlyTests):
+class DirectClientListenerTests(ClientListenerTests):
     direct = True
 
 
@@ -1280,12 +1136,12 @@ class DirectConnectionHeaderTests(ConnectionHeaderTests):
     direct = True
 
 
-class DirectEndOfInputTests(EndOfInputTests):
+class DirectHalfCloseTests(HalfCloseTests):
     direct = True
 
 
-class Shouter(Protocol):
-    """Sends everything at once, and keeps what comes until the end."""
+class SendAllProtocol(Protocol):
+    """Sends all its data at once, and collects the reply until the connection closes."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -1304,7 +1160,7 @@ class Shouter(Protocol):
 
 
 class SocketTests(TestCase):
-    """Over real sockets: a client that is still sending gets to read the answer."""
+    """Over real sockets, a client that is still sending can read the refusal."""
 
     def setUp(self) -> None:
         from twisted.internet import reactor
@@ -1317,24 +1173,24 @@ class SocketTests(TestCase):
         self.port = self.reactor.listenTCP(0, self.site, interface="127.0.0.1")
         self.addCleanup(self.port.stopListening)
 
-    def shout(self, data: bytes) -> Deferred[bytes]:
-        shouter = Shouter(data)
+    def send_all(self, data: bytes) -> Deferred[bytes]:
+        protocol = SendAllProtocol(data)
         factory: Any = ClientFactory()
-        factory.buildProtocol = lambda _address: shouter
+        factory.buildProtocol = lambda _address: protocol
         factory.noisy = False
         self.reactor.connectTCP("127.0.0.1", self.port.getHost().port, factory)
-        return shouter.done
+        return protocol.done
 
-    async def test_declared_body(self) -> None:
-        """A-10"""
+    async def test_client_sending_oversized_body_receives_413(self) -> None:
+        """Closing with unread data would reset the connection and lose the response (A-10)."""
         head = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 3000000\r\n\r\n"
-        received = await self.shout(head + b"x" * 3_000_000)
+        received = await self.send_all(head + b"x" * 3_000_000)
         self.assertTrue(received.startswith(b"HTTP/1.1 413 "), received)
         self.assertEqual(self.echo.seen, [])
 
-    async def test_chunks(self) -> None:
-        """A-11"""
+    async def test_client_sending_oversized_chunked_body_receives_413(self) -> None:
+        """The limit is only exceeded in the middle of the body (A-11)."""
         head = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-        received = await self.shout(head + b"3E8\r\n" + b"x" * 1000 + b"\r\n1\r\nx" * 2)
+        received = await self.send_all(head + b"3E8\r\n" + b"x" * 1000 + b"\r\n1\r\nx" * 2)
         self.assertTrue(received.startswith(b"HTTP/1.1 413 "), received)
         self.assertEqual(self.echo.seen, [])

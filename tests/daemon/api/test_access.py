@@ -1,8 +1,7 @@
-"""Which client may do what: tokens, certificates and rights, at every path."""
+"""Tests for authentication and authorization on every path of the API."""
 
 import json
 import os
-import tempfile
 from collections.abc import Callable
 from importlib import import_module
 from pkgutil import iter_modules
@@ -10,79 +9,25 @@ from typing import Any
 from urllib.parse import quote
 
 from treq.testing import StubTreq
-from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs, eventAsText
-from twisted.trial.unittest import SynchronousTestCase
-from twisted.web.resource import Resource
 from twisted.web.server import Site
 
-from tests.kits.fake_node import FakeNode
+from tests.daemon.api._helpers import ALL, JSON, AccessTestCase, Page
 from tests.kits.heads import head_for
 from zlayer_consensus.daemon import api
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._routes import routes_of
-from zlayer_consensus.daemon.config._clients import Clients
 from zlayer_consensus.errors import ConfigError
 from zlayer_consensus.kv import Client, Right
 
-JSON = "application/json"
-ALL = (b"",)
 
-
-class Page(Resource):
-    isLeaf = True
-
-    def render(self, request: Any) -> bytes:
-        return b"page"
-
-
-class AccessCase(SynchronousTestCase):
-    def setUp(self) -> None:
-        temporary = tempfile.TemporaryDirectory()
-        self.addCleanup(temporary.cleanup)
-        self.directory = temporary.name
-        self.clock = Clock()
-        self.clients = Clients()
-        self.node = FakeNode()
-
-    def token(self, name: str) -> str:
-        return f"{name}-{name}-token-1234567890"
-
-    def write(self, name: str, *tokens: str, mode: int = 0o600) -> str:
-        path = os.path.join(self.directory, name)
-        with open(path, "w", encoding="utf-8") as file:
-            file.write("\n".join(tokens) + "\n")
-        os.chmod(path, mode)
-        return path
-
-    def add(self, name: str, **rights: tuple[bytes, ...]) -> None:
-        found = {Right(right): prefixes for right, prefixes in rights.items()}
-        self.clients.add(Client(name, found), self.write(name, self.token(name)))
-
-    def ask(self, method: str, path: str, name: str = "", body: bytes = b"", **headers: str) -> Any:
-        if name:
-            headers["Authorization"] = f"Bearer {self.token(name)}"
-        resource = client_resource(self.node, self.node.machine, self.clock, clients=self.clients, pages=Page())
-        http: Any = StubTreq(resource)
-        asked = http.request(method, "http://127.0.0.1" + path, data=body, headers={"Content-Type": JSON, **headers})
-        http.flush()
-        response = self.successResultOf(asked)
-        if (method, path, response.code) != ("GET", "/v1/events", 200):  # which does not end
-            response.body = self.successResultOf(response.content())
-        return response
-
-    def code(self, method: str, path: str, name: str = "", body: bytes = b"", **headers: str) -> int:
-        status: int = self.ask(method, path, name, body, **headers).code
-        return status
-
-
-class ClusterIdTests(AccessCase):
-    def test_request_for_another_cluster(self) -> None:
-        """It is refused as such, although its token is unknown here, and does not learn this cluster's id."""
+class ClusterIdTests(AccessTestCase):
+    def test_request_for_another_cluster_is_refused_before_authentication(self) -> None:
+        """The response does not reveal this cluster's id."""
         self.add("shop", write=ALL)
         own, other = self.node.cluster_id.hex(), "0" * 32
-        response = self.ask("PUT", "/v1/kv/a", "unknown", b"", **{"X-ZLayer-Cluster": other})
+        response = self.request("PUT", "/v1/kv/a", "unknown", b"", **{"X-ZLayer-Cluster": other})
         self.assertEqual((response.code, json.loads(response.body)["code"]), (421, "wrong_cluster"))
         self.assertNotIn(own.encode(), response.body)
         for wanted, status in ((other, 421), ("", 400), ("production", 400), (own, 200)):
@@ -90,29 +35,29 @@ class ClusterIdTests(AccessCase):
         self.assertEqual(self.node.applied, 1)
 
 
-class BackupTests(AccessCase):
-    def test_client_that_reads_slowly_delays_no_other(self) -> None:
+class BackupTests(AccessTestCase):
+    def test_backup_limit_applies_to_each_client_separately(self) -> None:
         http: Any = StubTreq(client_resource(self.node, self.node.machine, clients=self.clients))
         self.node.hold = True
 
-        def ask(name: str) -> Any:
-            asked = http.get("http://127.0.0.1/v1/backup", headers={"Authorization": f"Bearer {self.token(name)}"})
+        def request(name: str) -> Any:
+            pending = http.get("http://127.0.0.1/v1/backup", headers={"Authorization": f"Bearer {self.token(name)}"})
             http.flush()
-            return asked
+            return pending
 
         for name in ("slow", "operator"):
             self.add(name, read=ALL)
-            self.assertNoResult(ask(name))
-            self.assertEqual(self.successResultOf(ask(name)).code, 429)
+            self.assertNoResult(request(name))
+            self.assertEqual(self.successResultOf(request(name)).code, 429)
 
 
-class EveryRouteTests(AccessCase):
-    """A new route cannot be forgotten: the tests walk all that there are."""
+class EveryRouteTests(AccessTestCase):
+    """These tests enumerate all routes, so that a new route cannot be forgotten."""
 
     PUBLIC = ("/health", "/ready")
     FOR_EVERY_CLIENT = ("/metrics", "/v1/status", "/v1/cluster", "/v1/members", "/v1/events")
-    PERMISSION = ("OPTIONS", "/v1/events")
-    """Whether a web page may send its token here. Browsers ask that without one."""
+    PREFLIGHT = ("OPTIONS", "/v1/events")
+    """The CORS preflight request, which browsers send without a token."""
 
     def routes(self) -> list[tuple[str, str]]:
         modules = [import_module(each.name) for each in iter_modules(api.__path__, f"{api.__name__}.")]
@@ -124,26 +69,26 @@ class EveryRouteTests(AccessCase):
             if not route.is_direct
             for method in (route.methods + ["HEAD"] * ("GET" in route.methods))
         )
-        found.remove(self.PERMISSION)
+        found.remove(self.PREFLIGHT)
         keys = [(method, "/v1/kv/key") for method in ("GET", "HEAD", "PUT", "DELETE")]
         return [*found, *keys, ("GET", "/app/"), ("POST", "/app/")]
 
-    def test_strangers(self) -> None:
-        """A-01, A-33: without a token only the health checks answer."""
+    def test_only_health_checks_work_without_a_token(self) -> None:
+        """Every other route responds with 401 (A-01, A-33)."""
         self.add("reader", read=ALL)
-        self.assertEqual(self.code(*self.PERMISSION), 204)
+        self.assertEqual(self.code(*self.PREFLIGHT), 204)
         for method, path in self.routes():
             self.assertEqual(self.code(method, path), 200 if path in self.PUBLIC else 401, (method, path))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
 
-    def test_a_client_without_rights(self) -> None:
-        """A-04: it sees how the node is, and nothing else."""
+    def test_client_without_rights_can_only_monitor(self) -> None:
+        """It can read status and metrics, but no data (A-04)."""
         self.add("monitor")
         for method, path in self.routes():
-            seen = path in self.PUBLIC or (path in self.FOR_EVERY_CLIENT and method != "POST")
-            self.assertEqual(self.code(method, path, "monitor"), 200 if seen else 403, (method, path))
+            allowed = path in self.PUBLIC or (path in self.FOR_EVERY_CLIENT and method != "POST")
+            self.assertEqual(self.code(method, path, "monitor"), 200 if allowed else 403, (method, path))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
-        status = json.loads(self.ask("GET", "/v1/status", "monitor").body)
+        status = json.loads(self.request("GET", "/v1/status", "monitor").body)
         self.assertEqual((status["store"]["digest"], status["open"], status["rights"]), (None, False, None))
 
     def test_store_routes_check_rights_before_404_with_another_application(self) -> None:
@@ -159,53 +104,53 @@ class EveryRouteTests(AccessCase):
             self.assertEqual((code(method, path, "unknown"), code(method, path, "writer")), (401, 404), path)
         self.assertEqual(code("PUT", "/v1/kv/key", "monitor"), 403)
 
-    def test_the_root_leads_to_the_page_without_a_token(self) -> None:
+    def test_root_leads_to_the_web_page_without_a_token(self) -> None:
         self.add("monitor")
-        self.assertIn(b"<title>", self.ask("GET", "/").body)
+        self.assertIn(b"<title>", self.request("GET", "/").body)
         self.assertEqual(self.code("GET", "//v1/status"), 401)
 
-    def test_administrators_see_what_others_may_do(self) -> None:
+    def test_administrators_see_the_rights_of_all_clients(self) -> None:
         self.add("operator", administer=ALL)
         self.add("shop", read=(b"shop/", b"\xff"))
-        rights = json.loads(self.ask("GET", "/v1/status", "operator").body)["rights"]
+        rights = json.loads(self.request("GET", "/v1/status", "operator").body)["rights"]
         self.assertEqual(rights["operator"], {"read": [], "write": [], "administer": True})
         self.assertEqual(rights["shop"], {"read": ["shop/", "%FF"], "write": [], "administer": False})
 
-    def test_users_do_not_administer(self) -> None:
+    def test_read_and_write_rights_do_not_allow_administration(self) -> None:
         self.add("user", read=ALL, write=ALL)
         for method, path in self.routes():
-            ours = "/members/" in path or path in ("/v1/transfer", "/v1/snapshot")
-            if ours or (method, path) == ("POST", "/v1/members"):
-                answer = self.ask(method, path, "user")
-                self.assertEqual(answer.code, 403, (method, path))
-                self.assertEqual(json.loads(answer.body)["attributes"], {"right": "administer"})
+            administrative = "/members/" in path or path in ("/v1/transfer", "/v1/snapshot")
+            if administrative or (method, path) == ("POST", "/v1/members"):
+                response = self.request(method, path, "user")
+                self.assertEqual(response.code, 403, (method, path))
+                self.assertEqual(json.loads(response.body)["attributes"], {"right": "administer"})
 
-    def test_administrators_see_no_data(self) -> None:
+    def test_administer_right_gives_no_access_to_data(self) -> None:
         self.add("operator", administer=ALL)
         self.assertEqual(self.code("POST", "/v1/snapshot", "operator", b"{}"), 200)
         for method, path in (("GET", "/v1/kv/key"), ("PUT", "/v1/kv/key"), ("GET", "/v1/kv"), ("GET", "/v1/backup")):
             self.assertEqual(self.code(method, path, "operator"), 403, path)
 
 
-class BodyTests(AccessCase):
-    """A-01, A-04: a body is read only if its client may do something with it."""
+class BodyTests(AccessTestCase):
+    """A request body is read only if the client has the right to use it (A-01, A-04)."""
 
     def setUp(self) -> None:
         super().setUp()
         self.resource = client_resource(self.node, self.node.machine, self.clock, clients=self.clients, pages=Page())
 
     def status(self, method: str, path: str, name: str = "", **headers: str) -> int:
-        """Return how a request is refused before its body is read; 0 if it is not."""
+        """Return the status with which a request is refused before its body is read, or 0 if it is accepted."""
         if name:
             headers["Authorization"] = f"Bearer {self.token(name)}"
         refuse = self.resource.route(head_for(f"{method} {path}".encode(), content_type=JSON, **headers)).refuse
         return 0 if refuse is None else refuse().status
 
-    def test_bodies(self) -> None:
+    def test_request_without_the_needed_right_is_refused_before_its_body(self) -> None:
         self.add("reader", read=ALL)
         self.add("writer", write=(b"app/",))
         self.add("operator", administer=ALL)
-        for method, path, stranger, reader, writer, operator in (
+        for method, path, anonymous, reader, writer, operator in (
             ("PUT", "/v1/kv/key", 401, 403, 0, 403),
             ("PUT", "/%761/%6bv/key", 401, 403, 0, 403),
             ("POST", "/v3/kv/put?timeout=1", 400, 403, 0, 403),
@@ -214,15 +159,15 @@ class BodyTests(AccessCase):
             ("GET", "/app/x", 401, 0, 403, 403),
         ):
             found = [self.status(method, path, name) for name in ("", "reader", "writer", "operator")]
-            self.assertEqual(found, [stranger, reader, writer, operator], (method, path))
+            self.assertEqual(found, [anonymous, reader, writer, operator], (method, path))
 
-    def test_web_pages(self) -> None:
+    def test_foreign_host_or_origin_is_refused_before_the_body(self) -> None:
         self.assertEqual(self.status("PUT", "/v1/kv/key"), 0)
         self.assertEqual(self.status("PUT", "/v1/kv/key", Host="evil.example"), 421)
         self.assertEqual(self.status("PUT", "/v1/kv/key", Origin="http://evil.example"), 403)
 
-    def test_refusals_are_logged(self) -> None:
-        """One in ten seconds, without a token, a key or an option."""
+    def test_refusals_are_logged_without_secrets(self) -> None:
+        """At most one line is logged in ten seconds, and it contains no token, key or query option."""
         self.add("reader", read=ALL)
         with capturedLogs() as logs:
             for _ in range(5):
@@ -236,12 +181,12 @@ class BodyTests(AccessCase):
         self.assertNotIn(self.token("reader"), second)
 
 
-class PrefixTests(AccessCase):
+class PrefixTests(AccessTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.add("app", read=(b"app/", b"\xff"), write=(b"app/own/",))
 
-    def test_keys(self) -> None:
+    def test_key_access_is_limited_to_the_permitted_prefixes(self) -> None:
         for method, key, status in (
             ("GET", b"app/x", 404),
             ("GET", b"app", 403),
@@ -255,7 +200,7 @@ class PrefixTests(AccessCase):
         ):
             self.assertEqual(self.code(method, "/v1/kv/" + quote(key, safe=""), "app"), status, (method, key))
 
-    def test_ranges(self) -> None:
+    def test_range_must_lie_within_a_permitted_prefix(self) -> None:
         for query, status in (
             ("prefix=app/", 200),
             ("prefix=app/own", 200),
@@ -273,8 +218,8 @@ class PrefixTests(AccessCase):
         ):
             self.assertEqual(self.code("GET", "/v1/kv?" + query, "app"), status, query)
 
-    def test_transactions(self) -> None:
-        """Comparisons reveal a value bit by bit, and either list may be carried out."""
+    def test_transaction_needs_rights_for_comparisons_and_both_branches(self) -> None:
+        """Comparisons can reveal a value bit by bit, and either branch may be executed."""
         own, readable, foreign = "YXBwL293bi94", "YXBwL3g=", "b3RoZXI="  # app/own/x, app/x, other
         put = {"request_put": {"key": own}}
 
@@ -294,27 +239,26 @@ class PrefixTests(AccessCase):
             self.assertEqual(self.code("POST", "/v3/kv/txn", "app", json.dumps(txn).encode()), status, txn)
         self.assertEqual(self.node.applied, 1)
 
-    def test_the_application_has_no_prefixes(self) -> None:
+    def test_application_pages_need_rights_for_all_keys(self) -> None:
         self.assertEqual(self.code("GET", "/app/", "app"), 403)
         self.add("all", read=ALL)
         self.assertEqual((self.code("GET", "/app/", "all"), self.code("POST", "/app/", "all")), (200, 403))
 
 
-class TokenTests(AccessCase):
-    def test_wrong_tokens(self) -> None:
-        """A-01: also of another length, in another scheme, and with other characters."""
+class TokenTests(AccessTestCase):
+    def test_wrong_token_gets_401(self) -> None:
+        """This includes near misses, other schemes and non-ASCII characters (A-01)."""
         self.add("reader", read=ALL)
         right = self.token("reader")
         for value in ("", "Bearer", "Bearer ", f"Basic {right}", right, f"Bearer {right}x", f"Bearer {right[:-1]}",
                       "Bearer ключ", f"Bearer {right} {right}"):  # fmt: skip
-            answer = self.ask("GET", "/v1/kv", Authorization=value)
-            self.assertEqual((answer.code, answer.headers.getRawHeaders("WWW-Authenticate")),
+            response = self.request("GET", "/v1/kv", Authorization=value)
+            self.assertEqual((response.code, response.headers.getRawHeaders("WWW-Authenticate")),
                              (401, ['Bearer realm="zconsensus"']), value)  # fmt: skip
-            self.assertNotIn(right.encode(), answer.body)
+            self.assertNotIn(right.encode(), response.body)
         self.assertEqual(self.code("GET", "/v1/kv", Authorization=f"bearer  {right}"), 200)
 
-    def test_rotation(self) -> None:
-        """The old token and the new one are both valid until the old one leaves the file."""
+    def test_old_and_new_token_both_work_during_rotation(self) -> None:
         old, new = self.token("old"), self.token("new")
         path = self.write("file", old)
         self.clients.add(Client("reader", {Right.READ: ALL}), path)
@@ -329,8 +273,8 @@ class TokenTests(AccessCase):
         self.write("file", new)
         self.assertEqual(valid(), [False, True])
 
-    def test_revocation(self) -> None:
-        """Whatever takes the token out of its file revokes it. A node whose last token is gone stays closed."""
+    def test_unusable_token_file_revokes_the_token(self) -> None:
+        """The node must not become open to everybody when its last token is gone."""
         self.add("reader", read=ALL)
         path = os.path.join(self.directory, "reader")
         revocations: dict[str, Callable[[], object]] = {
@@ -344,18 +288,18 @@ class TokenTests(AccessCase):
                 revoke()
                 self.clients.refresh()
                 self.clients.refresh()
-            [said] = map(eventAsText, logs)
-            self.assertIn("The tokens of client reader are revoked", said)
-            self.assertIn(reason, said)
-            self.assertNotIn("secret", said)
+            [line] = map(eventAsText, logs)
+            self.assertIn("The tokens of client reader are revoked", line)
+            self.assertIn(reason, line)
+            self.assertNotIn("secret", line)
             self.assertEqual([self.code("GET", "/v1/kv", name) for name in ("reader", "")], [401, 401])
             self.assertEqual(self.clients.rights(), {})
             self.write("reader", self.token("reader"))
             self.clients.refresh()
             self.assertEqual(self.code("GET", "/v1/kv", "reader"), 200)
 
-    def test_a_token_moves_to_another_client(self) -> None:
-        """The first file conflicts with the second until that is read, and is then tried again."""
+    def test_two_clients_can_swap_their_tokens(self) -> None:
+        """The first file conflicts with the second until that is reloaded, and is then read again."""
         self.add("first", read=ALL)
         self.add("second")
         self.write("first", self.token("second"))
@@ -364,8 +308,8 @@ class TokenTests(AccessCase):
         self.clients.refresh()
         self.assertEqual([self.code("GET", "/v1/kv", name) for name in ("first", "second")], [403, 200])
 
-    def test_open_requests_end_with_their_token(self) -> None:
-        """Those with the client's other token go on."""
+    def test_revoking_a_token_aborts_its_open_requests(self) -> None:
+        """Requests with the client's other token continue."""
         old, new = self.token("old"), self.token("new")
         self.clients.add(Client("reader", {Right.READ: ALL}), self.write("file", old, new))
         site = Site(client_resource(self.node, self.node.machine, self.clock, clients=self.clients))
@@ -387,7 +331,7 @@ class TokenTests(AccessCase):
         self.clients.refresh()
         self.assertEqual([each.disconnecting for each in (stream, backup, other, idle)], [True, True, False, False])
 
-    def test_files_that_are_refused(self) -> None:
+    def test_invalid_token_files_are_refused(self) -> None:
         self.add("first")
         for tokens, mode, rule in (
             ((self.token("a"),), 0o604, "every user of this machine"),
@@ -402,8 +346,7 @@ class TokenTests(AccessCase):
         error = self.assertRaises(ConfigError, self.clients.add, Client("second", {}), "/nowhere")
         self.assertIn("No such file", str(error))
 
-    def test_certificates(self) -> None:
-        """The listener has verified the certificate; a token beside it counts alone."""
+    def test_certificate_identifies_the_client_unless_a_token_is_sent(self) -> None:
         client = Client("alice", {Right.READ: ALL})
         self.clients.add(client, certificate="alice")
         self.assertIs(self.clients.identify(None, lambda: "alice"), client)
@@ -411,8 +354,8 @@ class TokenTests(AccessCase):
         self.assertIsNone(self.clients.identify(None, lambda: ""))
         self.assertIsNone(self.clients.identify(b"Bearer wrong", lambda: "alice"))
 
-    def test_nothing_shows_a_token(self) -> None:
-        """A-36: not even the object that recognises it."""
+    def test_repr_of_clients_contains_no_token(self) -> None:
+        """A repr can end up in a log or a traceback (A-36)."""
         self.add("reader", read=ALL)
         token = self.token("reader")
         self.assertNotIn(token, repr(self.clients) + repr(vars(self.clients)))

@@ -1,4 +1,4 @@
-"""The commands and queries that clients send to an application."""
+"""Tests for the commands and queries that clients send to an application."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def check(client: str, command: Write) -> None:
 
 
 class Board:
-    """A cluster of one node, and calls as they arrive from clients."""
+    """A one-node cluster that receives calls as they would arrive from clients."""
 
     def __init__(self, **open_to_clients: Any) -> None:
         self.application: zc.Application = zc.Application(
@@ -144,7 +144,7 @@ def test_session_serves_only_its_owner(board: Board) -> None:
     assert [board.propose(ANNA, BY_ANNA, session) for _ in range(2)] == [1, 1]
 
 
-def test_exception_in_a_query_is_its_refusal(board: Board) -> None:
+def test_exception_in_a_query_is_reported_as_a_refusal(board: Board) -> None:
     with pytest.raises(RequestRefused, match="the query Author has failed with IndexError") as raised:
         board.query(READER, FIRST)
     assert raised.value.reason == "query_failed"

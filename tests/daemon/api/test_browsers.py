@@ -1,22 +1,15 @@
-"""A-33: what other people's web pages make a browser send to a node."""
+"""Tests for refusing requests that other websites make a browser send to a node (A-33)."""
 
 import socket
 from typing import Any
 
 from treq.testing import StubTreq
 from twisted.trial.unittest import SynchronousTestCase
-from twisted.web.resource import Resource
 
+from tests.daemon.api._helpers import Page
 from tests.kits.fake_node import FakeNode
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.raft import ChangeAddress
-
-
-class Page(Resource):
-    isLeaf = True
-
-    def render(self, request: Any) -> bytes:
-        return b"page"
 
 
 class BrowserTests(SynchronousTestCase):
@@ -24,22 +17,24 @@ class BrowserTests(SynchronousTestCase):
         self.node = FakeNode()
         self.resource = client_resource(self.node, self.node.machine, allowed_hosts=["Store.example."], pages=Page())
 
-    def ask(self, method: str, path: str, headers: dict[str, str] | None = None, host: str = "127.0.0.1:8001") -> int:
+    def status_of(
+        self, method: str, path: str, headers: dict[str, str] | None = None, host: str = "127.0.0.1:8001"
+    ) -> int:
         http: Any = StubTreq(self.resource)
-        asked = http.request(method, f"http://127.0.0.1{path}", data=b"", headers={"Host": host, **(headers or {})})
+        pending = http.request(method, f"http://127.0.0.1{path}", data=b"", headers={"Host": host, **(headers or {})})
         http.flush()
-        status: int = self.successResultOf(asked).code
+        status: int = self.successResultOf(pending).code
         return status
 
-    def test_known_hosts(self) -> None:
-        """IP addresses pass, since rebinding needs a name; so do names that lead here anyway."""
+    def test_ip_addresses_and_known_host_names_are_accepted(self) -> None:
+        """DNS rebinding needs a name that the attacker controls."""
         machine = socket.gethostname()
         for host in ("127.0.0.1", "10.0.0.7:80", "[::1]:8001", "localhost", "a.localhost:1", "LOCALHOST.", machine,
                      "store.example:8001", "STORE.example"):  # fmt: skip
-            self.assertEqual(self.ask("GET", "/v1/status", host=host), 200, host)
+            self.assertEqual(self.status_of("GET", "/v1/status", host=host), 200, host)
 
-    def test_rebound_names(self) -> None:
-        """A page that has made its own name lead here neither reads nor writes, at no path."""
+    def test_unknown_host_name_is_refused_on_every_path(self) -> None:
+        """This prevents a page from reading or writing through DNS rebinding."""
         for method, path in (
             ("GET", "/v1/kv/key"),
             ("PUT", "/v1/kv/key"),
@@ -52,19 +47,19 @@ class BrowserTests(SynchronousTestCase):
         ):
             for host in ("evil.example", "10.0.0.1.evil.example", "localhost.evil.example:8001", "xstore.example", "x"):
                 headers = {"Content-Type": "application/json"}
-                self.assertEqual(self.ask(method, path, headers, host), 421, (method, path, host))
+                self.assertEqual(self.status_of(method, path, headers, host), 421, (method, path, host))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
 
-    def test_members_are_known(self) -> None:
+    def test_host_names_of_members_are_accepted(self) -> None:
         """A client that follows a redirect to a member uses the name in its address."""
-        self.assertEqual(self.ask("GET", "/v1/status", host="db-2.example:8000"), 421)
+        self.assertEqual(self.status_of("GET", "/v1/status", host="db-2.example:8000"), 421)
         change = ChangeAddress(2, "db-2.example:7000", "db-2.clients.example:8000")
         self.node.membership = self.node.membership.after(change)
         for host in ("db-2.example:8000", "db-2.clients.example"):
-            self.assertEqual(self.ask("GET", "/v1/status", host=host), 200, host)
+            self.assertEqual(self.status_of("GET", "/v1/status", host=host), 200, host)
 
-    def test_foreign_origins(self) -> None:
-        """A script of another site, even one at another port of this machine, and a page without an origin."""
+    def test_foreign_origins_are_refused(self) -> None:
+        """This includes another port on this machine, and the ``null`` origin."""
         for origin in (
             "http://evil.example",
             "null",
@@ -79,11 +74,11 @@ class BrowserTests(SynchronousTestCase):
                 ("PUT", "/v1/kv/key"),
                 ("GET", "/app/page"),
             ):
-                self.assertEqual(self.ask(method, path, {"Origin": origin}), 403, (origin, method, path))
+                self.assertEqual(self.status_of(method, path, {"Origin": origin}), 403, (origin, method, path))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
 
-    def test_images_of_foreign_pages(self) -> None:
-        """They have no Origin, and each could make the node save its state. Links from foreign pages are allowed."""
+    def test_embedding_by_other_sites_is_refused_but_links_work(self) -> None:
+        """Image requests have no Origin header, and each could make the node save its state."""
         for site, kind, status in (
             ("cross-site", "image", 403),
             ("same-site", "iframe", 403),
@@ -92,15 +87,15 @@ class BrowserTests(SynchronousTestCase):
             ("none", "document", 200),
         ):
             headers = {"Sec-Fetch-Site": site, "Sec-Fetch-Dest": kind}
-            self.assertEqual(self.ask("GET", "/v1/status", headers), status, headers)
+            self.assertEqual(self.status_of("GET", "/v1/status", headers), status, headers)
 
-    def test_own_origin(self) -> None:
-        """An application's page may use the node that serves it, also behind a proxy for TLS."""
+    def test_own_origin_is_accepted(self) -> None:
+        """An application's page may call the node that serves it, also through a TLS proxy."""
         for origin in ("http://127.0.0.1:8001", "https://127.0.0.1:8001"):
-            self.assertEqual(self.ask("GET", "/app/page", {"Origin": origin}), 200)
+            self.assertEqual(self.status_of("GET", "/app/page", {"Origin": origin}), 200)
 
-    def test_forms(self) -> None:
-        """Old browsers send forms without an Origin. No POST that a form can send opens a session or moves anything."""
+    def test_form_posts_are_refused(self) -> None:
+        """Old browsers send forms without an Origin header, so the content type has to be checked."""
         forms: tuple[dict[str, str], ...] = (
             {},
             {"Content-Type": "text/plain"},
@@ -119,6 +114,8 @@ class BrowserTests(SynchronousTestCase):
                 "kv/key",
             ):
                 for start in ("/v1/", "/%76%31/"):
-                    self.assertEqual(self.ask("POST", start + path, headers), 415, (path, headers))
+                    self.assertEqual(self.status_of("POST", start + path, headers), 415, (path, headers))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
-        self.assertEqual(self.ask("POST", "/v1/sessions", {"Content-Type": "Application/JSON; charset=utf-8"}), 200)
+        self.assertEqual(
+            self.status_of("POST", "/v1/sessions", {"Content-Type": "Application/JSON; charset=utf-8"}), 200
+        )

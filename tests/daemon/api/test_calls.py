@@ -1,4 +1,4 @@
-"""``POST /v1/calls`` on the wire: invalid input, rights, admission, metrics, and clients that do not read."""
+"""Tests for ``POST /v1/calls``: invalid input, rights, admission, metrics, and clients that do not read."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class CallsTests(EtcdCase):
         self.assertEqual(kv.decode(kv.encode(valid)), valid)
         self.assertEqual(self.assertRaises(DomainError, kv.decode, too_many).reason, "invalid_command")
 
-    def test_keepalive_does_not_wait_for_the_turns_of_other_batches(self) -> None:
+    def test_keepalive_is_not_queued_behind_other_batches(self) -> None:
         self.patch(TimeBudget, "may_start", lambda *_: True)
         self.patch(TimeBudget, "over", True)
         self.patch(TimeBudget, "wait", lambda *_: Deferred())

@@ -1,4 +1,4 @@
-"""Single keys are served without twisted.web. A client must not notice: the responses are equal, byte by byte."""
+"""Requests for single keys bypass twisted.web. These tests check that the responses are identical either way."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.turns import turn
 from zlayer_consensus.admission import TimeBudget
@@ -39,7 +39,7 @@ def request(line: bytes, *headers: bytes, body: bytes | None = None) -> bytes:
 
 
 class Listener:
-    """The clients' listener of a node that does what the test says."""
+    """The client listener of a fake node."""
 
     def __init__(self, direct: bool, clients: Clients | None = None) -> None:
         self.clock = Clock()
@@ -61,8 +61,8 @@ class Listener:
 
         root.getChildWithDefault = counted  # type: ignore[method-assign]
 
-    def ask(self, packets: Sequence[bytes], then: Callable[[FakeNode], None] | None) -> tuple[bytes, bool]:
-        """Return what a client gets for these packets on a new connection, and whether that was closed."""
+    def exchange(self, packets: Sequence[bytes], then: Callable[[FakeNode], None] | None) -> tuple[bytes, bool]:
+        """Send packets on a new connection. Return the response, and whether the connection was closed."""
         wire = StringTransport(peerAddress=IPv4Address("TCP", "192.0.2.1", 1))
         channel: Any = self.site.buildProtocol(None)
         channel.makeConnection(wire)
@@ -79,35 +79,35 @@ class Listener:
         return outcome
 
 
-class DirectCase(SynchronousTestCase):
+class DirectTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.listen()
 
     def listen(self, clients: Clients | None = None) -> None:
-        self.direct, self.usual = Listener(True, clients), Listener(False, clients)
+        self.direct, self.standard = Listener(True, clients), Listener(False, clients)
 
-    def ask(self, *packets: bytes, then: Callable[[FakeNode], None] | None = None) -> bytes:
-        """Send the same to both listeners, compare all that can be seen, and return the answer."""
-        answer, closed = self.direct.ask(packets, then)
-        self.assertEqual((answer, closed), self.usual.ask(packets, then), packets)
+    def exchange(self, *packets: bytes, then: Callable[[FakeNode], None] | None = None) -> bytes:
+        """Send the packets to both listeners, assert that they behave identically, and return the response."""
+        response, closed = self.direct.exchange(packets, then)
+        self.assertEqual((response, closed), self.standard.exchange(packets, then), packets)
         for name in ("calls", "applied", "sessions"):
-            self.assertEqual(getattr(self.direct.node, name), getattr(self.usual.node, name), packets)
-        self.assertEqual(self.direct.site.admission.kept, self.usual.site.admission.kept)
-        self.assertEqual((self.direct.site.connections, self.usual.site.connections), (0, 0))
-        return answer
+            self.assertEqual(getattr(self.direct.node, name), getattr(self.standard.node, name), packets)
+        self.assertEqual(self.direct.site.admission.kept, self.standard.site.admission.kept)
+        self.assertEqual((self.direct.site.connections, self.standard.site.connections), (0, 0))
+        return response
 
     def fail_with(self, error: BaseException | None) -> None:
-        self.direct.node.failure = self.usual.node.failure = error
+        self.direct.node.failure = self.standard.node.failure = error
 
 
-class OrdinaryTests(DirectCase):
-    """All of these are served directly."""
+class OrdinaryTests(DirectTestCase):
+    """Common requests, which must all bypass twisted.web."""
 
     def tearDown(self) -> None:
         self.assertEqual(self.direct.through_twisted, 0)
-        self.assertGreater(self.usual.through_twisted, 0)
+        self.assertGreater(self.standard.through_twisted, 0)
 
-    def test_life_of_a_key(self) -> None:
+    def test_put_get_and_delete_succeed(self) -> None:
         for line, body, status in (
             (b"GET /v1/kv/key", None, b"404"),
             (b"PUT /v1/kv/key", b"red", b"200"),
@@ -120,15 +120,15 @@ class OrdinaryTests(DirectCase):
             (b"DELETE /v1/kv/key", None, b"200"),
             (b"GET /v1/kv/key", None, b"404"),
         ):
-            self.assertIn(b" %b " % status, self.ask(request(line, body=body))[:14])
+            self.assertIn(b" %b " % status, self.exchange(request(line, body=body))[:14])
 
-    def test_keys(self) -> None:
+    def test_escaped_and_unusual_keys_round_trip(self) -> None:
         for key in (b"a/b//c", b"a%2Fb", b"%00%ff%FE", b"..%2f../v1/status", b"+", b"a%20b", b"%25%32%46", b"#", b"~"):
-            self.ask(request(b"PUT /v1/kv/" + key, body=key))
-            self.assertTrue(self.ask(request(b"GET /v1/kv/" + key)).endswith(b"\r\n\r\n" + key))
+            self.exchange(request(b"PUT /v1/kv/" + key, body=key))
+            self.assertTrue(self.exchange(request(b"GET /v1/kv/" + key)).endswith(b"\r\n\r\n" + key))
 
-    def test_options(self) -> None:
-        self.ask(request(b"PUT /v1/kv/key?timeout=2.5&forward=yes", body=b"x"))
+    def test_query_options_are_accepted(self) -> None:
+        self.exchange(request(b"PUT /v1/kv/key?timeout=2.5&forward=yes", body=b"x"))
         for query in (
             b"consistency=stale",
             b"consistency=linearizable&timeout=1",
@@ -136,18 +136,19 @@ class OrdinaryTests(DirectCase):
             b"",
             b"&",
         ):
-            self.assertIn(b" 200 ", self.ask(request(b"GET /v1/kv/key?" + query))[:14])
+            self.assertIn(b" 200 ", self.exchange(request(b"GET /v1/kv/key?" + query))[:14])
 
-    def test_headers(self) -> None:
-        """Whatever their number, order, case and spaces."""
-        self.ask(
+    def test_header_count_order_case_and_spacing_do_not_matter(self) -> None:
+        self.exchange(
             request(b"PUT /v1/kv/key", b"content-LENGTH:\t3 ", b"X-Other:", b"Accept: */*", b"host:localhost:80")
             + b"abc"
         )
-        self.ask(request(b"GET /v1/kv/key", b"Connection: Keep-Alive", HOST, b"Cookie: a=b; c", b"Content-Length: 0"))
-        self.ask(request(b"GET /v1/kv/key", HOST, *(b"X-%d: %d" % (n, n) for n in range(50))))
+        self.exchange(
+            request(b"GET /v1/kv/key", b"Connection: Keep-Alive", HOST, b"Cookie: a=b; c", b"Content-Length: 0")
+        )
+        self.exchange(request(b"GET /v1/kv/key", HOST, *(b"X-%d: %d" % (n, n) for n in range(50))))
 
-    def test_refusals(self) -> None:
+    def test_invalid_keys_and_options_are_refused(self) -> None:
         for line in (
             b"GET /v1/kv/",
             b"GET /v1/kv/a%",
@@ -161,10 +162,10 @@ class OrdinaryTests(DirectCase):
             b"DELETE /v1/kv/key?forward=no&forward=no",
             b"DELETE /v1/kv/" + b"x" * 5000,
         ):
-            self.assertIn(b" 4", self.ask(request(line))[:14], line)
+            self.assertIn(b" 4", self.exchange(request(line))[:14], line)
 
-    def test_sessions(self) -> None:
-        for listener in (self.direct, self.usual):
+    def test_session_headers_are_honored_and_validated(self) -> None:
+        for listener in (self.direct, self.standard):
             self.assertEqual(self.successResultOf(listener.node.register_session()), 1)
         session = b"X-ZLayer-Session: 1"
         for headers, status in (
@@ -174,11 +175,13 @@ class OrdinaryTests(DirectCase):
             ([session, b"X-ZLayer-Sequence: x"], b"400"),
             ([session], b"400"),
         ):
-            answer = self.ask(request(b"PUT /v1/kv/key", HOST, *headers, body=b"x"))
-            self.assertIn(b" %b " % status, answer[:14])
-        self.assertIn(b" 409 ", self.ask(request(b"DELETE /v1/kv/key", HOST, session, b"X-ZLayer-Sequence: 1"))[:14])
+            response = self.exchange(request(b"PUT /v1/kv/key", HOST, *headers, body=b"x"))
+            self.assertIn(b" %b " % status, response[:14])
+        self.assertIn(
+            b" 409 ", self.exchange(request(b"DELETE /v1/kv/key", HOST, session, b"X-ZLayer-Sequence: 1"))[:14]
+        )
 
-    def test_errors_of_the_node(self) -> None:
+    def test_node_errors_are_reported_with_their_codes(self) -> None:
         for error in (
             OutcomeUnknown("the reply was lost"),
             Overloaded("proposals", 10),
@@ -187,30 +190,30 @@ class OrdinaryTests(DirectCase):
         ):
             self.fail_with(error)
             for line, body in ((b"PUT /v1/kv/key", b"x"), (b"GET /v1/kv/key", None), (b"DELETE /v1/kv/key", None)):
-                self.assertIn(error.code.encode(), self.ask(request(line, body=body)))
+                self.assertIn(error.code.encode(), self.exchange(request(line, body=body)))
 
-    def test_defects(self) -> None:
+    def test_unexpected_exception_gives_500(self) -> None:
         self.fail_with(KeyError("secret"))
-        self.assertIn(b" 500 ", self.ask(request(b"GET /v1/kv/key"))[:14])
+        self.assertIn(b" 500 ", self.exchange(request(b"GET /v1/kv/key"))[:14])
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 2)
 
-    def test_other_leaders(self) -> None:
+    def test_non_leader_refuses_unforwarded_reads_but_serves_stale_ones(self) -> None:
         for leader, code in ((2, b"not_leader"), (None, b"no_leader")):
-            self.direct.node.leader_id = self.usual.node.leader_id = leader
-            self.assertIn(code, self.ask(request(b"GET /v1/kv/key?forward=no")))
-            self.assertIn(b"key_not_found", self.ask(request(b"GET /v1/kv/none?consistency=stale")))
-            self.ask(request(b"PUT /v1/kv/key", body=b"x"))
+            self.direct.node.leader_id = self.standard.node.leader_id = leader
+            self.assertIn(code, self.exchange(request(b"GET /v1/kv/key?forward=no")))
+            self.assertIn(b"key_not_found", self.exchange(request(b"GET /v1/kv/none?consistency=stale")))
+            self.exchange(request(b"PUT /v1/kv/key", body=b"x"))
 
-    def test_pages_of_others(self) -> None:
+    def test_host_and_origin_checks_match_the_standard_path(self) -> None:
         for headers in (
             [b"Host: evil.example"],
             [HOST, b"Origin: http://evil.example"],
             [HOST, b"Origin: http://localhost"],
         ):
-            self.ask(request(b"PUT /v1/kv/key", *headers, body=b"x"))
-            self.ask(request(b"GET /v1/kv/key", *headers))
+            self.exchange(request(b"PUT /v1/kv/key", *headers, body=b"x"))
+            self.exchange(request(b"GET /v1/kv/key", *headers))
 
-    def test_rights(self) -> None:
+    def test_tokens_and_rights_are_enforced(self) -> None:
         with tempfile.TemporaryDirectory() as directory:
             path = os.path.join(directory, "token")
             with open(path, "w", encoding="ascii") as file:
@@ -228,33 +231,33 @@ class OrdinaryTests(DirectCase):
             (b"GET /v1/kv/app/x", [b"Authorization: Bearer wrong"], b"401"),
             (b"GET /v1/kv/app/x", [b"Authorization: Basic x"], b"401"),
         ):
-            self.assertIn(b" %b " % status, self.ask(request(line, HOST, *headers))[:14])
+            self.assertIn(b" %b " % status, self.exchange(request(line, HOST, *headers))[:14])
 
-    def test_body_in_the_next_packet(self) -> None:
-        """Many clients send it on its own."""
+    def test_body_may_arrive_in_a_separate_packet(self) -> None:
+        """Many clients send the head and the body separately."""
         put = request(b"PUT /v1/kv/key", body=b"red")
         for at in (3, 2, 1):
-            self.assertIn(b" 200 OK", self.ask(put[:-at], put[-at:]))
+            self.assertIn(b" 200 OK", self.exchange(put[:-at], put[-at:]))
 
-    def test_pipelined(self) -> None:
+    def test_pipelined_requests_all_succeed(self) -> None:
         puts = b"".join(request(b"PUT /v1/kv/key", body=b"%d" % n) for n in range(5))
-        answer = self.ask(puts + request(b"GET /v1/kv/key") + request(b"DELETE /v1/kv/key"))
-        self.assertEqual(answer.count(b"HTTP/1.1 200 OK"), 7)
+        response = self.exchange(puts + request(b"GET /v1/kv/key") + request(b"DELETE /v1/kv/key"))
+        self.assertEqual(response.count(b"HTTP/1.1 200 OK"), 7)
 
-    def test_answers_that_take_time(self) -> None:
+    def test_response_waits_for_a_slow_node(self) -> None:
         def hold(value: bool) -> None:
-            self.direct.node.hold = self.usual.node.hold = value
+            self.direct.node.hold = self.standard.node.hold = value
 
         hold(True)
         put = request(b"PUT /v1/kv/key", body=b"late")
-        self.assertEqual(self.ask(put), b"")
-        self.assertIn(b" 200 OK", self.ask(put, then=FakeNode.release))
+        self.assertEqual(self.exchange(put), b"")
+        self.assertIn(b" 200 OK", self.exchange(put, then=FakeNode.release))
 
 
-class UnusualTests(DirectCase):
-    """Rare and invalid requests, alone or between others."""
+class UnusualTests(DirectTestCase):
+    """Rare and invalid requests."""
 
-    def test_alone_and_between_others(self) -> None:
+    def test_unusual_requests_get_the_same_response_on_both_paths(self) -> None:
         put, get = request(b"PUT /v1/kv/key", body=b"x"), request(b"GET /v1/kv/key")
         chunks = request(b"PUT /v1/kv/key", HOST, b"Transfer-Encoding: chunked") + b"3\r\nabc\r\n0\r\n\r\n"
         for unusual in (
@@ -291,12 +294,12 @@ class UnusualTests(DirectCase):
             chunks,
         ):
             for packets in ([unusual], [put, unusual, get], [put + unusual + get], [unusual, b"\r\n", put]):
-                self.ask(*packets)
+                self.exchange(*packets)
 
-    def test_requests_in_pieces(self) -> None:
+    def test_requests_may_be_split_at_any_byte(self) -> None:
         data = request(b"PUT /v1/kv/key", body=b"red") + request(b"GET /v1/kv/key")
         for at in range(len(data)):
-            self.assertTrue(self.ask(data[:at], data[at:]).endswith(b"red"))
+            self.assertTrue(self.exchange(data[:at], data[at:]).endswith(b"red"))
 
 
 _KEYS = st.sampled_from([b"a", b"b%2Fc", b"%ff", b"", b"%", b"a/b", b"x" * 1100])
@@ -329,13 +332,15 @@ def _requests(draw: Any) -> bytes:
     return request(b"%b /v1/kv/%b%b" % (method, draw(_KEYS), draw(_QUERIES)), *headers, body=body)
 
 
-class RandomTests(DirectCase):
+class RandomTests(DirectTestCase):
     @settings(max_examples=60)
     @given(st.lists(_requests(), min_size=1, max_size=5), st.lists(st.integers(0, 400), max_size=4), st.booleans())
-    def test_any_requests_in_any_packets(self, requests: list[bytes], cuts: list[int], bodies_apart: bool) -> None:
+    def test_random_requests_get_the_same_response_on_both_paths(
+        self, requests: list[bytes], cuts: list[int], bodies_apart: bool
+    ) -> None:
         self.listen()
         data = b"".join(requests)
         if bodies_apart:
             cuts += [match.end() for match in re.finditer(b"\r\n\r\n", data)]
         ends = sorted({*(cut for cut in cuts if 0 < cut < len(data)), len(data)})
-        self.ask(*(data[begin:end] for begin, end in zip([0, *ends], ends, strict=False)))
+        self.exchange(*(data[begin:end] for begin, end in zip([0, *ends], ends, strict=False)))

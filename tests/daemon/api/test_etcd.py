@@ -1,4 +1,4 @@
-"""etcd's protocol, from the bytes of a request to those of its response, on a simulated cluster."""
+"""Tests for etcd's JSON API, from request bytes to response bytes, on a simulated cluster."""
 
 import json
 import socket
@@ -26,7 +26,7 @@ def without_header(value: dict[str, Any]) -> dict[str, Any]:
 
 
 class KeyTests(EtcdCase):
-    def test_put_range_and_delete(self) -> None:
+    def test_put_range_and_delete_respond_in_etcd_format(self) -> None:
         first, second = str(self.put("a", "1")), str(self.put("a", "2"))
         kv = {"key": "YQ==", "create_revision": first, "mod_revision": second, "version": "2", "value": "Mg=="}
         header = {
@@ -44,7 +44,7 @@ class KeyTests(EtcdCase):
         for path in ("kv/deleterange", "kv/range"):
             self.assertEqual(without_header(self.call(path, {"key": "YQ=="})), {})
 
-    def test_value_of_one_and_a_half_mebibytes(self) -> None:
+    def test_value_of_1536_kib_is_accepted_and_larger_ones_are_refused(self) -> None:
         key, value = "k" * MAX_KEY_BYTES, bytes(3 << 19)
         self.put(key, value)
         self.assertEqual(self.call("kv/range", {"key": b64(key)})["kvs"][0]["value"], b64(value))
@@ -52,16 +52,16 @@ class KeyTests(EtcdCase):
             wire = self.ask("kv/put", {"key": "YQ==", "value": b64(bytes(size))})
             self.assertEqual((wire.status, wire.json["message"]), (400, "etcdserver: request is too large"))
 
-    def test_nested_transaction(self) -> None:
+    def test_nested_transaction_returns_nested_responses(self) -> None:
         create = {
             "compare": [{"key": "YQ==", "target": "CREATE", "create_revision": "0"}],
             "success": [{"request_put": {"key": "YQ==", "value": "MQ=="}}],
         }
         txn = {"compare": [{"key": "YQ==", "target": "VALUE", "value": "MQ=="}], "failure": [{"request_txn": create}]}
-        answer = self.call("kv/txn", txn)
-        put = {"response_put": {"header": {"revision": answer["header"]["revision"]}}}
+        response = self.call("kv/txn", txn)
+        put = {"response_put": {"header": {"revision": response["header"]["revision"]}}}
         nested = {"response_txn": {"header": {}, "succeeded": True, "responses": [put]}}
-        self.assertEqual(without_header(answer), {"responses": [nested]})
+        self.assertEqual(without_header(response), {"responses": [nested]})
         self.assertEqual(without_header(self.call("kv/txn", txn)), {"succeeded": True})
 
     def test_large_range_is_streamed(self) -> None:
@@ -73,27 +73,27 @@ class KeyTests(EtcdCase):
             self.assertEqual([kv["key"] for kv in wire.json["kvs"]], [b64(f"k{each}") for each in range(keys)])
             self.assertEqual((wire.json["count"], wire.json.get("more")), ("5", more))
 
-    def test_range_waits_for_its_reader(self) -> None:
-        """It is aborted, with nothing appended, if the reader stalls or if its revision is compacted meanwhile."""
+    def test_streamed_range_waits_for_a_slow_reader(self) -> None:
+        """The response is aborted if the reader stalls for too long, or if its revision is compacted meanwhile."""
         last = max(self.put(f"k{number}", bytes(600_000)) for number in range(7))
-        patient, stalled, overtaken, gone = wires = [self.send("kv/range", ALL) for _ in range(4)]
+        resumed, stalled, compacted, disconnected = wires = [self.send("kv/range", ALL) for _ in range(4)]
         for wire in wires:
             wire.reads = False
         self.cluster.run(1)
         self.assertEqual([len(wire.chunks) for wire in wires], [1] * 4)
-        gone.hang_up()
-        patient.read_again()
-        self.cluster.until(lambda: patient.is_complete)
-        self.assertEqual(len(patient.json["kvs"]), 7)
+        disconnected.hang_up()
+        resumed.read_again()
+        self.cluster.until(lambda: resumed.is_complete)
+        self.assertEqual(len(resumed.json["kvs"]), 7)
         self.call("kv/compaction", {"revision": self.put("k6")})
         self.cluster.run(0.5)
-        overtaken.read_again()
-        self.cluster.until(lambda: overtaken.aborted)
-        self.assertEqual((int(patient.json["header"]["revision"]), stalled.aborted), (last, False))
+        compacted.read_again()
+        self.cluster.until(lambda: compacted.aborted)
+        self.assertEqual((int(resumed.json["header"]["revision"]), stalled.aborted), (last, False))
         self.cluster.run(60, step=0.1)
-        self.assertEqual([(wire.aborted, len(wire.chunks)) for wire in (stalled, overtaken)], [(True, 1)] * 2)
+        self.assertEqual([(wire.aborted, len(wire.chunks)) for wire in (stalled, compacted)], [(True, 1)] * 2)
 
-    def test_sorting_and_lenient_fields(self) -> None:
+    def test_range_sorts_and_parses_fields_as_leniently_as_etcd(self) -> None:
         for key, value in ("a3", "b1", "c2"):
             self.put(key, value)
         for fields, keys in (
@@ -111,8 +111,8 @@ class KeyTests(EtcdCase):
         session = self.call("/v1/sessions", {}, {"Content-Type": "application/json"})["session"]
         headers = NATIVE | {"X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"}
         for node in self.cluster.nodes.values():
-            answer = self.call("kv/put?timeout=3", {"key": "YQ=="}, headers, node)
-            self.assertEqual(answer["header"]["revision"], "2")
+            response = self.call("kv/put?timeout=3", {"key": "YQ=="}, headers, node)
+            self.assertEqual(response["header"]["revision"], "2")
 
 
 class ErrorTests(EtcdCase):
@@ -155,7 +155,7 @@ class ErrorTests(EtcdCase):
             self.assertEqual((wire.status, wire.json["code"], wire.json["error"][: len(text)]), (status, code, text))
         self.assertEqual(self.call("kv/range", ALL)["header"]["revision"], "1")
 
-    def test_errors_of_the_node(self) -> None:
+    def test_node_errors_map_to_etcd_errors_unless_native_ones_are_requested(self) -> None:
         for error, status, code, text in (
             (errors.OutcomeUnknown("lost"), 503, 14, "etcdserver: request timed out"),
             (errors.NodeStopped(), 503, 14, "etcdserver: no leader"),
@@ -174,7 +174,7 @@ class ErrorTests(EtcdCase):
             wire = self.ask("kv/put", {"key": "YQ=="}, NATIVE)
             self.assertEqual((wire.status, wire.json["code"]), (error.http_status, error.code))
 
-    def test_node_that_is_cut_off(self) -> None:
+    def test_isolated_node_serves_only_serializable_reads_and_members(self) -> None:
         self.call("kv/range", ALL | {"serializable": True})
         self.cluster.isolate(self.node)
         self.cluster.run(7, step=0.05)
@@ -189,7 +189,7 @@ class ErrorTests(EtcdCase):
         self.assertEqual(self.call("/health", None)["health"], "false")
         self.assertEqual(self.call("/health", None, node=self.lead)["health"], "true")
 
-    def test_bodies_that_are_not_one_message(self) -> None:
+    def test_invalid_stream_request_bodies_are_refused(self) -> None:
         for path, body in (
             ("lease/keepalive", b'{"ID":1}\n{"ID":2}'),
             ("watch", b'{"create_request":{"key":"YQ=="}}garbage'),
@@ -198,7 +198,7 @@ class ErrorTests(EtcdCase):
         ):
             self.assertEqual(self.ask(path, body).json["error"]["grpc_code"], 3, body)
 
-    def test_form_of_a_browser(self) -> None:
+    def test_text_plain_post_is_refused_only_from_browsers(self) -> None:
         form = {"Content-Type": "text/plain"}
         self.assertEqual(self.ask("kv/put", {"key": "YQ=="}, form | {"User-Agent": "Mozilla/4.0"}).status, 400)
         self.assertEqual(self.ask("kv/put", {"key": "YQ=="}, form | {"Origin": "http://evil.example"}).status, 403)
@@ -206,7 +206,7 @@ class ErrorTests(EtcdCase):
 
 
 class LeaseTests(EtcdCase):
-    def test_life_of_a_lease(self) -> None:
+    def test_lease_can_be_granted_renewed_listed_and_revoked(self) -> None:
         lease = {"ID": "77"}
         self.assertEqual(without_header(self.call("lease/grant", {"TTL": 20, "ID": 77})), lease | {"TTL": "20"})
         self.put("a", lease="77")
@@ -226,7 +226,7 @@ class LeaseTests(EtcdCase):
         self.assertEqual((wire.status, wire.json["code"]), (404, "lease_not_found"))
         self.assertIsInstance(wire.json["attributes"]["lease"], str)
 
-    def test_most_leases_are_listed_in_parts(self) -> None:
+    def test_maximum_number_of_leases_is_listed_in_chunks(self) -> None:
         ids = list(range(1, MAX_LEASES + 1))
         self.patch(self.stores[self.node.node_id], "leases", lambda: succeed((1, ids)))
         wire = self.ask("lease/leases")
@@ -235,7 +235,7 @@ class LeaseTests(EtcdCase):
 
 
 class WatchTests(EtcdCase):
-    def test_messages(self) -> None:
+    def test_watch_sends_created_put_and_delete_messages(self) -> None:
         first = self.put("a/x", "1")
         wire = self.watch("a/", range_end=b64("a0"), start_revision=first, prev_kv=True, watch_id=7)
         self.cluster.run(0.1)
@@ -256,15 +256,15 @@ class WatchTests(EtcdCase):
         wire.hang_up()
         self.assertEqual(self.stores[self.node.node_id].watches, 0)
 
-    def test_silence_has_no_timeout(self) -> None:
+    def test_idle_watch_does_not_time_out(self) -> None:
         wire = self.watch("a")
         self.cluster.run(80, step=0.2)
         self.put("a", bytes(3 << 19))
         self.cluster.until(lambda: len(wire.chunks) == 2)
         self.assertEqual(wire.messages[1]["result"]["events"][0]["kv"]["value"], b64(bytes(3 << 19)))
 
-    def test_reader_that_does_not_read(self) -> None:
-        """Nothing is written meanwhile. It then gets every event, or learns that they were compacted."""
+    def test_watch_pauses_while_the_client_does_not_read(self) -> None:
+        """When it reads again, the client gets every event or learns that they were compacted."""
         early, late = wires = self.watch("a"), self.watch("a")
         early.reads = late.reads = False
         first = self.put("a")
@@ -283,13 +283,13 @@ class WatchTests(EtcdCase):
         last = {"canceled": True, "compact_revision": str(revisions[-1])}
         self.assertEqual([without_header(each["result"]) for each in late.messages[2:]], [last])
 
-    def test_empty_range(self) -> None:
+    def test_watch_on_an_empty_range_is_cancelled(self) -> None:
         wire = self.watch("b", range_end="YQ==")
         self.cluster.until(lambda: wire.is_complete)
         [message] = wire.messages
         self.assertEqual([message["result"][name] for name in ("watch_id", "created", "canceled")], ["-1", True, True])
 
-    def test_progress_until_the_node_is_cut_off(self) -> None:
+    def test_watch_reports_progress_until_the_node_is_isolated(self) -> None:
         wire = self.watch("a", NATIVE, progress_seconds=0.5, filters=["NOPUT"])
         revision = self.put("a")
         self.cluster.until(lambda: len(wire.chunks) == 2)
@@ -299,7 +299,7 @@ class WatchTests(EtcdCase):
         self.cluster.until(lambda: wire.is_complete)
         self.assertIn(wire.messages[-1]["error"]["code"], ("no_leader", "deadline_exceeded"))
 
-    def test_node_stops(self) -> None:
+    def test_watch_ends_when_the_node_stops(self) -> None:
         plain, native = self.watch("a"), self.watch("a", NATIVE)
         self.cluster.stop(self.node.node_id)
         self.cluster.until(lambda: plain.is_complete and native.is_complete)
@@ -381,7 +381,7 @@ class FastSocket(socket.socket):
 
 class HistoryTests(EtcdCase):
     def test_watch_sends_a_large_message_in_one_turn(self) -> None:
-        """Otherwise a few writers outrun a fast reader, whose watch then falls out of the history."""
+        """Otherwise, a few writers could outpace a fast reader until its events are compacted."""
         fast = FastSocket()
         self.addCleanup(fast.close)
         protocol = self.sites[self.node.node_id].buildProtocol(IPv4Address("TCP", "192.0.2.1", 1))
@@ -402,8 +402,8 @@ class HistoryTests(EtcdCase):
 class BudgetTests(EtcdCase):
     connections = 16
 
-    def test_watches_leave_room_for_others(self) -> None:
-        for _ in range(2):  # the slots come back, also of clients that hang up before the response
+    def test_watches_cannot_take_all_request_slots(self) -> None:
+        for _ in range(2):  # slots are released, even if the client disconnects before the response
             self.send("watch", {"create_request": {}}).hang_up()
             wires = [self.watch("a") for _ in range(10)]
             self.assertEqual([wire.status for wire in wires], [200] * 9 + [503])
@@ -415,8 +415,8 @@ class BudgetTests(EtcdCase):
 
 
 class StaleNodeTests(EtcdCase):
-    def test_old_data_does_not_get_a_new_term(self) -> None:
-        """Patroni would trust it, and demote the primary that was chosen meanwhile."""
+    def test_stale_data_is_not_labelled_with_a_newer_term(self) -> None:
+        """Patroni would trust it, and demote the primary that was elected in the meantime."""
         cluster, old_term = self.cluster, self.node.term
         self.put("leader", "old")
         self.call("kv/range", ALL | {"serializable": True})
@@ -426,13 +426,15 @@ class StaleNodeTests(EtcdCase):
         cluster.network.heal()
         while self.node.term == old_term:
             cluster.clock.advance(0.0001)
-        answer = self.ask("kv/range", {"key": b64("leader"), "serializable": True}).json
-        self.assertEqual((answer["kvs"][0]["value"], answer["header"]["raft_term"]), (b64("old"), str(old_term)))
+        response = self.ask("kv/range", {"key": b64("leader"), "serializable": True}).json
+        self.assertEqual((response["kvs"][0]["value"], response["header"]["raft_term"]), (b64("old"), str(old_term)))
         cluster.settle()
-        answer = self.call("kv/range", {"key": b64("leader"), "serializable": True})
-        self.assertEqual((answer["kvs"][0]["value"], answer["header"]["raft_term"]), (b64("new"), str(self.lead.term)))
+        response = self.call("kv/range", {"key": b64("leader"), "serializable": True})
+        self.assertEqual(
+            (response["kvs"][0]["value"], response["header"]["raft_term"]), (b64("new"), str(self.lead.term))
+        )
 
-    def test_restarted_node_does_not_go_back_in_time(self) -> None:
+    def test_restarted_node_serves_no_stale_data_while_isolated(self) -> None:
         self.put("a")
         self.cluster.isolate(self.node)
         self.cluster.crash(self.node.node_id)
@@ -457,40 +459,40 @@ class RightsTests(EtcdCase):
         self.clients.add(Client(name, dict.fromkeys((Right.READ, Right.WRITE), (name.encode(),))), str(path))
         return {"Authorization": name * 8}
 
-    def refused(self, wire: Wire, status: int, text: str) -> None:
+    def assert_refused(self, wire: Wire, status: int, text: str) -> None:
         self.assertEqual(wire.status, status)
         self.assertIn(f'"etcdserver: {text}"', json.dumps(wire.json))
 
-    def test_authenticate(self) -> None:
+    def test_authenticate_returns_a_token_that_works_on_every_node(self) -> None:
         token = self.call("auth/authenticate", {"name": "alice", "password": "alice" * 8})["token"]
         for node in self.cluster.nodes.values():
             self.call("kv/put", {"key": b64("alice")}, {"Authorization": token}, node)
         for name, password in (("bob", "alice" * 8), ("alice", "wrong"), ("alice", "\ud800"), ("", "")):
             wire = self.ask("auth/authenticate", {"name": name, "password": password})
-            self.refused(wire, 400, "authentication failed, invalid user ID or password")
+            self.assert_refused(wire, 400, "authentication failed, invalid user ID or password")
         for path in ("kv/range", "kv/txn", "watch", "lease/keepalive", "lease/leases", "maintenance/status"):
-            self.refused(self.ask(path), 400, "user name is empty")
-            self.refused(self.ask(path, {}, {"Authorization": "old" * 8}), 401, "invalid auth token")
+            self.assert_refused(self.ask(path), 400, "user name is empty")
+            self.assert_refused(self.ask(path, {}, {"Authorization": "old" * 8}), 401, "invalid auth token")
 
-    def test_unknown_client_gets_only_the_addresses(self) -> None:
+    def test_unauthenticated_member_list_has_only_client_urls(self) -> None:
         members = [{"clientURLs": [f"http://client{each}:8000"]} for each in (1, 2, 3)]
         self.assertEqual(self.call("cluster/member/list"), {"header": {}, "members": members})
         self.assertIn("peerURLs", self.call("cluster/member/list", {}, self.alice)["members"][0])
         self.call("/version", None)
 
-    def test_foreign_keys(self) -> None:
+    def test_access_to_keys_of_another_client_is_denied(self) -> None:
         lines, foreign = log_lines(self), {"key": b64("bob")}
         for path in ("kv/range", "kv/put", "kv/deleterange"):
-            self.refused(self.ask(path, foreign, self.alice), 403, "permission denied")
-        self.refused(self.watch("bob", self.alice), 403, "permission denied")
-        self.refused(self.ask("kv/compaction", {"revision": 1}, self.alice), 403, "permission denied")
+            self.assert_refused(self.ask(path, foreign, self.alice), 403, "permission denied")
+        self.assert_refused(self.watch("bob", self.alice), 403, "permission denied")
+        self.assert_refused(self.ask("kv/compaction", {"revision": 1}, self.alice), 403, "permission denied")
         operations = ("request_range", "request_put", "request_delete_range")
         for hidden in ({"compare": [foreign]}, *({"failure": [{name: foreign}]} for name in operations)):
             txn = {"success": [{"request_txn": {"failure": [{"request_txn": hidden}]}}]}
-            self.refused(self.ask("kv/txn", txn, self.alice), 403, "permission denied")
+            self.assert_refused(self.ask("kv/txn", txn, self.alice), 403, "permission denied")
         self.assertTrue(any("403: the client alice may not read these keys" in line for line in lines), lines)
 
-    def test_foreign_lease(self) -> None:
+    def test_use_of_a_lease_of_another_client_is_denied(self) -> None:
         lease = {"ID": self.call("lease/grant", {"TTL": 60}, self.alice)["ID"]}
         self.call("kv/put", {"key": b64("alice"), "lease": lease["ID"]}, self.alice)
         put = {"key": b64("bob"), "lease": lease["ID"]}
@@ -500,7 +502,7 @@ class RightsTests(EtcdCase):
             ("kv/put", put),
             ("kv/txn", {"success": [{"request_txn": {"success": [{"request_put": put}]}}]}),
         ):
-            self.refused(self.ask(path, body, self.bob), 403, "permission denied")
+            self.assert_refused(self.ask(path, body, self.bob), 403, "permission denied")
         self.assertNotIn("keys", self.call("lease/timetolive", lease | {"keys": True}, self.bob))
         self.call("lease/revoke", lease, self.alice)
 
@@ -529,7 +531,7 @@ class RightsTests(EtcdCase):
         self.clients.refresh()
         self.call("kv/put", {"key": b64("alice")}, writer)
         self.cluster.run(0.5)
-        self.assertEqual(len(wire.messages), 1, "only the message that it was created")
+        self.assertEqual(len(wire.messages), 1, "only the creation message")
         wire.hang_up()
         self.assertEqual(self.stores[self.node.node_id].watches, 0)
 
@@ -538,7 +540,7 @@ class RightsTests(EtcdCase):
         (self.directory / "alice").write_text("")
         (self.directory / "bob").write_text(f"{'bob' * 8}\n{'alice' * 8}")
         self.clients.refresh()
-        self.refused(self.watch("alice", self.alice), 403, "permission denied")
+        self.assert_refused(self.watch("alice", self.alice), 403, "permission denied")
         self.assertEqual([wire.aborted for wire in wires], [True, False])
 
 

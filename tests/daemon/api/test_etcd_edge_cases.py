@@ -1,16 +1,16 @@
-"""Unusual requests, with the responses that etcd gives to them. ``tests/differential`` finds such cases."""
+"""Tests that unusual requests get the same responses as from etcd. ``tests/differential`` finds such cases."""
 
 from tests.kits.etcd_wire import EtcdCase
 
 
 class EdgeCaseTests(EtcdCase):
-    def test_no_key_is_below_a_negative_revision(self) -> None:
+    def test_negative_maximum_revision_matches_no_key(self) -> None:
         self.put("a")
         for bound in ("max_mod_revision", "max_create_revision"):
             found = self.call("kv/range", {"key": "YQ==", bound: -1})
             self.assertEqual((found.get("kvs"), found["count"]), (None, "1"))
 
-    def test_revisions_before_the_first_are_compacted(self) -> None:
+    def test_zero_and_negative_revisions_count_as_compacted(self) -> None:
         revision = self.put("a")
         self.call("kv/compaction", {"revision": revision})
         for earlier in (0, -1):

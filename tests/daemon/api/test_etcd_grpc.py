@@ -1,4 +1,4 @@
-"""etcd's gRPC methods on a simulated cluster. The differential test compares ordinary responses with etcd's."""
+"""Tests for etcd's gRPC methods on a simulated cluster. ``tests/differential`` compares them with etcd."""
 
 import tempfile
 from collections.abc import Callable
@@ -18,7 +18,7 @@ WATCH = RPCS["Watch"]
 PROGRESS: dict[str, Any] = {"progress_request": {}}
 
 
-class GrpcCase(EtcdCase):
+class GrpcTestCase(EtcdCase):
     def setUp(self) -> None:
         super().setUp()
         self.headers: dict[str, str] = {}
@@ -71,12 +71,12 @@ def cancel(watch_id: int) -> dict[str, Any]:
     return {"cancel_request": {"watch_id": watch_id}}
 
 
-class KeyTests(GrpcCase):
+class KeyTests(GrpcTestCase):
     def fill(self, count: int, size: int) -> None:
         for number in range(count):
             self.put(f"k{number}", b"%d" % number * size)
 
-    def test_a_large_range_is_streamed_at_one_revision_in_bounded_memory(self) -> None:
+    def test_large_range_is_streamed_at_one_revision_in_bounded_memory(self) -> None:
         self.fill(8, 600_000)
         self.client.opens_windows = False
         call = self.start("Range", **ALL)
@@ -92,7 +92,7 @@ class KeyTests(GrpcCase):
         self.assertEqual((response["header"]["revision"], response["count"], "more" in response), (9, 8, False))
         self.assertTrue([kv["value"] for kv in response["kvs"]] == [b"%d" % number * 600_000 for number in range(8)])
 
-    def test_a_range_that_is_compacted_while_it_is_streamed_fails(self) -> None:
+    def test_range_that_is_compacted_while_it_is_streamed_fails(self) -> None:
         self.fill(4, 600_000)
         self.client.opens_windows = False
         call = self.start("Range", **ALL)
@@ -103,13 +103,13 @@ class KeyTests(GrpcCase):
         self.assertEqual(self.finish(call), (11, "etcdserver: mvcc: required revision has been compacted"))
         self.assertEqual(call.messages, [])
 
-    def test_a_page_of_large_values_ends_early_with_the_whole_count(self) -> None:
+    def test_page_of_large_values_is_shortened_but_has_the_full_count(self) -> None:
         self.fill(8, 600_000)
         page = self.rpc("Range", **ALL, limit=10_000)
         self.assertEqual((page["count"], page["more"]), (8, True))
         self.assertIn(len(page["kvs"]), range(1, 8))
 
-    def test_a_write_is_held_through_an_election(self) -> None:
+    def test_write_waits_until_a_leader_is_elected(self) -> None:
         self.cluster.isolate(self.lead)
         self.cluster.isolate(self.node)
         self.until(lambda: self.node.leader_id is None)
@@ -136,7 +136,7 @@ class KeyTests(GrpcCase):
         self.assertEqual(self.finish(self.client.call(RPCS["Put"].path, b"\x0a\x05a"))[0], 13)
         self.assertEqual(self.finish(self.start("Alarm", action=1))[0], 12)
 
-    def test_a_limit_that_etcd_does_not_have_is_explained(self) -> None:
+    def test_error_for_a_long_key_explains_the_limit(self) -> None:
         code, text = self.finish(self.start("Put", key=b"k" * 5000))
         self.assertEqual(code, 3)
         self.assertEqual(text, "etcdserver: request is too large: the key has 5000 bytes, the limit is 4096")
@@ -158,7 +158,7 @@ class KeyTests(GrpcCase):
         self.assertEqual(self.rpc("Alarm", action=2), {"header": status["header"]}, "no alarm was cleared")
 
 
-class LeaseTests(GrpcCase):
+class LeaseTests(GrpcTestCase):
     def test_keepalives_are_concurrent_and_all_answered_before_the_call_ends(self) -> None:
         rpc, lease = RPCS["LeaseKeepAlive"], self.rpc("LeaseGrant", TTL=60)["ID"]
         call, started = self.client.call(rpc.path, end=False), self.cluster.clock.seconds()
@@ -170,7 +170,7 @@ class LeaseTests(GrpcCase):
         self.assertLess(self.cluster.clock.seconds() - started, 1)
 
 
-class WatchTests(GrpcCase):
+class WatchTests(GrpcTestCase):
     def test_requests_are_answered_in_order_with_the_next_free_id(self) -> None:
         stream = self.open_stream()
         requests = create(b"a"), create(b"b", watch_id=1), create(b"c", watch_id=1), create(b"b", range_end=b"a")
@@ -186,11 +186,11 @@ class WatchTests(GrpcCase):
                 {"revision": 1, "watch_id": 2, "created": True},
             ],
         )
-        stream.close()  # the watches go on
+        stream.close()  # the watches stay open
         self.put("a")
         self.assertEqual([(each["watch_id"], len(each["events"])) for each in self.exchange(stream)], [(2, 1)])
 
-    def test_a_watch_that_is_cancelled_while_it_sends_has_no_later_event(self) -> None:
+    def test_cancelled_watch_sends_no_further_events(self) -> None:
         for _ in range(3):
             self.put("a", b"x" * 1_100_000)
         stream = self.open_stream()
@@ -216,7 +216,7 @@ class WatchTests(GrpcCase):
         self.wait(10)
         self.assertEqual(self.exchange(stream), [{"revision": revision, "watch_id": 1}] * 2)
 
-    def test_many_compacted_watches_end_while_another_goes_on(self) -> None:
+    def test_cancelling_many_compacted_watches_keeps_another_watch_open(self) -> None:
         self.put("a")
         revision = self.put("a")
         self.rpc("Compact", revision=revision)
@@ -240,7 +240,8 @@ class WatchTests(GrpcCase):
         self.wait(0.1)
         self.assertEqual((admission.free_slots(Kind.WATCH), store.watches), (slots, 0))
 
-    def test_a_node_that_stops_ends_watches_in_words_after_which_go_resumes(self) -> None:
+    def test_stopping_node_ends_watches_with_an_error_that_go_clients_retry(self) -> None:
+        """etcd's Go client does not resume a watch after the error "etcdserver: no leader"."""
         stream = self.open_stream()
         self.exchange(stream, create(b"a"), create(b"b"))
         self.cluster.stop(self.node.node_id)
@@ -249,8 +250,8 @@ class WatchTests(GrpcCase):
         self.assertNotIn("etcdserver: no leader", text)
 
 
-class RightsTests(GrpcCase):
-    def test_a_token_from_authenticate_gives_the_rights_of_its_client(self) -> None:
+class RightsTests(GrpcTestCase):
+    def test_token_from_authenticate_gives_the_rights_of_its_client(self) -> None:
         disabled = self.finish(self.start("Authenticate", name="alice", password="x"))
         self.assertEqual(disabled, (9, "etcdserver: authentication is not enabled"))
         path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "token"

@@ -1,4 +1,4 @@
-"""The stream behind the web page: what a watcher gets, and what it costs."""
+"""Tests for the event stream that feeds the web page."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
@@ -21,8 +21,8 @@ from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.storage import MemLogStore
 
 
-class Wire(StringTransport):
-    """The connection of a watcher, as a reactor's would be."""
+class AbortRecordingTransport(StringTransport):
+    """A transport that records whether it was aborted."""
 
     aborted = False
 
@@ -32,10 +32,10 @@ class Wire(StringTransport):
 
 
 class Watcher:
-    """A client that has asked for the stream."""
+    """A client that has requested the event stream."""
 
     def __init__(self, site: Any, headers: str = "", method: str = "GET") -> None:
-        self.wire = Wire()
+        self.wire = AbortRecordingTransport()
         self._channel = site.buildProtocol(None)
         self._channel.makeConnection(self.wire)
         head = f"{method} /v1/events HTTP/1.1\r\nHost: 127.0.0.1:8001\r\n{headers}\r\n"
@@ -46,7 +46,7 @@ class Watcher:
         return str(self.wire.value().partition(b"\r\n\r\n")[0], "ascii")
 
     def take(self, event: str) -> list[Any]:
-        """Returns the data of the messages of one kind that have come since the last call."""
+        """Return the data of the messages of one type that have arrived since the last call."""
         rest, body = self.wire.value().partition(b"\r\n\r\n")[2], b""
         while rest:
             size, _, rest = rest.partition(b"\r\n")
@@ -58,7 +58,7 @@ class Watcher:
         start = f"event: {event}\ndata: "
         return [json.loads(each[len(start) :]) for each in body.decode().split("\n\n") if each.startswith(start)]
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         if self.wire.connected:
             self.wire.connected = False
             self._channel.connectionLost(Failure(ConnectionDone()))
@@ -70,7 +70,7 @@ class WatchTests(SynchronousTestCase):
         self.node = self.cluster.bootstrap(1, 2, 3)
         self.leader = self.cluster.leader()
         self.cluster.settle()
-        self.asked = 0
+        self.status_requests = 0
         self.cluster.network.watch = self._watch
         clock = self.cluster.clock
         self.site = client_site(parse(BOOTSTRAP), clock, 100, TimeBudget(clock))
@@ -81,14 +81,13 @@ class WatchTests(SynchronousTestCase):
 
     def watch(self, headers: str = "", method: str = "GET") -> Watcher:
         watcher = Watcher(self.site, headers, method)
-        self.addCleanup(watcher.leave)
+        self.addCleanup(watcher.disconnect)
         return watcher
 
     def _watch(self, what: str, _source: str, _target: str, message: Any) -> None:
-        self.asked += what == "request" and type(message).__name__ == "StatusRequest"
+        self.status_requests += what == "request" and type(message).__name__ == "StatusRequest"
 
-    def test_the_state_of_every_member(self) -> None:
-        """Any node shows the whole cluster, once a second."""
+    def test_stream_sends_the_state_of_every_member_each_second(self) -> None:
         watcher = self.watch()
         self.assertIn("Content-Type: text/event-stream", watcher.head)
         self.cluster.run(3.5)
@@ -106,22 +105,24 @@ class WatchTests(SynchronousTestCase):
             (metrics.name, True, metrics.last.index),
         )
 
-    def test_once(self) -> None:
-        """A command gets one state, and no events."""
-        silent = next(each for each in self.cluster.followers() if each is not self.node)
-        self.cluster.isolate(silent)
+    def test_cluster_endpoint_returns_one_state_of_all_members(self) -> None:
+        """The command line uses it instead of the stream."""
+        isolated = next(each for each in self.cluster.followers() if each is not self.node)
+        self.cluster.isolate(isolated)
         http: Any = StubTreq(client_resource(self.node, self.node.machine, self.cluster.clock))
-        asked = http.get("http://127.0.0.1/v1/cluster")
+        pending = http.get("http://127.0.0.1/v1/cluster")
         self.cluster.run(2.5)
         http.flush()
-        members = json.loads(self.successResultOf(self.successResultOf(asked).content()))["members"]
+        members = json.loads(self.successResultOf(self.successResultOf(pending).content()))["members"]
         self.assertEqual(
-            [bool(each["silence"]) for each in members], [each["id"] == silent.node_id for each in members]
+            [bool(each["silence"]) for each in members], [each["id"] == isolated.node_id for each in members]
         )
-        self.assertEqual([bool(each["status"]) for each in members], [each["id"] != silent.node_id for each in members])
+        self.assertEqual(
+            [bool(each["status"]) for each in members], [each["id"] != isolated.node_id for each in members]
+        )
 
-    def test_a_member_that_has_lost_its_data(self) -> None:
-        """It answers, but needs an operator."""
+    def test_member_that_has_lost_its_data_is_flagged(self) -> None:
+        """It still responds, but needs an operator's attention."""
         wiped = next(each.node_id for each in self.cluster.followers() if each is not self.node)
         self.cluster.crash(wiped)
         self.cluster.make(wiped, log=MemLogStore(wiped))
@@ -130,20 +131,20 @@ class WatchTests(SynchronousTestCase):
         members = watcher.take("state")[-1]["members"]
         self.assertEqual([each["id"] for each in members if each["data_lost"]], [wiped])
 
-    def test_nobody_watches(self) -> None:
-        """The members are asked only while somebody watches, and only once for all watchers."""
+    def test_members_are_polled_only_while_there_are_watchers(self) -> None:
+        """All watchers share one poll."""
         self.cluster.run(5.0)
-        self.assertEqual(self.asked, 0)
+        self.assertEqual(self.status_requests, 0)
         watchers = [self.watch() for _ in range(3)]
         self.cluster.run(2.5)
-        self.assertEqual(self.asked, 2 * 3)
+        self.assertEqual(self.status_requests, 2 * 3)
         for each in watchers:
-            each.leave()
+            each.disconnect()
         self.cluster.run(5.0)
-        self.assertEqual(self.asked, 2 * 3)
+        self.assertEqual(self.status_requests, 2 * 3)
 
     def test_new_watcher_gets_the_latest_samples_of_the_leader(self) -> None:
-        """A follower has them, also for the time before the leader was lost."""
+        """A follower has them too, including those from before the leader was lost."""
         self.patch(_history, "_SAMPLES", 7)
         self.node, other = self.cluster.followers()
         self.serve(Components(site=self.site, history=_history.record_history(self.node, self.cluster.clock)))
@@ -165,37 +166,36 @@ class WatchTests(SynchronousTestCase):
         lags = {self.node.node_id: 0, other.node_id: after.last.index - before.last.index}
         self.assertEqual(dict(last["lags"]), lags)
 
-    def test_a_silent_member(self) -> None:
-        """The others are shown all the same, and it with its last status."""
-        silent = next(each for each in self.cluster.followers() if each is not self.node)
+    def test_unreachable_member_is_shown_with_its_last_status(self) -> None:
+        """The other members are still updated."""
+        isolated = next(each for each in self.cluster.followers() if each is not self.node)
         watcher = self.watch()
         self.cluster.run(1.5)
-        self.cluster.isolate(silent)
+        self.cluster.isolate(isolated)
         watcher.take("state")
         self.cluster.run(5.0)
         states = watcher.take("state")
         self.assertGreaterEqual(len(states), 4)
         members = {each["id"]: each for each in states[-1]["members"]}
-        self.assertTrue(members[silent.node_id]["silence"])
-        self.assertGreater(members[silent.node_id]["age"], 3)
-        self.assertEqual(members[silent.node_id]["status"]["role"], "follower")
+        self.assertTrue(members[isolated.node_id]["silence"])
+        self.assertGreater(members[isolated.node_id]["age"], 3)
+        self.assertEqual(members[isolated.node_id]["status"]["role"], "follower")
         self.assertIsNone(members[self.node.node_id]["silence"])
 
-    def test_events(self) -> None:
-        """Each watcher gets those that it does not have: what all members have logged, once."""
+    def test_each_watcher_gets_every_cluster_event_once(self) -> None:
         first = self.watch()
         self.cluster.run(2.5)
         texts = [each["text"] for events in first.take("events") for each in events]
-        led = f"node {self.leader.node_id} is leader in term {self.leader.metrics().term}"
-        self.assertEqual(texts.count(led), 1)
+        elected = f"node {self.leader.node_id} is leader in term {self.leader.metrics().term}"
+        self.assertEqual(texts.count(elected), 1)
         self.assertEqual(len([each for each in texts if " follows " in each]), 2)
         second = self.watch()
         self.cluster.run(2.5)
         self.assertEqual(first.take("events"), [])
         self.assertEqual(sorted(each["text"] for events in second.take("events") for each in events), sorted(texts))
 
-    def test_a_watcher_that_does_not_read(self) -> None:
-        """Nothing piles up for it, it misses no event, and it is disconnected in the end."""
+    def test_watcher_that_does_not_read_is_skipped_and_then_disconnected(self) -> None:
+        """No states are buffered for it in the meantime."""
         watcher = self.watch()
         self.cluster.run(1.5)
         watcher.take("state")
@@ -214,20 +214,20 @@ class WatchTests(SynchronousTestCase):
         self.cluster.run(10.0)
         self.assertTrue(watcher.wire.aborted)
 
-    def test_places(self) -> None:
-        """Watchers are few, and take no places of requests for data."""
+    def test_number_of_watchers_is_limited(self) -> None:
+        """They must not take the slots of data requests."""
         limit = self.site.limits.reserved // 4
         watchers = [self.watch() for _ in range(limit + 1)]
         self.assertIn(" 429 ", watchers[-1].head)
-        watchers[0].leave()
+        watchers[0].disconnect()
         self.assertIn(" 200 ", self.watch().head)
 
-    def test_the_page_of_another_member(self) -> None:
-        """It goes on here when its own node has died. Nobody else's page may read the stream."""
+    def test_only_pages_of_members_may_read_the_stream_cross_origin(self) -> None:
+        """A page switches to another member's stream when its own node fails."""
         origin = f"http://{self.cluster.member(2).client_address}"
-        for asked in ("GET", "OPTIONS"):
-            head = self.watch(f"Origin: {origin}\r\nSec-Fetch-Site: cross-site\r\n", asked).head
+        for method in ("GET", "OPTIONS"):
+            head = self.watch(f"Origin: {origin}\r\nSec-Fetch-Site: cross-site\r\n", method).head
             self.assertIn(f"Access-Control-Allow-Origin: {origin}", head)
-            stranger = self.watch("Origin: http://evil.example\r\n", asked).head
-            self.assertIn(" 403 ", stranger)
-            self.assertNotIn("Access-Control", stranger)
+            foreign = self.watch("Origin: http://evil.example\r\n", method).head
+            self.assertIn(" 403 ", foreign)
+            self.assertNotIn("Access-Control", foreign)

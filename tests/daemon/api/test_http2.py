@@ -1,4 +1,4 @@
-"""gRPC below its messages: framing, rights, admission, flow control, floods, and sending clients away."""
+"""Tests for the gRPC transport: framing, rights, admission, flow control, floods and GOAWAY."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hpack import Encoder
 from hyperframe import frame
 from twisted.internet.defer import Deferred
 
-from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import GrpcClient, framed, request_headers
 from tests.kits.node_cluster import log_lines
@@ -32,8 +32,8 @@ from zlayer_consensus.etcd.grpc import Call, GrpcError, GrpcServer, Method, _con
 from zlayer_consensus.kv import Client, Right
 
 
-class Http2Case(EtcdCase):
-    """Serves methods that only move bytes."""
+class Http2TestCase(EtcdCase):
+    """Base class: a gRPC server whose methods exchange raw bytes."""
 
     def setUp(self) -> None:
         self.served: list[Call] = []
@@ -105,8 +105,8 @@ class Http2Case(EtcdCase):
             await call.send(bytes(65535 - 5))
 
 
-class CallTests(Http2Case):
-    def test_messages_of_any_size_pass_and_are_counted(self) -> None:
+class CallTests(Http2TestCase):
+    def test_messages_of_any_size_are_echoed_and_counted(self) -> None:
         for message in (b"", b"small", bytes(range(256)) * 6000):
             call = self.client.call("/t/Echo", message)
             self.assertEqual((call.messages, call.status, call.reset_code), ([message], 0, None))
@@ -158,7 +158,7 @@ class CallTests(Http2Case):
         self.assertEqual(self.site.calls, 1)
         self.assert_nothing_is_held()
 
-    def test_incomplete_message_times_out_but_a_silent_stream_does_not(self) -> None:
+    def test_incomplete_message_times_out_but_an_idle_stream_does_not(self) -> None:
         unary, partial, silent = (self.client.call(path, end=False) for path in ("/t/Echo", "/t/Chat", "/t/Chat"))
         partial.send_raw(framed(bytes(100))[:5])
         for _ in range(10):
@@ -166,7 +166,7 @@ class CallTests(Http2Case):
             partial.send_raw(b"x")
         self.assertEqual((unary.status, partial.status, silent.status), (4, 4, None))
 
-    def test_frames_wait_when_the_turn_is_used_up(self) -> None:
+    def test_frames_are_deferred_when_the_time_budget_is_used_up(self) -> None:
         self.client.takes_turns = False
         self.assertFalse(self.site.admission.budget.over)
         self.cluster.clock.rightNow += 0.02
@@ -176,7 +176,7 @@ class CallTests(Http2Case):
         self.client.pump()
         self.assertEqual(call.messages, [b"later"])
 
-    def test_responses_statuses_and_cancellations_wait_when_the_turn_is_used_up(self) -> None:
+    def test_responses_and_cancellations_are_deferred_when_the_time_budget_is_used_up(self) -> None:
         other = self.connect()
         other.call("/t/Chat", end=False)
         calls = [self.client.call("/t/Wait", b"later"), self.client.call("/t/Chat", end=False)]
@@ -191,7 +191,7 @@ class CallTests(Http2Case):
         self.assert_nothing_is_held()
         self.assertEqual((calls[0].messages, calls[1].status, self.served[0].ended), ([b"later"], 9, True))
 
-    def test_without_the_extra_the_log_says_what_to_install(self) -> None:
+    def test_missing_grpc_extra_is_logged_with_what_to_install(self) -> None:
         self.addCleanup(sys.modules.__setitem__, grpc.__name__, grpc)
         self.addCleanup(setattr, etcd, "grpc", grpc)
         del etcd.grpc
@@ -203,7 +203,7 @@ class CallTests(Http2Case):
         self.put("json", "works")
 
 
-class FlowControlTests(Http2Case):
+class FlowControlTests(Http2TestCase):
     def test_large_message_is_produced_as_the_client_reads(self) -> None:
         self.client.opens_windows = False
         call = self.client.call("/t/Large", b"")
@@ -232,7 +232,7 @@ class FlowControlTests(Http2Case):
         self.client.pump()
         self.assertEqual((call.messages, call.status), ([b"waits"], 0))
 
-    def test_dribbled_window_does_not_extend_the_time_for_a_response(self) -> None:
+    def test_tiny_window_updates_do_not_extend_the_response_deadline(self) -> None:
         self.client.opens_windows = False
         call = self.client.call("/t/Echo", bytes(100_000))
         for _ in range(4):
@@ -243,7 +243,7 @@ class FlowControlTests(Http2Case):
         self.assert_nothing_is_held()
 
     def test_response_of_a_cancelled_call_is_freed_without_the_garbage_collector(self) -> None:
-        """It no longer counts towards the limit on memory."""
+        """It no longer counts towards the memory limit, so it must really be freed."""
         gc.disable()
         self.addCleanup(gc.enable)
         self.client.opens_windows = False
@@ -267,7 +267,7 @@ class FlowControlTests(Http2Case):
         call.send_raw(framed(bytes(1000)) * 2000)
         self.assertLessEqual(self.site.admission.kept, 256 << 10)
 
-    def test_oldest_calls_lose_their_memory(self) -> None:
+    def test_oldest_calls_are_aborted_at_the_memory_limit(self) -> None:
         self.site.admission.memory = 1 << 20
         self.client.opens_windows = False
         calls = [self.client.call("/t/Echo", bytes(400_000)) for _ in range(3)]
@@ -278,7 +278,7 @@ class FlowControlTests(Http2Case):
         self.assertEqual((public[0].status, public[-1].status), (14, None))
 
 
-class AdmissionTests(Http2Case):
+class AdmissionTests(Http2TestCase):
     connections = 8
 
     def test_each_call_and_each_watch_takes_a_slot(self) -> None:
@@ -293,7 +293,7 @@ class AdmissionTests(Http2Case):
         self.client.hang_up()
         self.assert_nothing_is_held()
 
-    def test_connection_with_a_silent_watch_is_not_evicted(self) -> None:
+    def test_connection_with_an_idle_watch_is_not_evicted(self) -> None:
         self.client.call("/t/Chat", end=False)
         idle = self.connect()
         idle.call("/t/Echo", b"")
@@ -303,7 +303,7 @@ class AdmissionTests(Http2Case):
         self.assertEqual((self.client.transport.disconnecting, idle.transport.disconnecting), (False, True))
 
 
-class RightsTests(Http2Case):
+class RightsTests(Http2TestCase):
     def setUp(self) -> None:
         super().setUp()
         self.file = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
@@ -312,7 +312,7 @@ class RightsTests(Http2Case):
         self.clients.add(Client("reader", {Right.READ: (b"",)}), str(self.file))
         self.token = {"token": "reader" * 4}
 
-    def test_rights_are_those_of_the_json_path(self) -> None:
+    def test_calls_need_the_same_rights_as_their_json_paths(self) -> None:
         for headers, code, text in (
             ({}, 3, "user name is empty"),
             ({"token": "wrong"}, 16, "invalid auth token"),
@@ -331,7 +331,7 @@ class RightsTests(Http2Case):
         self.assert_nothing_is_held()
         self.assertEqual(call.status, 16)
 
-    def test_call_that_waits_to_be_ended_gets_nothing_more(self) -> None:
+    def test_revoked_call_gets_no_messages_while_it_waits_to_be_aborted(self) -> None:
         self.patch(_access, "abort_all", lambda *_arguments: None)  # thousands of others are ended first
         call = self.client.call("/t/Chat", end=False, headers=self.token)
         self.file.write_text("")
@@ -340,7 +340,7 @@ class RightsTests(Http2Case):
         self.assertEqual((call.messages, call.status), ([], 16))
 
 
-class SendingAwayTests(Http2Case):
+class GoAwayTests(Http2TestCase):
     def test_node_that_stops_finishes_open_calls_and_refuses_later_ones(self) -> None:
         waiting, chat = self.client.call("/t/Wait", b"open"), self.client.call("/t/Chat", end=False)
         self.site.stopFactory()
@@ -368,18 +368,19 @@ class SendingAwayTests(Http2Case):
         self.client.call("/t/Wait", b"")
         self.cluster.result(Deferred.fromCoroutine(self.site.drain()), seconds=3)
 
-    def test_endless_call_never_ends_with_the_text_at_which_go_gives_up(self) -> None:
+    def test_streaming_call_ends_with_an_error_that_go_clients_retry(self) -> None:
+        """etcd's Go client does not resume a watch after the error "etcdserver: no leader"."""
         call = self.client.call("/t/Chat", b"stopped")
         self.assertEqual(call.status, 14)
         self.assertTrue(call.message.startswith("this node cannot continue"))
 
-    def test_election_sends_nobody_away(self) -> None:
+    def test_election_does_not_disconnect_clients(self) -> None:
         chat = self.client.call("/t/Chat", end=False)
         self.cluster.crash(self.lead.node_id)
         self.run_for(20)
         self.assertEqual((self.client.goaway, chat.status), (None, None))
 
-    def test_node_that_is_cut_off_sends_clients_away_until_it_is_ready(self) -> None:
+    def test_isolated_node_disconnects_and_refuses_clients_until_it_is_ready(self) -> None:
         chat = self.client.call("/t/Chat", end=False)
         self.cluster.isolate(self.node)
         self.run_for(10)
@@ -398,18 +399,20 @@ def headers_frame(stream_id: int) -> frame.Frame:
     return frame.HeadersFrame(stream_id, BLOCK, flags=["END_HEADERS"])
 
 
-class FloodTests(Http2Case):
+class FloodTests(Http2TestCase):
     connections = 2000
 
     def setUp(self) -> None:
         self.patch(_connection, "_MAX_CREDIT", 1100)
         super().setUp()
 
-    def flood(self, frames: Iterable[Any], code: int = ErrorCodes.ENHANCE_YOUR_CALM, most: int = 1200) -> None:
-        """Send frames, or bytes, until the server disconnects; check that it does, and says why."""
+    def assert_flood_is_stopped(
+        self, frames: Iterable[Any], code: int = ErrorCodes.ENHANCE_YOUR_CALM, max_frames: int = 1200
+    ) -> None:
+        """Send frames or bytes, and assert that the server disconnects with ``code`` and logs it."""
         transport = self.client.transport
         for number, each in enumerate(frames):
-            self.assertLess(number, most)
+            self.assertLess(number, max_frames)
             self.client.protocol.dataReceived(each if isinstance(each, bytes) else each.serialize())
             if number % 100 == 0:
                 turn(self.cluster.clock)
@@ -426,52 +429,64 @@ class FloodTests(Http2Case):
         self.client.hang_up()
         self.assert_nothing_is_held()
 
-    def test_rapid_reset(self) -> None:
-        self.flood(each for id_ in count(1, 2) for each in (headers_frame(id_), frame.RstStreamFrame(id_, 8)))
+    def test_rapid_reset_attack_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped(
+            each for id_ in count(1, 2) for each in (headers_frame(id_), frame.RstStreamFrame(id_, 8))
+        )
 
-    def test_made_you_reset(self) -> None:
-        """The window overflows, so it is the server that resets each stream."""
+    def test_made_you_reset_attack_closes_the_connection(self) -> None:
+        """The client overflows each stream's window, so that the server has to reset the stream."""
         overflow = (1 << 31) - 1
-        self.flood(each for id_ in count(1, 2) for each in (headers_frame(id_), frame.WindowUpdateFrame(id_, overflow)))
+        self.assert_flood_is_stopped(
+            each for id_ in count(1, 2) for each in (headers_frame(id_), frame.WindowUpdateFrame(id_, overflow))
+        )
 
-    def test_more_streams_than_announced(self) -> None:
-        self.flood((headers_frame(id_) for id_ in count(1, 2)), ErrorCodes.PROTOCOL_ERROR, most=1001)
+    def test_exceeding_the_stream_limit_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped(
+            (headers_frame(id_) for id_ in count(1, 2)), ErrorCodes.PROTOCOL_ERROR, max_frames=1001
+        )
 
-    def test_calls_that_anybody_may_make(self) -> None:
+    def test_unauthenticated_calls_per_connection_are_limited(self) -> None:
         calls = [self.client.call("/t/Public", end=False) for _ in range(33)]
         self.assertEqual([call.reset_code for call in calls], [None] * 32 + [ErrorCodes.REFUSED_STREAM])
 
-    def test_endless_continuation(self) -> None:
-        self.flood([frame.HeadersFrame(1), *[frame.ContinuationFrame(1, b"\x82" * 1000)] * 10], most=6)
+    def test_continuation_flood_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped(
+            [frame.HeadersFrame(1), *[frame.ContinuationFrame(1, b"\x82" * 1000)] * 10], max_frames=6
+        )
 
-    def test_endless_empty_continuation(self) -> None:
-        self.flood([frame.HeadersFrame(1), *[frame.ContinuationFrame(1)] * 100], ErrorCodes.PROTOCOL_ERROR)
+    def test_empty_continuation_flood_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped(
+            [frame.HeadersFrame(1), *[frame.ContinuationFrame(1)] * 100], ErrorCodes.PROTOCOL_ERROR
+        )
 
-    def test_hpack_bomb(self) -> None:
+    def test_hpack_bomb_closes_the_connection(self) -> None:
         block = Encoder().encode([*request_headers("/t/Echo"), *[("bomb", "x" * 2000)] * 1000])
         self.assertLess(len(block), 4000)
-        self.flood([frame.HeadersFrame(1, block, flags=["END_HEADERS"])])
+        self.assert_flood_is_stopped([frame.HeadersFrame(1, block, flags=["END_HEADERS"])])
 
     def test_huge_frame_is_refused_by_its_length(self) -> None:
-        self.flood([b"\xff\xff\xff\0\0\0\0\0\1"], ErrorCodes.FRAME_SIZE_ERROR)
+        self.assert_flood_is_stopped([b"\xff\xff\xff\0\0\0\0\0\1"], ErrorCodes.FRAME_SIZE_ERROR)
 
-    def test_pings(self) -> None:
-        self.flood(frame.PingFrame(0) for _ in count())
+    def test_ping_flood_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped(frame.PingFrame(0) for _ in count())
 
-    def test_settings(self) -> None:
-        self.flood(frame.SettingsFrame(0, {SettingCodes.INITIAL_WINDOW_SIZE: each}) for each in count())
+    def test_settings_flood_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped(
+            frame.SettingsFrame(0, {SettingCodes.INITIAL_WINDOW_SIZE: each}) for each in count()
+        )
 
-    def test_unknown_settings(self) -> None:
-        self.flood((frame.SettingsFrame(0, {each: 1}) for each in count(100)), most=100)
+    def test_flood_of_unknown_settings_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped((frame.SettingsFrame(0, {each: 1}) for each in count(100)), max_frames=100)
 
-    def test_empty_data_frames(self) -> None:
-        self.flood(frame.DataFrame(1) if each else headers_frame(1) for each in count())
+    def test_flood_of_empty_data_frames_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped(frame.DataFrame(1) if each else headers_frame(1) for each in count())
 
-    def test_dribbled_windows(self) -> None:
+    def test_flood_of_tiny_window_updates_closes_the_connection(self) -> None:
         self.client.opens_windows = False
         self.client.h2.increment_flow_control_window(1 << 30)
         call = self.client.call("/t/Large", b"")
-        self.flood(frame.WindowUpdateFrame(call.stream_id, 1) for _ in count())
+        self.assert_flood_is_stopped(frame.WindowUpdateFrame(call.stream_id, 1) for _ in count())
 
     def test_responses_to_pings_count_as_memory_while_the_client_does_not_read(self) -> None:
         self.site.admission.memory = 10_000
@@ -479,13 +494,13 @@ class FloodTests(Http2Case):
         self.client.protocol.dataReceived(frame.PingFrame(0).serialize() * 1000)
         self.assertTrue(self.client.transport.disconnecting)
 
-    def test_many_small_messages_ahead_of_the_method_are_no_flood(self) -> None:
+    def test_burst_of_small_messages_is_not_treated_as_a_flood(self) -> None:
         """Go's client renews all its leases at once."""
         call = self.client.call("/t/Wait", end=False)
         self.client.protocol.dataReceived(frame.DataFrame(call.stream_id, framed(b"id")).serialize() * 1200)
         self.assertFalse(self.client.transport.disconnecting)
 
-    def test_ping_and_window_update_with_each_call_are_no_flood(self) -> None:
+    def test_ping_and_window_update_per_call_are_not_treated_as_a_flood(self) -> None:
         self.client.protocol.dataReceived(frame.PingFrame(0).serialize() * 1000)
         for _ in range(100):
             self.client.h2.ping(bytes(8))

@@ -1,4 +1,4 @@
-"""What Prometheus gets from a node, and that the documentation lists all of it.
+"""Tests for a node's Prometheus metrics, and for their list in the documentation.
 
 ``python -m tests.daemon.api.test_metrics`` writes the list into ``docs/metrics.rst``.
 """
@@ -20,7 +20,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS
-from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus._histogram import BOUNDS, Histogram
@@ -50,8 +50,8 @@ TABLE = """\
 
 
 class HistogramTests(SynchronousTestCase):
-    def test_bounds_belong_to_their_buckets(self) -> None:
-        """As Prometheus counts: ``le`` is less or equal."""
+    def test_value_equal_to_a_bound_falls_in_that_bucket(self) -> None:
+        """In Prometheus, ``le`` means less than or equal."""
         times = Histogram()
         for seconds in (0.0, BOUNDS[0], BOUNDS[0] * 1.1, 1e9):
             times.add(seconds)
@@ -60,11 +60,11 @@ class HistogramTests(SynchronousTestCase):
 
 
 class Scraped:
-    """The samples of one answer, by name and labels."""
+    """The samples in one response, by name and labels."""
 
-    def __init__(self, answer: bytes) -> None:
-        head, _, text = answer.partition(b"\r\n\r\n")
-        assert head.startswith(b"HTTP/1.1 200 "), answer
+    def __init__(self, response: bytes) -> None:
+        head, _, text = response.partition(b"\r\n\r\n")
+        assert head.startswith(b"HTTP/1.1 200 "), response
         self.samples = {
             (sample.name, tuple(sorted(sample.labels.items()))): sample.value
             for family in text_string_to_metric_families(text.decode())
@@ -76,19 +76,19 @@ class Scraped:
 
 
 class ClusterTests(SynchronousTestCase):
-    """A leader of three members, with its client interface."""
+    """The leader of a three-member cluster, with its client API."""
 
     def setUp(self) -> None:
         self.cluster = DiskCluster(self, application=lambda: (KeyValueMachine(),))
-        self.lead = self.cluster.bootstrap(1, 2, 3)
+        self.leader = self.cluster.bootstrap(1, 2, 3)
         self.others = [node.metrics().node_id for node in self.cluster.followers()]
-        self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.lead._node.budget)
-        self.store = KeyValueService(self.lead)
+        self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.leader._node.budget)
+        self.store = KeyValueService(self.leader)
         components = Components(site=self.site, store=self.store)
-        client_resource(self.lead, self.lead.machine, self.cluster.clock, components=components).serve_at(self.site)
+        client_resource(self.leader, self.leader.machine, self.cluster.clock, components=components).serve_at(self.site)
 
-    def ask(self, line: bytes, body: bytes = b"") -> bytes:
-        """Send a request on a connection of its own, and return the answer."""
+    def request(self, line: bytes, body: bytes = b"") -> bytes:
+        """Send a request on a new connection, and return the response."""
         wire = StringTransport()
         channel: Any = self.site.buildProtocol(None)
         channel.makeConnection(wire)
@@ -97,20 +97,20 @@ class ClusterTests(SynchronousTestCase):
         )
         self.cluster.until(lambda: bool(wire.value()))
         channel.connectionLost(Failure(ConnectionDone()))
-        answer: bytes = wire.value()
-        return answer
+        response: bytes = wire.value()
+        return response
 
     def scrape(self) -> Scraped:
         self.cluster.run(1.0)
-        return Scraped(self.ask(b"GET /metrics"))
+        return Scraped(self.request(b"GET /metrics"))
 
-    def test_a_cluster_at_work(self) -> None:
+    def test_metrics_count_requests_and_describe_the_cluster(self) -> None:
         before = self.scrape()
         for _ in range(3):
-            self.ask(b"PUT /v1/kv/key", b"value")
+            self.request(b"PUT /v1/kv/key", b"value")
         for key in (b"key", b"none", b""):
-            self.ask(b"GET /v1/kv/" + key)
-        self.ask(b"GET /v1/kv?prefix=k")
+            self.request(b"GET /v1/kv/" + key)
+        self.request(b"GET /v1/kv?prefix=k")
         after = self.scrape()
 
         for kind, number in (("put", 3), ("range", 3), ("delete", 0), ("txn", 0)):
@@ -130,8 +130,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(after.value(count, operation="range", outcome="ok"), 1)
         self.assertGreater(after.value("etcd_network_client_grpc_received_bytes_total"), 300)
 
-    def test_watches_and_leases(self) -> None:
-        """The metrics, the status and the stream of the web page show them."""
+    def test_watches_and_leases_appear_in_metrics_and_status(self) -> None:
         store, result = self.store, self.cluster.result
         watcher = result(store.watch(ANYBODY, Watch(b"key")))
         result(store.execute(ANYBODY, Grant(2, lease=7)))
@@ -153,24 +152,24 @@ class ClusterTests(SynchronousTestCase):
         }
         self.assertEqual({name: scraped.value(name) for name in expected}, expected)
         for path in (b"/v1/status", b"/v1/cluster"):
-            self.assertIn(b'"keys":0,"leases":1,"watches":1,', self.ask(b"GET " + path))
+            self.assertIn(b'"keys":0,"leases":1,"watches":1,', self.request(b"GET " + path))
         watcher.close()
         self.assertEqual(self.scrape().value("etcd_debugging_mvcc_watcher_total"), 0)
 
-    def test_a_removed_member_has_no_series(self) -> None:
-        """Also if it is dead, so that the leader keeps trying to tell it."""
+    def test_removed_member_has_no_series(self) -> None:
+        """This holds even if it is down, so that the leader keeps trying to notify it."""
         removed = self.others[0]
         self.cluster.crash(removed)
-        self.cluster.result(self.lead.remove_voter(removed))
+        self.cluster.result(self.leader.remove_voter(removed))
         self.cluster.run(1.0)
         peers = {value for _, labels in self.scrape().samples for name, value in labels if name in ("To", "From")}
         self.assertEqual(peers, {str(self.others[1])})
 
-    def test_a_cluster_without_quorum(self) -> None:
+    def test_metrics_show_the_loss_of_quorum(self) -> None:
         before = self.scrape()
         for node_id in self.others:
             self.cluster.crash(node_id)
-        self.ask(b"PUT /v1/kv/key?timeout=2", b"value")
+        self.request(b"PUT /v1/kv/key?timeout=2", b"value")
         self.cluster.run(10.0)
         after = self.scrape()
         for name, change in (
@@ -182,11 +181,11 @@ class ClusterTests(SynchronousTestCase):
         self.assertGreater(after.value("etcd_network_peer_sent_failures_total", To=str(self.others[0])), 0)
         self.assertEqual(after.value("zconsensus_request_duration_seconds_count", operation="put", outcome="failed"), 1)
 
-    def test_many_who_ask(self) -> None:
-        """The work is done once a second."""
+    def test_metrics_are_cached_for_one_second(self) -> None:
+        """Many scrapers must not multiply the work."""
         first = self.scrape()
-        self.ask(b"PUT /v1/kv/key", b"value")
-        self.assertEqual(Scraped(self.ask(b"GET /metrics")).samples, first.samples)
+        self.request(b"PUT /v1/kv/key", b"value")
+        self.assertEqual(Scraped(self.request(b"GET /metrics")).samples, first.samples)
         self.assertNotEqual(self.scrape().samples, first.samples)
 
 
@@ -241,7 +240,7 @@ def table() -> str:
 
 @pytest.mark.slow
 class DocumentationTests(SynchronousTestCase):
-    def test_list(self) -> None:
+    def test_documented_metrics_are_up_to_date(self) -> None:
         text = PAGE.read_text(encoding="utf-8")
         self.assertTrue(
             text.endswith(table()), "docs/metrics.rst is out of date: run python -m tests.daemon.api.test_metrics"

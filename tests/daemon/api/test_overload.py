@@ -1,4 +1,4 @@
-"""Clients that ask for more than a node can do: its cluster does not notice. Time passes only while the node works."""
+"""Tests that expensive reads do not disturb the cluster. The clock advances while the node works."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
@@ -24,25 +24,25 @@ class OverloadTests(SynchronousTestCase):
         clock = cluster.clock
 
         class SlowMachine(KeyValueMachine):
-            """A page takes 11 ms, as one of a past revision does."""
+            """Each range read takes 11 ms, like a read of a past revision."""
 
             def range(self, *arguments: Any, **options: Any) -> Any:
                 clock.rightNow += 0.011
                 return super().range(*arguments, **options)
 
         cluster.make_machine = lambda: MemStateMachine(SlowMachine())
-        lead = self.lead = cluster.bootstrap(1, 2, 3)
-        budget = lead._node.budget
+        leader = self.leader = cluster.bootstrap(1, 2, 3)
+        budget = leader._node.budget
         self.site = client_site(parse(BOOTSTRAP), clock, 400, budget)
-        resource = client_resource(lead, lead.machine, clock, components=Components(site=self.site))
+        resource = client_resource(leader, leader.machine, clock, components=Components(site=self.site))
         resource.serve_at(self.site)
         self.wires: list[StringTransport] = []
-        self.assertEqual(self.ask(b"PUT /v1/kv/key", b"value").count(b" 200 OK"), 1)
+        self.assertEqual(self.request(b"PUT /v1/kv/key", b"value").count(b" 200 OK"), 1)
         cluster.run(1.0)
         self.before = self.state()
 
     def state(self) -> list[Any]:
-        """Return what no client may change: term, vote, leader and log of each node."""
+        """Return each node's term, vote, leader and last log entry, which reads must not change."""
         found = [node.metrics() for node in self.cluster.nodes.values()]
         return [(each.term, each.voted_for, each.leader_id, each.last) for each in found]
 
@@ -56,26 +56,26 @@ class OverloadTests(SynchronousTestCase):
         self.wires.append(wire)
         return wire
 
-    def ask(self, line: bytes, body: bytes = b"") -> bytes:
-        """Send a request and return the answer."""
+    def request(self, line: bytes, body: bytes = b"") -> bytes:
+        """Send a request and return the response."""
         length = b"Content-Length: %d\r\n" % len(body) if body else b""
         wire = self.send(b"%s HTTP/1.1\r\nHost: localhost\r\n%s\r\n%s" % (line, length, body))
         self.cluster.until(lambda: bool(wire.value()))
-        answer: bytes = wire.value()
-        return answer
+        response: bytes = wire.value()
+        return response
 
-    def assert_unharmed(self, answers: int) -> None:
-        """Every client is answered, and neither term, vote nor log has changed."""
-        self.cluster.until(lambda: sum(wire.value().count(b" 200 OK") for wire in self.wires) == answers + 1, 60.0)
+    def assert_unharmed(self, responses: int) -> None:
+        """Assert that every request succeeds, and that terms, votes and logs are unchanged."""
+        self.cluster.until(lambda: sum(wire.value().count(b" 200 OK") for wire in self.wires) == responses + 1, 60.0)
         self.cluster.run(5.0)
         self.assertEqual(self.state(), self.before)
-        self.assertIn(b" 200 OK", self.ask(b"PUT /v1/kv/key", b"another"))
+        self.assertIn(b" 200 OK", self.request(b"PUT /v1/kv/key", b"another"))
 
-    def test_pipelined_pages(self) -> None:
+    def test_pipelined_range_reads_cause_no_election(self) -> None:
         self.send(b"GET /v1/kv?consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n" * 1000)
         self.assert_unharmed(1000)
 
-    def test_pages_for_many_clients(self) -> None:
+    def test_range_reads_from_many_clients_cause_no_election(self) -> None:
         for consistency in (b"stale", b"linearizable"):
             self.wires = self.wires[:1]
             for _ in range(290):

@@ -1,4 +1,4 @@
-"""The files of the web page."""
+"""Tests for serving the files of the web page."""
 
 from typing import Any
 
@@ -6,8 +6,8 @@ from tests.kits.api import ApiTestCase
 
 
 class PageTests(ApiTestCase):
-    def test_files(self) -> None:
-        """Nothing but these files may run in the page, and the browser guesses no types."""
+    def test_files_have_a_content_type_and_a_strict_security_policy(self) -> None:
+        """The page must not be able to run any other script."""
         for path, kind in (
             ("", "text/html"),
             ("page.js", "text/javascript"),
@@ -15,30 +15,30 @@ class PageTests(ApiTestCase):
             ("icon.svg", "image/svg+xml"),
             ("uplot-license.txt", "text/plain"),
         ):
-            answer = self.ask("GET", "/ui/" + path, headers={})
-            self.assertEqual(answer.status, 200, path)
-            self.assertIn(kind, answer.header("content-type") or "")
-            policy = answer.header("content-security-policy") or ""
+            response = self.request("GET", "/ui/" + path, headers={})
+            self.assertEqual(response.status, 200, path)
+            self.assertIn(kind, response.header("content-type") or "")
+            policy = response.header("content-security-policy") or ""
             self.assertIn("default-src 'none'; script-src 'self';", policy)
             self.assertNotIn("unsafe", policy)
 
-    def test_a_copy_is_good_until_an_upgrade(self) -> None:
-        answer = self.ask("GET", "/ui/page.js", headers={})
-        tag = answer.header("etag") or ""
-        asked: Any = self.http.get("http://127.0.0.1/ui/page.js", headers={"If-None-Match": tag})
+    def test_matching_etag_gets_304(self) -> None:
+        response = self.request("GET", "/ui/page.js", headers={})
+        tag = response.header("etag") or ""
+        pending: Any = self.http.get("http://127.0.0.1/ui/page.js", headers={"If-None-Match": tag})
         self.http.flush()
-        self.assertEqual(self.successResultOf(asked).code, 304)
-        self.assertEqual(self.ask("GET", "/ui/page.js", headers={"If-None-Match": '"old"'}).body, answer.body)
+        self.assertEqual(self.successResultOf(pending).code, 304)
+        self.assertEqual(self.request("GET", "/ui/page.js", headers={"If-None-Match": '"old"'}).body, response.body)
 
-    def test_other_paths(self) -> None:
+    def test_other_paths_and_methods_are_refused(self) -> None:
         for path in ("/ui/nothing.js", "/ui/../setup.cfg", "/ui/%2e%2e/_page.py", "/ui/page.js/x"):
-            self.expect_error(self.ask("GET", path, headers={}), 404, "not_found")
-        self.expect_error(self.ask("DELETE", "/ui/page.js"), 405, "method_not_allowed")
+            self.assert_error(self.request("GET", path, headers={}), 404, "not_found")
+        self.assert_error(self.request("DELETE", "/ui/page.js"), 405, "method_not_allowed")
 
-    def test_the_root_leads_to_the_page(self) -> None:
-        """By a relative address, which is also right behind a proxy that adds a prefix."""
+    def test_root_redirects_to_the_page(self) -> None:
+        """The location is relative, so it also works behind a proxy that adds a prefix."""
         for path in ("/", "/?a=b", "/ui"):
-            asked: Any = self.http.get(f"http://127.0.0.1{path}", headers={}, allow_redirects=False)
+            pending: Any = self.http.get(f"http://127.0.0.1{path}", headers={}, allow_redirects=False)
             self.http.flush()
-            response = self.successResultOf(asked)
+            response = self.successResultOf(pending)
             self.assertEqual((response.code, response.headers.getRawHeaders("location")), (307, ["ui/"]), path)

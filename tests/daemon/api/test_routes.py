@@ -1,4 +1,4 @@
-"""What each route declares, and that the listener applies it: slots, labels, limits, and one reading of a path."""
+"""Tests for what each route declares (request kind, label, body limit), and for how the listener applies it."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from twisted.internet.address import IPv4Address
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
-from tests.daemon.api.test_access import ALL, AccessCase, Page
-from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.daemon.api._helpers import ALL, AccessTestCase, Page
+from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.heads import head_for
+from tests.kits.site import ClosingTransport
 from tests.kits.turns import turn
-from tests.web.test_server import Wire
 from zlayer_consensus.admission import ABORTS_PER_TURN, Kind, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._access import Policy
@@ -27,7 +27,7 @@ from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.web import Route
 
 
-class RouteCase(AccessCase):
+class RouteTestCase(AccessTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.site = client_site(parse(BOOTSTRAP), self.clock, 1000, TimeBudget(self.clock))
@@ -40,20 +40,20 @@ class RouteCase(AccessCase):
     def route(self, start: bytes) -> Route:
         return self.resource.route(head_for(start))
 
-    def request(self, start: bytes, *headers: bytes, name: str = "") -> bytes:
+    def request_bytes(self, start: bytes, *headers: bytes, name: str = "") -> bytes:
         token = [b"Authorization: Bearer " + self.token(name).encode()] if name else []
         return b"\r\n".join([start + b" HTTP/1.1", b"Host: localhost", *token, *headers, b"", b""])
 
-    def send(self, data: bytes) -> Wire:
+    def send(self, data: bytes) -> ClosingTransport:
         """Send bytes on a new connection."""
-        wire = Wire()
+        wire = ClosingTransport()
         wire.protocol = self.site.buildProtocol(IPv4Address("TCP", "192.0.2.1", 1))
         wire.protocol.makeConnection(wire)
         wire.protocol.dataReceived(data)
         return wire
 
 
-class BrowserHeaderTests(RouteCase):
+class BrowserHeaderTests(RouteTestCase):
     def assert_protected(self, data: bytes, status: int) -> None:
         wire = self.send(data)
         first, *lines = wire.value().partition(b"\r\n\r\n")[0].lower().split(b"\r\n")
@@ -61,7 +61,7 @@ class BrowserHeaderTests(RouteCase):
         for line in (b"x-content-type-options: nosniff", b"cross-origin-resource-policy: same-origin"):
             self.assertEqual(lines.count(line), 1, (data, line))
 
-    def test_every_response_forbids_foreign_pages_to_load_it(self) -> None:
+    def test_every_response_has_cross_origin_protection_headers(self) -> None:
         self.add("reader", read=ALL)
         for start, name, status in (
             (b"GET /v1/kv/key", "reader", 404),
@@ -72,9 +72,9 @@ class BrowserHeaderTests(RouteCase):
             (b"GET /ui/", "", 200),
             (b"GET", "", 400),
         ):
-            self.assert_protected(self.request(start, name=name), status)
+            self.assert_protected(self.request_bytes(start, name=name), status)
 
-    def test_responses_in_a_foreign_site_forbid_it_too(self) -> None:
+    def test_mounted_resource_also_sends_the_protection_headers(self) -> None:
         root = Resource()
         root.putChild(b"node", MountedResource(self.resource, ErrorResponses(self.node)))
         http: Any = StubTreq(root)
@@ -85,7 +85,7 @@ class BrowserHeaderTests(RouteCase):
             self.assertEqual(response.headers.getRawHeaders("cross-origin-resource-policy"), ["same-origin"])
 
 
-class MountTests(RouteCase):
+class MountTests(RouteTestCase):
     def test_closing_aborts_many_requests_in_several_turns(self) -> None:
         unfinished = Resource()
         unfinished.isLeaf = True
@@ -93,7 +93,7 @@ class MountTests(RouteCase):
         root, mounted = Resource(), MountedResource(unfinished, ErrorResponses(self.node))
         root.putChild(b"node", mounted)
         self.site.serve(root, lambda _head: Route())
-        wires = [self.send(self.request(b"GET /node/stream")) for _ in range(ABORTS_PER_TURN + 1)]
+        wires = [self.send(self.request_bytes(b"GET /node/stream")) for _ in range(ABORTS_PER_TURN + 1)]
         closing = mounted.close(self.clock)
         self.assertEqual(sum(wire.disconnecting for wire in wires), ABORTS_PER_TURN)
         turn(self.clock)
@@ -101,8 +101,8 @@ class MountTests(RouteCase):
         self.successResultOf(closing)
 
 
-class DeclarationTests(RouteCase):
-    def test_kinds(self) -> None:
+class DeclarationTests(RouteTestCase):
+    def test_each_route_has_its_request_kind(self) -> None:
         for start, kind in (
             (b"GET /health", Kind.PROBE),
             (b"GET /%68ealth", Kind.PROBE),
@@ -124,11 +124,11 @@ class DeclarationTests(RouteCase):
         ):
             self.assertIs(self.route(start).kind, kind, start)
 
-    def test_public_route_cannot_take_a_slot(self) -> None:
+    def test_public_route_cannot_be_declared_as_a_data_route(self) -> None:
         self.assertRaises(ValueError, Policy, None, Kind.DATA, "other", public=True)
 
-    def test_labels(self) -> None:
-        """Whatever clients send, the metrics have few labels."""
+    def test_metric_labels_come_from_a_fixed_set(self) -> None:
+        """Clients must not be able to create new time series."""
         for start, label in (
             (b"GET /v1/kv/v1/txn", "get"),
             (b"PATCH /v1/kv/key", "other"),
@@ -141,8 +141,8 @@ class DeclarationTests(RouteCase):
         ):
             self.assertEqual(self.route(start).label, label, start)
 
-    def test_bodies(self) -> None:
-        """A path that needs none takes none."""
+    def test_each_route_has_its_body_limit(self) -> None:
+        """A route that needs no body accepts none."""
         for start, limit in (
             (b"PUT /v1/kv/key", 1544 << 10),
             (b"PUT /%761/kv/key", 1544 << 10),
@@ -160,8 +160,8 @@ class DeclarationTests(RouteCase):
         ):
             self.assertEqual(self.route(start).body_limit, limit, start)
 
-    def test_path_has_one_meaning(self) -> None:
-        """An encoded slash separates nothing. Klein would decode it, behind the check of the content type."""
+    def test_encoded_slash_does_not_separate_path_segments(self) -> None:
+        """Klein would decode it after the content type check, which could then be bypassed."""
         for path, status in (
             ("/v1%2Ftransfer", 404),
             ("/%2Fv1/transfer", 404),
@@ -171,48 +171,48 @@ class DeclarationTests(RouteCase):
             ("/v1/members%2F2/promote", 415),
         ):
             self.assertEqual(self.code("POST", path, "", b"", **{"Content-Type": "text/plain"}), status, path)
-            wire = self.send(self.request(b"POST " + path.encode(), b"Content-Type: text/plain"))
+            wire = self.send(self.request_bytes(b"POST " + path.encode(), b"Content-Type: text/plain"))
             self.assertEqual(wire.value()[9:12], b"%d" % status, path)
         self.assertEqual(self.code("POST", "/v1/members%2F2/promote"), 404)
         self.assertEqual(self.node.calls, [])
 
 
-class AdmissionTests(RouteCase):
+class AdmissionTests(RouteTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.add("operator", read=ALL, write=ALL, administer=ALL)
 
     def assert_operator_is_served(self) -> None:
-        wire = self.send(self.request(b"GET /v1/members", name="operator"))
+        wire = self.send(self.request_bytes(b"GET /v1/members", name="operator"))
         for _ in range(3):
             turn(self.clock)
         self.assertEqual(wire.value()[9:12], b"200")
 
     def test_unauthenticated_clients_take_no_reserved_slots(self) -> None:
-        wires = [self.send(self.request(b"GET /v1/members") * 100) for _ in range(140)]
+        wires = [self.send(self.request_bytes(b"GET /v1/members") * 100) for _ in range(140)]
         self.assert_operator_is_served()
         self.assertEqual(self.site.admission.refused, 0)
         self.assertEqual({wire.value()[9:12] for wire in wires}, {b"401"})
 
     def test_unauthenticated_clients_do_not_take_all_connections(self) -> None:
-        """Not with public routes, either, and not from the operator's address."""
+        """This also holds for public routes, and for clients at the operator's address."""
         for start in (b"GET /v1/members", b"GET /health"):
             for _ in range(1000):
-                self.send(self.request(start) * 10)
+                self.send(self.request_bytes(start) * 10)
             self.assert_operator_is_served()
 
     def test_public_paths_take_no_slots_for_data(self) -> None:
         for start in (b"POST /v3/auth/authenticate", b"GET /ui/missing"):
             for _ in range(self.site.limits.connections):
-                self.send(self.request(start) * 10)
-            wire = self.send(self.request(b"GET /v1/kv/key", name="operator"))
+                self.send(self.request_bytes(start) * 10)
+            wire = self.send(self.request_bytes(b"GET /v1/kv/key", name="operator"))
             for _ in range(3):
                 turn(self.clock)
             self.assertEqual((wire.value()[9:12], self.site.admission.refused), (b"404", 0), start)
 
     @pytest.mark.slow
-    def test_headers_count_as_memory(self) -> None:
-        """As much as is counted is really taken, whether the body is missing or the response."""
+    def test_headers_count_towards_the_memory_limit(self) -> None:
+        """The accounted memory must match the real use, while the request waits for its body or its response."""
         self.node.hold = True
         self.site.admission.memory = 4 << 20
         many = [b"X-%03d: %b" % (number, b"y" * 23) for number in range(480)]
@@ -224,7 +224,7 @@ class AdmissionTests(RouteCase):
             (b"PUT /v1/kv" + b"/ab" * 5000, [b"Content-Length: 5"]),
         ]
         for start, headers in heads:
-            data = self.request(start, *headers, name="operator")
+            data = self.request_bytes(start, *headers, name="operator")
             tracemalloc.start()
             self.addCleanup(tracemalloc.stop)
             wires: list[Any] = [self.send(data) for _ in range(100)]
@@ -238,10 +238,10 @@ class AdmissionTests(RouteCase):
                 wire.loseConnection()
             self.assertEqual(self.site.admission.kept, 0)
 
-    def test_token_that_is_revoked_while_the_body_arrives(self) -> None:
+    def test_token_revoked_while_the_body_arrives_gets_401(self) -> None:
         json = b"Content-Type: application/json"
         starts = b"PUT /v1/kv/key", b"POST /v1/sessions"
-        wires = [self.send(self.request(start, json, b"Content-Length: 2", name="operator")) for start in starts]
+        wires = [self.send(self.request_bytes(start, json, b"Content-Length: 2", name="operator")) for start in starts]
         self.write("operator", self.token("successor"))
         self.clients.refresh()
         for wire in wires:

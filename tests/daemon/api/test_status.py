@@ -1,4 +1,4 @@
-"""The problems of the components around a node."""
+"""Tests for the problems that the status reports about the daemon's components."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class SharedLimitTests(EtcdCase):
         text += "; the client shop has the most, 9"
         self.assertEqual(self.texts(site=site, store=store), {"many_watches": text})
 
-    def test_request_that_a_limit_has_refused_is_a_problem_for_a_minute(self) -> None:
+    def test_overload_is_reported_as_a_problem_for_one_minute(self) -> None:
         errors: ErrorResponses = self.sites[self.node.node_id].render_error.__self__
         self.assertEqual(self.texts(errors=errors), {})
         self.assertEqual([self.watch("a").status for _ in range(10)][-1], 503)

@@ -1,4 +1,4 @@
-"""What happens when the process has as many files and connections open as it may."""
+"""Tests for a process that has reached its limit of open file descriptors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.kits import local_cluster
 from tests.kits.local_cluster import LocalCluster
 from tests.kits.log_store import entry
 from tests.kits.processes import PATIENCE, ProcessesTestCase
-from tests.web.test_server import Case as SiteCase
+from tests.kits.site import SiteTestCase
 from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon.process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.demo._local_cluster import TWISTD
@@ -33,21 +33,21 @@ from zlayer_consensus.storage import FileLogStore, RealFileSystem
 FILES = resource.RLIMIT_NOFILE
 
 
-class Case(SynchronousTestCase):
+class DescriptorTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.limits = resource.getrlimit(FILES)
         self.addCleanup(self.allow)
 
     def forbid(self) -> None:
-        """Lets this process open nothing any more."""
+        """Prevent this process from opening any more descriptors."""
         resource.setrlimit(FILES, (0, self.limits[1]))
 
     def allow(self) -> None:
         resource.setrlimit(FILES, self.limits)
 
 
-class FileTests(Case):
-    """EMFILE and ENFILE say nothing of the disk."""
+class FileTests(DescriptorTestCase):
+    """EMFILE and ENFILE do not mean that the disk has failed."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -56,7 +56,7 @@ class FileTests(Case):
         RealFileSystem().create(f"{self.path}/a").close()
 
     def calls(self, files: RealFileSystem) -> list[Callable[[], object]]:
-        """All that open something."""
+        """Return a call for each operation that opens a descriptor."""
         return [
             lambda: files.create(f"{self.path}/b").close(),
             lambda: files.open(f"{self.path}/a").close(),
@@ -66,12 +66,12 @@ class FileTests(Case):
             lambda: files.lock(f"{self.path}/LOCK").release(),
         ]
 
-    def test_it_waits(self) -> None:
-        asked: list[None] = []
+    def test_file_operations_retry_until_a_descriptor_is_free(self) -> None:
+        attempts: list[None] = []
 
         def waits() -> bool:
-            asked.append(None)
-            if len(asked) % 2 == 0:
+            attempts.append(None)
+            if len(attempts) % 2 == 0:
                 self.allow()
             return True
 
@@ -79,9 +79,9 @@ class FileTests(Case):
         for call in calls:
             self.forbid()
             call()
-        self.assertEqual(len(asked), 2 * len(calls))
+        self.assertEqual(len(attempts), 2 * len(calls))
 
-    def test_it_fails_if_nobody_wants_to_wait(self) -> None:
+    def test_file_operations_fail_by_default(self) -> None:
         for call in self.calls(RealFileSystem()):
             self.forbid()
             try:
@@ -91,11 +91,11 @@ class FileTests(Case):
             self.assertIn("Too many open files", str(error))
 
 
-class LogTests(Case, TestCase):
+class LogTests(DescriptorTestCase, TestCase):
     """A log whose next segment cannot be opened."""
 
     async def write(self, when_it_waits: Callable[[FileLogStore], object]) -> FileLogStore:
-        """Writes more than one segment can take; the call is made on the thread that waits."""
+        """Write more than one segment. ``when_it_waits`` is called in the thread that waits for a descriptor."""
         store = FileLogStore(self.mktemp(), 1, reactor=reactor, segment_bytes=16 << 10, reserve_bytes=16 << 10)
         self.addCleanup(store.close)
         await store.open()
@@ -115,10 +115,10 @@ class LogTests(Case, TestCase):
             globalLogPublisher.removeObserver(observe)
         return store
 
-    async def test_opening_does_not_wait(self) -> None:
-        """The limit is too low, and whoever starts the node should hear of it."""
+    async def test_open_fails_instead_of_waiting(self) -> None:
+        """At startup, the limit is simply too low, and the operator should be told."""
         store = FileLogStore(self.mktemp(), 1, reactor=reactor)
-        await deferLater(cast(Any, reactor), 0)  # now it runs, and needs no more descriptors for that
+        await deferLater(cast(Any, reactor), 0)  # starts the reactor, which needs descriptors
         self.forbid()
         try:
             with self.assertRaises(StorageFailed):
@@ -127,11 +127,11 @@ class LogTests(Case, TestCase):
             self.allow()
         await store.close()
 
-    async def test_write_waits(self) -> None:
+    async def test_write_waits_for_a_descriptor(self) -> None:
         store = await self.write(lambda _: self.allow())
         self.assertEqual(len(await store.read(1, 9, 1 << 20)), 9)
 
-    async def test_closing_does_not_wait(self) -> None:
+    async def test_close_fails_a_write_that_waits_for_a_descriptor(self) -> None:
         closed: Deferred[None] = Deferred()
 
         def close(store: FileLogStore) -> None:
@@ -142,13 +142,12 @@ class LogTests(Case, TestCase):
         await closed
 
 
-class PeerTests(Case, TestCase):
-    async def test_no_connection_can_be_made(self) -> None:
-        """The call fails, as if the peer were down."""
+class PeerTests(DescriptorTestCase, TestCase):
+    async def test_call_fails_as_if_the_peer_were_unreachable(self) -> None:
         network = HttpNetwork(reactor)
         self.addCleanup(network.stop)
         envelope = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RunId(1, b"l" * 8))
-        await deferLater(cast(Any, reactor), 0)  # now it runs, and needs no more descriptors for that
+        await deferLater(cast(Any, reactor), 0)  # starts the reactor, which needs descriptors
         self.forbid()
         try:
             with self.assertRaises(PeerUnreachable) as caught:
@@ -158,7 +157,7 @@ class PeerTests(Case, TestCase):
         self.assertIn("Too many open files", caught.exception.reason)
 
 
-class BodyTests(SiteCase):
+class BodyTests(SiteTestCase):
     def test_large_body_needs_no_file(self) -> None:
         limits = resource.getrlimit(FILES)
         self.addCleanup(resource.setrlimit, FILES, limits)
@@ -170,14 +169,14 @@ class BodyTests(SiteCase):
         self.wire.loseConnection()
 
 
-class ShareTests(Case):
-    def test_the_soft_limit_is_raised(self) -> None:
+class LimitTests(DescriptorTestCase):
+    def test_soft_limit_is_raised(self) -> None:
         resource.setrlimit(FILES, (100, self.limits[1]))
         usable = raise_descriptor_limit(Clock())
         self.assertEqual(usable, min(self.limits[1], 65_536))
         self.assertEqual(resource.getrlimit(FILES), (usable, self.limits[1]))
 
-    def test_select_cannot_watch_more(self) -> None:
+    def test_limit_is_1024_with_the_select_reactor(self) -> None:
         select: Any = object.__new__(SelectReactor)
         resource.setrlimit(FILES, (500, self.limits[1]))
         self.assertEqual(raise_descriptor_limit(select), 1024)
@@ -185,7 +184,7 @@ class ShareTests(Case):
         self.allow()
         self.assertLessEqual(raise_descriptor_limit(select), 1024)
 
-    def test_files_and_peers_come_first(self) -> None:
+    def test_connection_limits_reserve_descriptors_for_files_and_peers(self) -> None:
         for limit in (128, 256, 1024, 4096, 65_536):
             clients, peers = connection_limits(limit)
             self.assertLessEqual(clients + 2 * peers + 64, limit)
@@ -201,7 +200,7 @@ class NodeTests(ProcessesTestCase):
     async def node(self, taken: int) -> tuple[LocalCluster, ConsensusClient]:
         """Starts a node.
 
-        :param taken: descriptors that something else in its process keeps.
+        :param taken: descriptors that other code in its process holds open.
         """
         program = (
             "import os, resource; resource.setrlimit(resource.RLIMIT_NOFILE, (200, 256))\n"
@@ -215,18 +214,18 @@ class NodeTests(ProcessesTestCase):
         await client.put(b"key", b"")  # so that it has a connection and a session
         return cluster, client
 
-    def crowd(self, cluster: LocalCluster) -> list[socket.socket]:
-        """Connects many clients that ask nothing."""
+    def idle_clients(self, cluster: LocalCluster) -> list[socket.socket]:
+        """Open many connections that send nothing."""
         host, _, port = cluster.nodes[1].client_address.rpartition(":")
         clients = [socket.create_connection((host, int(port))) for _ in range(300)]
         for each in clients:
             self.addCleanup(each.close)
         return clients
 
-    async def test_idle_clients(self) -> None:
-        """They do not get what the log needs; the log says that there are many, once."""
+    async def test_idle_clients_cannot_use_the_descriptors_that_storage_needs(self) -> None:
+        """Reaching the connection limit is logged once."""
         cluster, client = await self.node(0)
-        self.crowd(cluster)
+        self.idle_clients(cluster)
         await self.write(client)
         status = await cluster.status(1)
         self.assertEqual((status["clients"]["limit"], status["clients"]["refused"]), (96, 0))
@@ -236,10 +235,9 @@ class NodeTests(ProcessesTestCase):
         self.assertEqual(log.count("The limit of 96 connections of clients is reached"), 1)
         self.assertNotIn("Too many open files", log)
 
-    async def test_no_descriptor_left(self) -> None:
-        """Whatever has taken them, the node waits until it can open its files, and does not stop."""
+    async def test_node_waits_for_a_descriptor_instead_of_stopping(self) -> None:
         cluster, client = await self.node(150)
-        crowd = self.crowd(cluster)
+        idle_clients = self.idle_clients(cluster)
 
         def log() -> str:
             with open(cluster.nodes[1].log_path, encoding="utf-8") as file:
@@ -248,12 +246,12 @@ class NodeTests(ProcessesTestCase):
         writing = Deferred.fromCoroutine(self.write(client))
         while "until it succeeds" not in log():
             await cluster.sleep(0.05)
-        for each in crowd:
+        for each in idle_clients:
             each.close()
         await writing
         self.assertTrue(cluster.nodes[1].running, cluster.nodes[1].last_log_line())
 
     async def write(self, client: ConsensusClient) -> None:
-        """Writes more than the log's first file can take."""
+        """Write more than fits in the first log segment."""
         for at in range(4):
             await client.put(b"key", bytes(500_000) + b"%d" % at)

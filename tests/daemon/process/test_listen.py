@@ -1,4 +1,4 @@
-"""Unix sockets of the daemon, and twistd's pid file, after a crash; real sockets and files."""
+"""Tests for the daemon's listeners and for twistd's pid file, with real sockets and files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from zlayer_consensus.daemon.process._listen import listen, remove_stale_pid_fil
 from zlayer_consensus.storage import IFileLock, RealFileSystem
 
 
-class Case(SynchronousTestCase):
+class DirectoryTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
@@ -32,7 +32,7 @@ class Case(SynchronousTestCase):
 
 
 class Echo(Protocol):
-    """Answers with what it receives, and closes the connection."""
+    """Echoes what it receives, and closes the connection."""
 
     def dataReceived(self, data: bytes) -> None:
         assert self.transport is not None
@@ -42,7 +42,7 @@ class Echo(Protocol):
 
 class AcceptingTests(TestCase):
     async def test_accepting_is_limited_by_time(self) -> None:
-        """Connections are accepted for 5 ms in each turn of the event loop, whatever one of them costs."""
+        """Connections are accepted for 5 ms in each turn of the event loop, however long each one takes."""
         from twisted.internet import reactor
 
         accepted: list[object] = []
@@ -61,8 +61,8 @@ class AcceptingTests(TestCase):
 
 
 class ClosingTests(TestCase):
-    async def test_connections_that_wait_are_accepted(self) -> None:
-        """Their clients have sent requests already. A reset would leave them without knowledge of the outcome."""
+    async def test_queued_connections_are_accepted_before_the_port_closes(self) -> None:
+        """Their clients have already sent requests. After a reset, they would not know the outcome."""
         from twisted.internet import reactor
 
         directory = self.mktemp()
@@ -84,7 +84,7 @@ class ClosingTests(TestCase):
 
 
 @implementer(IHalfCloseableProtocol)
-class LastWord(Protocol):
+class ReplyOnHalfClose(Protocol):
     """Replies when the client has closed its side."""
 
     factory: Any
@@ -124,7 +124,7 @@ class MassCloseTests(TestCase):
             ended.append(None)
             clock.advance(0.001)
 
-        factory: Any = Factory.forProtocol(LastWord)
+        factory: Any = Factory.forProtocol(ReplyOnHalfClose)
         factory.noisy, factory.transports, factory.ended = False, [], end
         port: Any = await listen(reactor, "tcp:0:interface=127.0.0.1", factory)
         self.addCleanup(port.stopListening)
@@ -146,9 +146,9 @@ class MassCloseTests(TestCase):
         await deferLater(source, 0)  # the listener's last turn
 
 
-class UnixSocketTests(TestCase, Case):
+class UnixSocketTests(TestCase, DirectoryTestCase):
     def setUp(self) -> None:
-        Case.setUp(self)
+        DirectoryTestCase.setUp(self)
         from twisted.internet import reactor
 
         self.reactor = cast(Any, reactor)
@@ -163,27 +163,27 @@ class UnixSocketTests(TestCase, Case):
         self.assertEqual(os.listdir(self.directory), ["socket"])
         return os.stat(self.path).st_mode & 0o777
 
-    def leave(self) -> socket.socket:
-        """Leaves a socket behind, as a process does that is killed once the returned one is closed."""
-        left = socket.socket(socket.AF_UNIX)
-        left.bind(self.path)
-        return left
+    def bind_socket(self) -> socket.socket:
+        """Bind a socket. Closing it leaves the file behind, as a killed process would."""
+        bound = socket.socket(socket.AF_UNIX)
+        bound.bind(self.path)
+        return bound
 
-    async def test_mode(self) -> None:
+    async def test_socket_mode_follows_the_umask(self) -> None:
         self.addCleanup(os.umask, os.umask(0o027))
         self.assertEqual(await self.listening(), 0o640)
 
-    async def test_mode_that_is_named(self) -> None:
+    async def test_explicit_mode_overrides_the_umask(self) -> None:
         self.addCleanup(os.umask, os.umask(0o027))
         self.assertEqual(await self.listening(":mode=666:backlog=100"), 0o666)
 
-    async def test_left_behind(self) -> None:
-        self.leave().close()
+    async def test_stale_socket_file_is_replaced(self) -> None:
+        self.bind_socket().close()
         await self.listening()
 
-    async def test_somebody_listens(self) -> None:
-        """Also if nobody has accepted for long, and the queue is full."""
-        with self.leave() as alive:
+    async def test_socket_in_use_is_not_replaced(self) -> None:
+        """This holds even if its owner has stopped accepting and its backlog is full."""
+        with self.bind_socket() as alive:
             alive.listen(0)
             waiting = []
             for _ in range(3):
@@ -198,7 +198,7 @@ class UnixSocketTests(TestCase, Case):
                 each.close()
         self.assertTrue(os.path.exists(self.path))
 
-    async def test_another_kind_of_file(self) -> None:
+    async def test_regular_file_is_not_replaced(self) -> None:
         with open(self.path, "w", encoding="ascii") as file:
             file.write("precious")
         await self.assertFailure(listen(self.reactor, f"unix:{self.path}", self.factory), CannotListenError)
@@ -206,7 +206,7 @@ class UnixSocketTests(TestCase, Case):
             self.assertEqual(file.read(), "precious")
 
 
-class PidFileTests(Case):
+class PidFileTests(DirectoryTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.pid_file = os.path.join(self.directory, "twistd.pid")
@@ -221,30 +221,30 @@ class PidFileTests(Case):
         with open(self.pid_file, "w", encoding="ascii") as file:
             file.write(str(pid))
 
-    def forgotten(self) -> bool:
+    def is_removed(self) -> bool:
         remove_stale_pid_file({"pidfile": self.pid_file}, self.directory)
         return not os.path.exists(self.pid_file)
 
-    def test_of_the_node_that_crashed(self) -> None:
+    def test_pid_file_of_a_crashed_node_is_removed(self) -> None:
         self.lock().release()
-        self.assertTrue(self.forgotten())
-        self.assertTrue(self.forgotten(), "there is none")
+        self.assertTrue(self.is_removed())
+        self.assertTrue(self.is_removed(), "a missing file is not an error")
 
-    def test_of_a_node_that_crashed_before_it_had_its_data_directory(self) -> None:
-        """In a container, the next one has its process id."""
+    def test_pid_file_with_the_current_pid_is_removed(self) -> None:
+        """A node may crash before it locks its directory. In a container, its successor gets the same pid."""
         self.write(os.getpid())
-        self.assertTrue(self.forgotten())
+        self.assertTrue(self.is_removed())
 
-    def test_of_a_node_that_runs(self) -> None:
+    def test_pid_file_of_a_running_node_is_kept(self) -> None:
         self.addCleanup(self.lock().release)
-        self.assertFalse(self.forgotten())
+        self.assertFalse(self.is_removed())
 
-    def test_of_another_program(self) -> None:
-        self.assertFalse(self.forgotten(), "no node ever ran")
+    def test_pid_file_of_another_program_is_kept(self) -> None:
+        self.assertFalse(self.is_removed(), "no node ever ran")
         self.lock().release()
         self.write(1)
-        self.assertFalse(self.forgotten())
+        self.assertFalse(self.is_removed())
 
-    def test_none_wanted(self) -> None:
+    def test_nothing_is_removed_if_the_pid_file_is_disabled(self) -> None:
         remove_stale_pid_file({"pidfile": ""}, self.directory)
         self.assertTrue(os.path.exists(self.pid_file))

@@ -1,3 +1,5 @@
+"""Tests for the daemon's log filter and its JSON log format."""
+
 from __future__ import annotations
 
 import json
@@ -17,17 +19,17 @@ class LogLevelTests(SynchronousTestCase):
         event: dict[str, Any] = {"log_level": event_level, "log_namespace": namespace}
         return level_filter(level)(event) is not PredicateResult.no
 
-    def test_level(self) -> None:
+    def test_events_below_the_level_are_dropped(self) -> None:
         self.assertTrue(self.passes("warn", LogLevel.error, "zlayer_consensus.node"))
         self.assertFalse(self.passes("warn", LogLevel.info, "zlayer_consensus.node"))
 
-    def test_twisted_is_quieter(self) -> None:
-        """Unless somebody debugs, Twisted's reports on sockets and factories are noise; its warnings are not."""
+    def test_info_events_of_twisted_are_dropped_except_when_debugging(self) -> None:
+        """Twisted's messages about sockets and factories are noise, but its warnings are not."""
         self.assertFalse(self.passes("info", LogLevel.info, "twisted.web.server"))
         self.assertTrue(self.passes("info", LogLevel.warn, "twisted.web.server"))
         self.assertTrue(self.passes("debug", LogLevel.debug, "twisted.web.server"))
 
-    def test_others_are_not(self) -> None:
+    def test_info_events_of_the_application_are_kept(self) -> None:
         self.assertTrue(self.passes("info", LogLevel.info, Logger("shop.app").namespace))
 
 
@@ -39,8 +41,8 @@ class JsonTests(SynchronousTestCase):
         value: dict[str, Any] = json.loads(line)
         return value
 
-    def test_event(self) -> None:
-        """The message is for people; its values are there for programs, too."""
+    def test_event_has_a_formatted_message_and_separate_fields(self) -> None:
+        """People read the message, and programs read the fields."""
         found = self.line(
             log_format="node {node} at\n{address}: {free}", node=3, address="ü", free=0.5, log_source=self
         )
@@ -55,7 +57,7 @@ class JsonTests(SynchronousTestCase):
             },
         )
 
-    def test_values_that_json_does_not_have(self) -> None:
+    def test_values_that_json_cannot_represent_become_strings(self) -> None:
         class Odd:
             def __str__(self) -> str:
                 raise ValueError("no text")
@@ -66,13 +68,13 @@ class JsonTests(SynchronousTestCase):
         self.assertIn("Odd", fields["odd"])
         self.assertEqual(fields["broken"], "\udc80")
 
-    def test_traceback(self) -> None:
+    def test_failure_adds_a_traceback_field(self) -> None:
         found = self.line(log_format="it failed", log_failure=Failure(ValueError("wrong")))
         self.assertEqual(found["message"], "it failed")
         self.assertIn("ValueError: wrong", found["traceback"])
 
-    def test_older_interface_of_twisted(self) -> None:
-        """Many libraries use it. It repeats everything under other names."""
+    def test_legacy_log_events_have_no_duplicate_fields(self) -> None:
+        """Many libraries use Twisted's legacy logging, which repeats each value under another name."""
         lines: list[str] = []
         observer: Any = lambda event: lines.append(as_json(event))  # noqa: E731
         publisher = legacy.LogPublisher(publishPublisher=LogPublisher(observer))

@@ -1,4 +1,4 @@
-"""Log lines whose reader is slow, stalled or gone."""
+"""Tests for the background log writer when its output is slow, blocked or failing."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from zlayer_consensus.daemon.process._log_writer import BackgroundWriter
 from ... import ROOT
 
 
-class Stalled:
-    """A file that takes nothing before ``reads`` is set, and fails while ``broken``."""
+class BlockingFile:
+    """A file whose writes block until ``unblocked`` is set, and fail while ``broken`` is true."""
 
     def __init__(self) -> None:
-        self.reads = Event()
-        self.begun = Event()
+        self.unblocked = Event()
+        self.write_started = Event()
         self.broken = False
         self.text = ""
 
     def write(self, text: str) -> None:
-        self.begun.set()
-        self.reads.wait()
+        self.write_started.set()
+        self.unblocked.wait()
         if self.broken:
             raise OSError("No space left on device")
         self.text += text
@@ -36,20 +36,20 @@ class Stalled:
 
 class BackgroundWriterTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.file = Stalled()
-        self.addCleanup(self.file.reads.set)
+        self.file = BlockingFile()
+        self.addCleanup(self.file.unblocked.set)
         self.writer = BackgroundWriter(self.file)
 
-    def test_stalled_reader(self) -> None:
-        """Nothing waits for it, memory is bounded, and the newest lines survive, above all the reason for an exit."""
+    def test_blocked_output_drops_the_oldest_lines_without_blocking(self) -> None:
+        """The newest lines are kept, because they may give the reason for an exit."""
         self.writer.write("first\n")
-        self.file.begun.wait()
+        self.file.write_started.wait()
         for number in range(100_000):
             self.writer.write(f"{number:05} {'x' * 93}\n")
         self.writer.write("node 1 stops\n")
         self.writer.drain(0)
         self.assertEqual(self.file.text, "")
-        self.file.reads.set()
+        self.file.unblocked.set()
         self.writer.drain(60)
         first, notice, *rest = self.file.text.splitlines()
         self.assertEqual((first, rest[-1]), ("first", "node 1 stops"))
@@ -58,9 +58,9 @@ class BackgroundWriterTests(SynchronousTestCase):
         self.assertEqual([int(line[:5]) for line in rest[:-1]], list(range(100_001 - len(rest), 100_000)))
         self.assertLess(len(self.file.text), 1_100_000)
 
-    def test_file_that_cannot_be_written_for_a_while(self) -> None:
+    def test_lines_lost_to_write_errors_are_counted_in_a_notice(self) -> None:
         self.file.broken = True
-        self.file.reads.set()
+        self.file.unblocked.set()
         for _ in range(3):
             self.writer.write("lost\n")
         self.writer.drain(60)
@@ -71,7 +71,7 @@ class BackgroundWriterTests(SynchronousTestCase):
         self.assertIn(" 3 lines of the log are missing here", notice)
         self.assertEqual(found, "found")
 
-    def test_real_file(self) -> None:
+    def test_lines_reach_a_real_file_in_order(self) -> None:
         with tempfile.TemporaryFile("w+") as file:
             writer = BackgroundWriter(file)
             for number in range(100):
@@ -80,10 +80,8 @@ class BackgroundWriterTests(SynchronousTestCase):
             file.seek(0)
             self.assertEqual(file.read(), "".join(f"{number} é\n" for number in range(100)))
 
-    def test_forked_process(self) -> None:
-        """twistd forks after the first lines. The child writes its own, none of the parent's again, and finds no lock
-        that a thread held; Python 3.12 warns of threads.
-        """
+    def test_forked_child_writes_only_its_own_lines(self) -> None:
+        """twistd forks after the first lines. No writer thread may exist then, because it could hold a lock."""
         program = (
             "import os, sys\n"
             "from zlayer_consensus.daemon.process._log_writer import BackgroundWriter\n"
