@@ -23,7 +23,7 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.demo._local_cluster import free_ports
 from zlayer_consensus.tls import CertificateAuthority
 
@@ -196,7 +196,7 @@ class PrometheusTests(ProcessesTestCase):
 
     def get(self, path: str) -> Any:
         """Send a request to Prometheus's API, and return the data in the response."""
-        with urlopen(self.url + path, timeout=PATIENCE) as response:
+        with urlopen(self.url + path, timeout=WAIT_TIMEOUT) as response:
             return json.load(response)["data"]
 
     def query(self, expression: str) -> list[Any]:
@@ -207,7 +207,7 @@ class PrometheusTests(ProcessesTestCase):
         return {each["labels"]["alertname"] for each in self.get("/alerts")["alerts"] if each["state"] == "firing"}
 
     def wait_until(self, what: str, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while True:
             with contextlib.suppress(URLError):  # Prometheus has just been started
                 if condition():

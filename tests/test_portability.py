@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import ROOT
 from tests.kits.local_cluster import LocalCluster
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 
 WITHOUT_LINUX = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/kits/without_linux"), str(ROOT)])}
 
@@ -23,7 +23,7 @@ class ProductTests(ProcessesTestCase):
     def python(self, *arguments: str, directory: str | None = None) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, *arguments]
         return subprocess.run(
-            command, cwd=directory, env=WITHOUT_LINUX, capture_output=True, text=True, timeout=PATIENCE, check=False
+            command, cwd=directory, env=WITHOUT_LINUX, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
         )
 
     def test_environment_hides_linux_only_features(self) -> None:
@@ -33,7 +33,7 @@ class ProductTests(ProcessesTestCase):
     async def test_node_and_commands_work_without_linux_only_features(self) -> None:
         cluster = self.new_cluster(environment=WITHOUT_LINUX)
         cluster.start(1)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         node = cluster.nodes[1]
         await cluster.client().put(b"key", b"value")
         for command, printed in ((["backup", "saved"], "saved"), (["doctor"], "")):
@@ -50,7 +50,7 @@ class ProductTests(ProcessesTestCase):
 
         cluster.kill(1)
         cluster.restart(1)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         found = await cluster.client().get(b"key")
         self.assertEqual(found and found.value, b"value")
         self.assertNotIn("Traceback", Path(node.log_path).read_text(encoding="utf-8"))

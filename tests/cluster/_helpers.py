@@ -14,7 +14,7 @@ from pathlib import Path
 from subprocess import Popen
 
 from tests.kits.forked_cluster import ForkedNode
-from tests.kits.processes import PATIENCE
+from tests.kits.processes import WAIT_TIMEOUT
 from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
 
 FAST = "[raft]\nelection_timeout_min_ms = 150\nelection_timeout_max_ms = 300\nheartbeat_interval_ms = 50\n"
@@ -63,7 +63,7 @@ members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.
             env=child_environment(),
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
             check=False,
         )
 
@@ -78,7 +78,7 @@ members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.
         """Runs the node in the foreground; it is expected to end by itself."""
         process = self.start(*options)
         try:
-            code = process.wait(PATIENCE)
+            code = process.wait(WAIT_TIMEOUT)
         finally:
             process.kill()
             process.wait()
@@ -89,14 +89,14 @@ members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.
         """Starts the node, unless its process is given, and waits for a 200 at a path; stops it at the end."""
         process = process or self.start()
         try:
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + WAIT_TIMEOUT
             while self.get(path)[0] != 200:
                 if process.poll() is not None or time.monotonic() > deadline:
                     raise AssertionError(f"the node is not ready: {self.output.read_text()}{self.errors.read_text()}")
                 time.sleep(0.05)
             yield process
             process.terminate()
-            process.wait(PATIENCE)
+            process.wait(WAIT_TIMEOUT)
         finally:
             process.kill()
             process.wait()
@@ -106,7 +106,7 @@ members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.
         request = urllib.request.Request(f"http://127.0.0.1:{self.client}{path}", body, method=method)
         request.add_header("Content-Type", "application/json")
         try:
-            with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+            with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT) as response:
                 return response.status, response.read()
         except urllib.error.HTTPError as error:
             return error.code, error.read()
@@ -115,7 +115,7 @@ members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.
 
     def exchange(self, port: int, request: bytes) -> bytes:
         """Sends bytes, half-closes the connection as ``nc -N`` does, and returns everything received."""
-        with socket.create_connection(("127.0.0.1", port), PATIENCE) as connection:
+        with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT) as connection:
             connection.sendall(request)
             connection.shutdown(socket.SHUT_WR)
             return b"".join(iter(lambda: connection.recv(65536), b""))

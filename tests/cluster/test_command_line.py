@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.cli.cluster import _guard
 from zlayer_consensus.demo._local_cluster import child_environment
 from zlayer_consensus.kv import KeyValue, Put, Revoke
@@ -39,7 +39,7 @@ class CommandTests(ProcessesTestCase):
     async def setUp(self) -> None:  # type: ignore[override]
         self.cluster = self.new_cluster()
         self.cluster.start(1)
-        await self.cluster.wait_ready(timeout=PATIENCE)
+        await self.cluster.wait_ready(timeout=WAIT_TIMEOUT)
         self.client = self.cluster.client()
         self.directory = Path(self.cluster.nodes[1].directory, "work")
         self.directory.mkdir()
@@ -63,13 +63,13 @@ class CommandTests(ProcessesTestCase):
 
     def finish(self, process: subprocess.Popen[str], exit_code: int, typed: str | None = None) -> str:
         """Wait until all processes have closed the output, and return that."""
-        output = "".join(process.communicate(typed, PATIENCE))
+        output = "".join(process.communicate(typed, WAIT_TIMEOUT))
         self.assertEqual(process.returncode, exit_code, output)
         self.assertNotIn("Traceback", output)
         return output
 
     def wait_until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while not condition():
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.02)
@@ -85,7 +85,7 @@ class CommandTests(ProcessesTestCase):
 
     async def contenders(self, count: int) -> list[KeyValue]:
         """Wait until the lock has ``count`` keys, and return them in order."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while len(found := (await self.client.range(b"job/")).kvs) != count:
             self.assertLess(time.monotonic(), deadline)
             await self.cluster.sleep(0.02)
@@ -221,11 +221,11 @@ class CommandTests(ProcessesTestCase):
         self.assertEqual(json.loads(process.stdout.readline())["value"], {"utf8": "one"})
         self.cluster.kill(1)
         self.cluster.restart(1)
-        await self.cluster.wait_ready(timeout=PATIENCE)
+        await self.cluster.wait_ready(timeout=WAIT_TIMEOUT)
         await self.client.delete(b"a/1")
         self.assertEqual(json.loads(process.stdout.readline())["kind"], "delete")
         process.stdout.close()
-        self.assertEqual(process.wait(PATIENCE), 141)
+        self.assertEqual(process.wait(WAIT_TIMEOUT), 141)
 
 
 class GuardTests(ProcessesTestCase):
@@ -236,6 +236,8 @@ class GuardTests(ProcessesTestCase):
             arguments = [str(theirs.fileno()), str(_guard.now() + 10), "10", "echo", "ran"]
             ours.shutdown(socket.SHUT_WR)
             printed = subprocess.check_output(
-                [sys.executable, "-I", "-S", _guard.__file__, *arguments], pass_fds=[theirs.fileno()], timeout=PATIENCE
+                [sys.executable, "-I", "-S", _guard.__file__, *arguments],
+                pass_fds=[theirs.fileno()],
+                timeout=WAIT_TIMEOUT,
             )
             self.assertEqual((printed, ours.recv(100)), (b"", b"lost\n"))

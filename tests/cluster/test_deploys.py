@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 from twisted.internet.threads import deferToThread
 
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.cli import program
 from zlayer_consensus.demo._local_cluster import child_environment
 from zlayer_consensus.errors import ExitCode
@@ -26,7 +26,7 @@ class DeployTests(ProcessesTestCase):
         """Start the first release, refuse Bob the seat, and wait until every log has the digest of that state."""
         cluster = self.cluster = self.new_cluster({"digest_interval": 0.2}, application="tests.kits.seats:first")
         cluster.start(count)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         self.assertEqual([await self.request("POST", f"A1/{person}") for person in ("Ann", "Bob")], ["Ann", "Ann"])
         applied = (await cluster.status(1))["last_applied"]
 
@@ -39,7 +39,7 @@ class DeployTests(ProcessesTestCase):
         await self.wait_until(is_recorded)
 
     async def wait_until(self, condition: Callable[[], Awaitable[bool]]) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while not await condition():
             self.assertLess(time.monotonic(), deadline)
             await self.cluster.sleep(0.05)
@@ -75,11 +75,11 @@ class DeployTests(ProcessesTestCase):
         """Return the exit code of ``zconsensus status --wait``."""
         endpoints = ",".join(node.client_address for node in self.cluster.nodes.values())
         command = [sys.executable, "-m", "zlayer_consensus.cli", "status", "--wait", "--endpoints", endpoints]
-        done = await deferToThread(subprocess.run, command, env=child_environment(), timeout=PATIENCE, check=False)
+        done = await deferToThread(subprocess.run, command, env=child_environment(), timeout=WAIT_TIMEOUT, check=False)
         return int(done.returncode)
 
     async def assert_ann_has_the_seat(self) -> None:
-        await self.cluster.wait_ready(timeout=PATIENCE)
+        await self.cluster.wait_ready(timeout=WAIT_TIMEOUT)
         for node_id in self.cluster.nodes:
             self.assertEqual(await self.request("GET", "A1", node_id), "Ann")
 
@@ -97,10 +97,10 @@ class DeployTests(ProcessesTestCase):
             self.start("careless_2", node_id)
             self.assertEqual(await self.status_after_waiting(), 0)
         new = self.cluster.add_node()
-        await self.cluster.wait_live([4], timeout=PATIENCE)
+        await self.cluster.wait_live([4], timeout=WAIT_TIMEOUT)
         await self.stop_nodes(signal.SIGKILL, 4)
         self.start("careless_2", 4)
-        await self.cluster.wait_live([4], timeout=PATIENCE)
+        await self.cluster.wait_live([4], timeout=WAIT_TIMEOUT)
         await self.cluster.client().add_member(4, new.peer_address, new.client_address)
         await self.assert_ann_has_the_seat()
 

@@ -18,7 +18,7 @@ from twisted.internet.threads import deferToThread
 
 from tests.kits.cli import flip, records, segments
 from tests.kits.local_cluster import LocalCluster
-from tests.kits.processes import PATIENCE, ProcessesTestCase, peer_tls
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase, peer_tls
 from zlayer_consensus.cli import program
 from zlayer_consensus.demo._local_cluster import ClusterFailed, free_ports
 from zlayer_consensus.errors import ClusterMismatch
@@ -34,7 +34,7 @@ class DisasterTestCase(ProcessesTestCase):
         """Starts nodes, and waits until they are ready."""
         cluster = self.new_cluster()
         cluster.start(count)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         return cluster
 
     @staticmethod
@@ -63,7 +63,7 @@ class DisasterTestCase(ProcessesTestCase):
 
     async def wait_converged(self, cluster: LocalCluster, node_ids: Iterable[int]) -> dict[str, Any]:
         """Waits until the nodes have applied the same entries, and returns the status of the first."""
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + WAIT_TIMEOUT
         while True:
             try:
                 seen = [await cluster.status(node_id) for node_id in node_ids]
@@ -83,7 +83,7 @@ class DisasterTestCase(ProcessesTestCase):
 
     async def wait_logged(self, cluster: LocalCluster, node_id: int, text: str) -> None:
         """Waits until a node has logged something."""
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + WAIT_TIMEOUT
         while text not in Path(cluster.nodes[node_id].log_path).read_text(errors="replace"):
             self.assertLess(time.monotonic(), end, f"node {node_id} has not logged {text!r}")
             await cluster.sleep(0.05)
@@ -103,7 +103,7 @@ class CopiedDirectoryTests(DisasterTestCase):
 
     async def wait_refused(self, cluster: LocalCluster, number: int) -> str:
         """Waits until a node has exited with code 4; returns its last log line."""
-        process, end = cluster.nodes[number].process, time.monotonic() + PATIENCE
+        process, end = cluster.nodes[number].process, time.monotonic() + WAIT_TIMEOUT
         assert process is not None
         while process.poll() is None:
             self.assertLess(time.monotonic(), end)
@@ -121,7 +121,7 @@ class CopiedDirectoryTests(DisasterTestCase):
         number = self.copy_node(cluster, victim)
         cluster.restart(number)
         cluster.restart(victim)
-        await cluster.wait_ready([victim], timeout=PATIENCE)
+        await cluster.wait_ready([victim], timeout=WAIT_TIMEOUT)
         for turn in range(3):
             leader = await cluster.leader()
             written = [f"turn-{turn}-{n}" for n in range(5)]
@@ -130,7 +130,7 @@ class CopiedDirectoryTests(DisasterTestCase):
             cluster.kill(leader)
             self.assertEqual([], await self.missing(cluster, await cluster.leader(besides=leader), keys))
             cluster.restart(leader)
-            await cluster.wait_ready([1, 2, 3], timeout=PATIENCE)
+            await cluster.wait_ready([1, 2, 3], timeout=WAIT_TIMEOUT)
         self.assertIn("is a copy, or was brought back from an earlier time", await self.wait_refused(cluster, number))
         cluster.restart(number)  # a second start is refused too
         self.assertIn("is a copy, or was brought back from an earlier time", await self.wait_refused(cluster, number))
@@ -143,7 +143,7 @@ class CopiedDirectoryTests(DisasterTestCase):
         data, newer, older = self.data(cluster, 3), Path(cluster.directory) / "newer", Path(cluster.directory) / "older"
         shutil.copytree(data, older)
         cluster.restart(3)
-        await cluster.wait_ready([3], timeout=PATIENCE)
+        await cluster.wait_ready([3], timeout=WAIT_TIMEOUT)
         await self.put(cluster, 3, ["new"])
         cluster.kill(3)
         data.rename(newer)
@@ -153,7 +153,7 @@ class CopiedDirectoryTests(DisasterTestCase):
         shutil.rmtree(data)
         newer.rename(data)
         cluster.restart(3)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         self.assertEqual([], await self.missing(cluster, 3, ["old", "new"]))
 
 
@@ -187,14 +187,14 @@ class DamagedNodeTests(DisasterTestCase):
         data.rename(data.with_name("damaged"))
         cluster.restart(victim)
         await self.wait_logged(cluster, victim, "its data directory is empty, but")
-        end, path = time.monotonic() + PATIENCE, f"/v1/members/{victim}/replace"
+        end, path = time.monotonic() + WAIT_TIMEOUT, f"/v1/members/{victim}/replace"
         while True:  # refused while the leader still remembers the old member as responding
             code, _, body = await cluster.request(await cluster.leader(), "POST", path, body=b"{}", headers=JSON)
             if code == 200:
                 break
             self.assertLess(time.monotonic(), end, body)
             await cluster.sleep(0.1)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         await self.put(cluster, await cluster.leader(), ["after"])
         await self.wait_converged(cluster, cluster.nodes)
         self.assertEqual([], await self.missing(cluster, victim, [*keys, "after"]))
@@ -233,7 +233,7 @@ class DamagedNodeTests(DisasterTestCase):
 
         cluster = self.new_cluster({"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 1})
         cluster.start(3)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         keys = [f"key-{n}" for n in range(35)]
         await self.replace_member(cluster, await self.damage_follower(cluster, keys, flip_bit), keys)
 
@@ -252,7 +252,7 @@ class ForgottenWritesTests(DisasterTestCase):
         cluster.kill(restored)
         shutil.copytree(data, data.with_name("copy"))
         cluster.restart(restored)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         keys = [f"key-{n}" for n in range(20)]
         await self.put(cluster, leader, keys)
         await self.wait_converged(cluster, cluster.nodes)
@@ -302,7 +302,7 @@ class LostMajorityTests(DisasterTestCase):
             data.rename(data.with_name("old"))
             os.rename(line["directory"], data)
             cluster.restart(line["node_id"])
-        await cluster.wait_ready(survivors, timeout=PATIENCE)
+        await cluster.wait_ready(survivors, timeout=WAIT_TIMEOUT)
         one = survivors[0]
         self.assertEqual([], await self.missing(cluster, one, known))
         self.assertEqual(unknown, await self.missing(cluster, one, unknown))
@@ -322,7 +322,7 @@ class LostMajorityTests(DisasterTestCase):
         """Checks that a lost member that returns is refused as part of another cluster, and changes nothing."""
         before = await cluster.status(survivor)
         cluster.restart(back)
-        await cluster.wait_live([back], timeout=PATIENCE)
+        await cluster.wait_live([back], timeout=WAIT_TIMEOUT)
         await self.wait_logged(cluster, back, "cluster")
         await self.wait_logged(cluster, back, "refuses this node's messages")
         await self.put(cluster, survivor, ["still"])
@@ -374,7 +374,7 @@ class BackupTests(DisasterTestCase):
             self.assertEqual("clean", self.run_cli("log", "verify", line["directory"])[-1]["verdict"])
             os.rename(line["directory"], self.data(new, line["node_id"]))
             new.restart(line["node_id"])
-        await new.wait_ready(timeout=PATIENCE)
+        await new.wait_ready(timeout=WAIT_TIMEOUT)
         status = await self.wait_converged(new, new.nodes)
         self.assertEqual(restored[0]["cluster_id"], status["cluster_id"])
         self.assertNotEqual(taken["cluster_id"], status["cluster_id"])

@@ -8,7 +8,7 @@ from twisted.internet import reactor
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.kv import Put
 
 
@@ -16,10 +16,10 @@ class FailoverTests(ProcessesTestCase):
     async def test_followers_notice_a_killed_leader_and_the_client_follows(self) -> None:
         cluster = self.new_cluster({"election_timeout_min_ms": 1500, "election_timeout_max_ms": 3000})
         cluster.start(3)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client = cluster.client()
         await client.put(b"key", b"before")
-        leader = await cluster.leader(PATIENCE)
+        leader = await cluster.leader(WAIT_TIMEOUT)
         cluster.kill(leader)
         await client.put(b"key", b"after")
         logs = "".join(Path(node.log_path).read_text("utf-8") for node in cluster.nodes.values())
@@ -28,14 +28,14 @@ class FailoverTests(ProcessesTestCase):
     async def test_lock_and_watch_survive_a_killed_leader(self) -> None:
         cluster = self.new_cluster()
         cluster.start(3)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client, rival = cluster.client(), cluster.client()
         async with client.watch(b"key") as watch:
             async with client.lock(b"lock", ttl=6) as lock:
                 waiting = rival.lock(b"lock", ttl=6).acquire()
                 await client.put(b"key", b"before")
                 await deferLater(IReactorTime(reactor), 1)
-                cluster.kill(await cluster.leader(PATIENCE))
+                cluster.kill(await cluster.leader(WAIT_TIMEOUT))
                 await deferLater(IReactorTime(reactor), lock.lease.ttl)
                 self.assertTrue((await client.txn([lock.guard], [Put(b"key", b"after")])).succeeded)
                 self.assertNoResult(waiting)

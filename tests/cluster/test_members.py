@@ -11,7 +11,7 @@ import subprocess
 import pytest
 
 from tests.kits.local_cluster import LocalCluster, LocalNode
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
 
 JSON = {"Content-Type": "application/json"}
@@ -23,13 +23,13 @@ class MemberTests(ProcessesTestCase):
         """Start three nodes, and write a key."""
         cluster = self.new_cluster()
         cluster.start(3)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         await self.write(cluster, "before")
         return cluster
 
     async def wait_exit(self, cluster: LocalCluster, node: LocalNode) -> int | None:
         """Waits until a node's process has ended by itself; returns its exit code."""
-        for _ in range(int(PATIENCE * 20)):
+        for _ in range(int(WAIT_TIMEOUT * 20)):
             if not node.running:
                 break
             await cluster.sleep(0.05)
@@ -58,7 +58,7 @@ class MemberTests(ProcessesTestCase):
 
     async def assert_healthy(self, cluster: LocalCluster) -> None:
         """Checks that all nodes are ready, have the old and a new write, and that the addresses are up to date."""
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         await self.write(cluster, "after")
         for node_id in cluster.nodes:
             for key in ("before", "after"):
@@ -66,7 +66,7 @@ class MemberTests(ProcessesTestCase):
                 self.assertEqual((code, body), (200, b"value"))
         wanted = {node.node_id: (node.peer_address, node.client_address) for node in cluster.nodes.values()}
         known = None
-        for _ in range(int(PATIENCE * 10)):
+        for _ in range(int(WAIT_TIMEOUT * 10)):
             status = await cluster.status(1)
             known = {each["id"]: (each["peer_address"], each["client_address"]) for each in status["members"]}
             if known == wanted:
@@ -104,7 +104,7 @@ class MemberTests(ProcessesTestCase):
                 self.assertIn(reason, json.loads(response)["attributes"]["detail"])
         cluster.kill(other.node_id)
         cluster.restart(other.node_id)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         code, _, response = await cluster.request(other.node_id, "PUT", "/v1/kv/key", body=b"value")
         self.assertEqual(code, 200, response)
 
@@ -129,13 +129,13 @@ class MemberTests(ProcessesTestCase):
         down, gone = (node for node in cluster.nodes.values() if node.node_id != leader)
         cluster.kill(down.node_id, signal.SIGTERM)
         added = cluster.add_node()
-        await cluster.wait_live([added.node_id], timeout=PATIENCE)
+        await cluster.wait_live([added.node_id], timeout=WAIT_TIMEOUT)
         client = cluster.client()
         await client.add_member(added.node_id, added.peer_address, wait=True)
         await client.promote_member(added.node_id)
         await client.remove_member(gone.node_id)
         assert gone.process is not None
-        gone.process.wait(PATIENCE)
+        gone.process.wait(WAIT_TIMEOUT)
         del cluster.nodes[gone.node_id]
         rows = ", ".join(
             f'{{ name = "node-{node.node_id}", peer = "{node.peer_address.replace("127.0.0.1", "localhost")}", '
@@ -159,6 +159,6 @@ class MemberTests(ProcessesTestCase):
         self.assertIn(f"node {down.node_id}, ", checked.stdout)
         self.assertIn("it belongs to cluster", checked.stdout)
         cluster.restart(down.node_id)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         status = await cluster.status(down.node_id)
         self.assertEqual({each["id"] for each in status["members"]}, {leader, down.node_id, added.node_id})

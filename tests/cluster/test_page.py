@@ -15,7 +15,7 @@ from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
 
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus import blocking
 from zlayer_consensus._histogram import BOUNDS, Histogram
 
@@ -64,7 +64,7 @@ class PageTests(ProcessesTestCase):
         return str(self.browser.execute_script("return document.getElementById(arguments[0]).innerText", element))
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        WebDriverWait(self.browser, PATIENCE, 0.1).until(
+        WebDriverWait(self.browser, WAIT_TIMEOUT, 0.1).until(
             lambda _: condition(), f"{self.text('health')!r}, {self.text('source')!r}, {self.text('members')!r}"
         )
 
@@ -174,7 +174,7 @@ class PageTests(ProcessesTestCase):
         self.assertEqual(self.call(estimate, histogram.counts)[1], 1000 * BOUNDS[-1])
 
     def write(self, node_id: int) -> None:
-        with blocking.Client([self.cluster.nodes[node_id].client_address], token=TOKEN, timeout=PATIENCE) as client:
+        with blocking.Client([self.cluster.nodes[node_id].client_address], token=TOKEN, timeout=WAIT_TIMEOUT) as client:
             client.put("key", "value")
 
     def latency_at(self, fraction: float) -> str:

@@ -18,7 +18,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.cluster._helpers import Node
-from tests.kits.processes import PATIENCE
+from tests.kits.processes import WAIT_TIMEOUT
 from tests.kits.real_disk import mount
 from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
 
@@ -85,7 +85,7 @@ class ProcessTests(SynchronousTestCase):
         node = self.node()
         with node.running() as process:
             process.send_signal(signal.SIGHUP)
-            self.assertEqual((process.wait(PATIENCE), node.errors.read_text()), (-signal.SIGHUP, ""))
+            self.assertEqual((process.wait(WAIT_TIMEOUT), node.errors.read_text()), (-signal.SIGHUP, ""))
         self.assertIn("node 1 has stopped", node.output.read_text())
 
     def test_further_signals_do_not_disturb_shutdown(self) -> None:
@@ -95,7 +95,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(node.get("/health")[0], 200)
             for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGTERM):
                 process.send_signal(number)
-            process.wait(PATIENCE)
+            process.wait(WAIT_TIMEOUT)
         self.assertIn("node 1 has stopped", node.output.read_text())
         self.assertNotIn("Traceback", node.output.read_text() + node.errors.read_text())
 
@@ -183,7 +183,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertEqual((checked.returncode, checked.stderr.count("warning: ")), (0, 2), checked.stderr)
         missing = {f"node 1 cannot reach itself at 127.0.0.1:{peer}, ", f"client interface at 127.0.0.1:{client}, "}
         with node.running():
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + WAIT_TIMEOUT
             while missing := {text for text in missing if text not in node.output.read_text()}:
                 self.assertLess(time.monotonic(), deadline, missing)
                 time.sleep(0.05)
@@ -291,7 +291,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertEqual(done.returncode, 1, done.stderr)
         self.assertIn("cannot listen on", done.stderr)
         self.assertIn("Address already in use", (node.directory / "twistd.log").read_text(encoding="utf-8"))
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while (node.directory / "twistd.pid").exists():  # the daemon reports its failure first, and then removes it
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.02)
@@ -301,7 +301,7 @@ class ProcessTests(SynchronousTestCase):
         done = node.twistd("zconsensus", "--config", "node.toml")
         self.assertEqual((done.returncode, done.stdout, done.stderr), (0, "", ""))
         pid = int((node.directory / "twistd.pid").read_text(encoding="ascii"))
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         try:
             while node.get("/ready")[0] != 200 and time.monotonic() < deadline:
                 time.sleep(0.05)
@@ -351,7 +351,7 @@ class ProcessTests(SynchronousTestCase):
         node.write(1, application="tests.kits.application:counter")
         with node.running() as process:
             self.assertNotEqual(node.get("/app/add", "POST", b"13")[0], 200)
-            code, out, err = process.wait(PATIENCE), node.output.read_text(), node.errors.read_text()
+            code, out, err = process.wait(WAIT_TIMEOUT), node.output.read_text(), node.errors.read_text()
             self.assertEqual(code, 9, out + err)
             for part in (
                 "entry ",

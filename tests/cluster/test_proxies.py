@@ -13,7 +13,7 @@ from twisted.internet import reactor as _reactor
 from twisted.internet.task import deferLater
 
 from tests import DOCS
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.client import ClientTls, ConsensusClient
 from zlayer_consensus.demo._local_cluster import free_ports
 
@@ -67,7 +67,7 @@ class ProxyTests(ProcessesTestCase):
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
         tls = ClientTls(str(self.files / "authority.pem"))
-        client = ConsensusClient(reactor, [address], discover=False, tls=tls, token=TOKEN, timeout=PATIENCE)
+        client = ConsensusClient(reactor, [address], discover=False, tls=tls, token=TOKEN, timeout=WAIT_TIMEOUT)
         self.addCleanup(client.close)
         return client
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.demo._local_cluster import TWISTD, child_environment
 
 TOKEN = "correct-horse-battery-staple"
@@ -23,7 +23,7 @@ class SecretTests(ProcessesTestCase):
     def run_command(self, arguments: list[str], **variables: str) -> tuple[int, str]:
         environment = {**child_environment(), **variables}
         ended = subprocess.run(
-            arguments, cwd=self.node, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=False
+            arguments, cwd=self.node, env=environment, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
         )
         return ended.returncode, ended.stdout + ended.stderr
 
@@ -34,7 +34,7 @@ class SecretTests(ProcessesTestCase):
         with open(os.path.join(self.node, "node.toml"), "a", encoding="utf-8") as file:
             file.write('[log]\nlevel = "debug"\n')
         cluster.restart(1)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client = cluster.client()
         await client.put(b"key", b"value")
 

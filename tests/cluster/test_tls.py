@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.kits.local_cluster import LocalCluster
-from tests.kits.processes import PATIENCE, ProcessesTestCase, peer_tls
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase, peer_tls
 from zlayer_consensus.errors import PeerUnreachable, WrongCertificate
 from zlayer_consensus.network import Envelope, HttpNetwork, StatusRequest, StreamNetwork
 from zlayer_consensus.raft import LogId, RunId, VoteRequest
@@ -23,7 +23,7 @@ class TlsTests(ProcessesTestCase):
 
         cluster = self.new_cluster()
         cluster.start(3)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client = cluster.client()
         await client.put(b"key", b"value")
 
@@ -37,8 +37,8 @@ class TlsTests(ProcessesTestCase):
         envelope = Envelope(cluster_id, 3, three, 1, one, RunId(1, b"x" * 8), target_name="node-1")
         vote: Any = VoteRequest(status[0]["term"] + 100, LogId(100, 1000), 0, False, True)
         address = cluster.nodes[1].peer_address
-        await self.assertFailure(stolen.call(address, envelope, vote, PATIENCE), WrongCertificate)
-        await self.assertFailure(plain.call(address, envelope, vote, PATIENCE), PeerUnreachable)
+        await self.assertFailure(stolen.call(address, envelope, vote, WAIT_TIMEOUT), WrongCertificate)
+        await self.assertFailure(plain.call(address, envelope, vote, WAIT_TIMEOUT), PeerUnreachable)
         self.assertLess((await cluster.status(1))["term"], vote.term)
         await client.put(b"key", b"another value")
         self.assert_no_key_is_shown(cluster, json.dumps(status))
@@ -52,26 +52,26 @@ class TlsTests(ProcessesTestCase):
         cluster.start(1)
         authority = CertificateAuthority(cluster.certificates)
         authority.issue({"node-2": []})
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         status, address = await cluster.status(1), cluster.nodes[1].peer_address
         cluster_id, incarnation = (bytes.fromhex(status[name]) for name in ("cluster_id", "incarnation"))
         envelope = Envelope(cluster_id, 99, b"9" * 16, 1, incarnation, RunId(1, b"x" * 8), target_name="node-1")
         removed = StreamNetwork(reactor, tls=peer_tls(cluster, 2))
         self.addCleanup(removed.stop)
-        await removed.call(address, envelope, StatusRequest(0), PATIENCE)
+        await removed.call(address, envelope, StatusRequest(0), WAIT_TIMEOUT)
         authority.revoke(["node-2"])
         with self.assertRaises(PeerUnreachable):
-            for _ in range(int(PATIENCE * 5)):
-                await removed.call(address, envelope, StatusRequest(0), PATIENCE)
+            for _ in range(int(WAIT_TIMEOUT * 5)):
+                await removed.call(address, envelope, StatusRequest(0), WAIT_TIMEOUT)
                 await cluster.sleep(0.2)
         error: Any = await self.assertFailure(
-            removed.call(address, envelope, StatusRequest(0), PATIENCE), PeerUnreachable
+            removed.call(address, envelope, StatusRequest(0), WAIT_TIMEOUT), PeerUnreachable
         )
         self.assertIn("revoked", error.reason)
         self.assertEqual((await cluster.status(1))["certificates"]["peer"]["revoked"], 1)
         successor = HttpNetwork(reactor, tls=peer_tls(cluster, 2))
         self.addCleanup(successor.stop)
-        await successor.call(address, envelope, StatusRequest(0), PATIENCE)
+        await successor.call(address, envelope, StatusRequest(0), WAIT_TIMEOUT)
 
     def assert_no_key_is_shown(self, cluster: LocalCluster, status: str) -> None:
         """Check that no private key appears in the status or in a log (A-36)."""

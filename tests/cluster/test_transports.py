@@ -9,7 +9,7 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.kits.local_cluster import LocalCluster
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 
 VALUE = bytes(500_000)
 
@@ -23,11 +23,11 @@ class TransportTests(ProcessesTestCase):
             path = Path(cluster.nodes[node_id].directory, "node.toml")
             path.write_text(path.read_text("utf-8").replace("[node]", f'[node]\ntransport = "{transport}"'), "utf-8")
             cluster.restart(node_id)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client = cluster.client()
 
         for leader, transport in transports.items():
-            while await cluster.leader(PATIENCE) != leader:
+            while await cluster.leader(WAIT_TIMEOUT) != leader:
                 await client.transfer(leader)
             follower = leader % 3 + 1
             before = await self.traffic(cluster, leader, follower)
@@ -35,7 +35,7 @@ class TransportTests(ProcessesTestCase):
             code, _, value = await cluster.request(follower, "GET", f"/v1/kv/{leader}")
             self.assertEqual((code, value), (200, VALUE))
             # The value was forwarded, and came back as an entry: both nodes have sent it, and received it.
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + WAIT_TIMEOUT
             while min(grown := list(map(sub, await self.traffic(cluster, leader, follower), before))) < len(VALUE):
                 self.assertLess(time.monotonic(), deadline, grown)
                 await cluster.sleep(0.2)  # a node keeps its metrics for a second

@@ -11,7 +11,7 @@ from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.error import ConnectError
 
 from tests.kits.local_cluster import LocalCluster
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 
 _RETRYABLE = (421, 429, 503)
 """Statuses that guarantee that the request had no effect, so that any client may retry."""
@@ -55,13 +55,13 @@ class UpgradeTests(ProcessesTestCase):
         """Clients write to all nodes. Afterwards a member loses its disk and is replaced automatically."""
         cluster = self.new_cluster({"replace_lost": True})
         cluster.start(3)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         writers = [Writer(cluster, number) for number in range(12)]
         running = [Deferred.fromCoroutine(writer.run()) for writer in writers]
         for node_id in cluster.nodes:
             await self.stop_node(cluster, node_id)
             cluster.restart(node_id)
-            await cluster.wait_ready(timeout=PATIENCE)
+            await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         for writer in writers:
             writer.stopping = True
         await gatherResults(running)
@@ -83,11 +83,11 @@ class UpgradeTests(ProcessesTestCase):
         await self.stop_node(cluster, 3)
         shutil.rmtree(f"{cluster.nodes[3].directory}/data")
         cluster.restart(3)
-        await cluster.wait_ready([3], timeout=PATIENCE)
+        await cluster.wait_ready([3], timeout=WAIT_TIMEOUT)
         for _ in range(2):
             status = await cluster.status(3)
             self.assertEqual((status["id"], status["name"]), (1003, "node-3"))
             self.assertEqual([each["id"] for each in status["members"]], [1, 2, 1003])
             await self.stop_node(cluster, 3)
             cluster.restart(3)
-            await cluster.wait_ready(timeout=PATIENCE)
+            await cluster.wait_ready(timeout=WAIT_TIMEOUT)

@@ -13,7 +13,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.local_cluster import LocalCluster
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from tests.kits.wan_router import Router
 
@@ -51,7 +51,7 @@ class WanTests(ProcessesTestCase):
         self.patch(self, "cluster_type", cluster_type)
         cluster = self.new_cluster({"election_timeout_min_ms": 500, "election_timeout_max_ms": 750})
         cluster.start(3)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         return cluster
 
     def connections(self, host: int, condition: str) -> list[str]:
@@ -69,7 +69,7 @@ class WanTests(ProcessesTestCase):
         one, other = {1, 2, 3} - {await cluster.leader()}
         peer = cluster.nodes[other].peer_address
         ends: list[str] = []
-        for _ in range(int(PATIENCE * 5)):
+        for _ in range(int(WAIT_TIMEOUT * 5)):
             ends = self.connections(one, f"dst {peer}") + self.connections(other, f"src {peer} dst 10.0.0.{one}")
             if sum(" bbr " in line for line in ends) >= 8:
                 return

@@ -14,9 +14,9 @@ from zlayer_consensus.tls import PeerTls
 
 from .local_cluster import LocalCluster
 
-__all__ = ["PATIENCE", "ProcessesTestCase", "peer_tls"]
+__all__ = ["WAIT_TIMEOUT", "ProcessesTestCase", "peer_tls"]
 
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 """A timeout in seconds for anything that takes a few seconds on an idle machine."""
 
 

@@ -20,7 +20,7 @@ from zope.interface import implementer
 from tests.kits import local_cluster
 from tests.kits.local_cluster import LocalCluster
 from tests.kits.log_store import entry
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.site import SiteTestCase
 from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon.process._descriptors import connection_limits, raise_descriptor_limit
@@ -209,7 +209,7 @@ class NodeTests(ProcessesTestCase):
         self.patch(local_cluster, "TWISTD", [sys.executable, "-c", program + TWISTD[-1]])
         cluster = self.new_cluster()
         cluster.start(1)
-        await cluster.wait_ready(timeout=PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client = cluster.client()
         await client.put(b"key", b"")  # so that it has a connection and a session
         return cluster, client

@@ -16,7 +16,7 @@ from twisted.trial.unittest import TestCase
 
 import zlayer_consensus as zc
 from tests.kits import pki
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from zlayer_consensus.demo._local_cluster import free_ports
 from zlayer_consensus.errors import AddressInUse
@@ -113,9 +113,9 @@ class ProcessTests(ProcessesTestCase):
     async def links_are(self, expected: dict[int, str]) -> None:
         """Write until the leader's status shows these transports."""
         found = None
-        for _ in range(int(PATIENCE * 5)):
+        for _ in range(int(WAIT_TIMEOUT * 5)):
             await self.cluster.client().put(b"key", b"value")
-            status = await self.cluster.status(await self.cluster.leader(PATIENCE))
+            status = await self.cluster.status(await self.cluster.leader(WAIT_TIMEOUT))
             found = {int(key): each["transport"] for key, each in status["replication"].items()}
             if found == expected:
                 return
@@ -130,15 +130,15 @@ class ProcessTests(ProcessesTestCase):
         cluster: Any = self.new_cluster({"election_timeout_min_ms": 500, "election_timeout_max_ms": 750})
         self.cluster = cluster
         cluster.start(3)
-        await cluster.wait_ready(timeout=PATIENCE)
-        leader = await cluster.leader(PATIENCE)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
+        leader = await cluster.leader(WAIT_TIMEOUT)
         one, other = {1, 2, 3} - {leader}
 
         for transport in ("stream", "quic"):
             cluster.transport = transport
             cluster.kill(one)
             cluster.restart(one)
-            await cluster.wait_ready(timeout=PATIENCE)
+            await cluster.wait_ready(timeout=WAIT_TIMEOUT)
             await self.links_are({one: transport, other: "quic"})
 
         wan.change(link._replace(block_udp=True))
@@ -147,7 +147,7 @@ class ProcessTests(ProcessesTestCase):
         await self.links_are({one: "quic", other: "quic"})
 
         cluster.kill(leader)
-        await cluster.leader(PATIENCE, leader)
+        await cluster.leader(WAIT_TIMEOUT, leader)
         logs = "".join(Path(node.log_path).read_text("utf-8") for node in cluster.nodes.values())
         self.assertIn(f"has lost its leader, node {leader}", logs)
         self.assertNotIn("Traceback", logs)

@@ -12,7 +12,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SkipTest, TestCase
 
-from tests.kits.processes import PATIENCE
+from tests.kits.processes import WAIT_TIMEOUT
 from zlayer_consensus.errors import ConfigError, PeerUnreachable
 from zlayer_consensus.network import Envelope, INetwork, IRaftService, RpcReply, RpcRequest, raft_site
 from zlayer_consensus.network._endpoints import ENDPOINT_OF
@@ -30,7 +30,7 @@ class SocketTestCase(CertificateTestCase, TestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(_aioquic, "_SILENCE_TIMEOUT", PATIENCE)  # the machine may be busy
+        self.patch(_aioquic, "_SILENCE_TIMEOUT", WAIT_TIMEOUT)  # the machine may be busy
         self.member = self.tls("node-1")
         self.servers: dict[str, tuple[Any, Any, QuicListener]] = {}
 
@@ -76,7 +76,7 @@ class QuicContractTests(NetworkContract, SocketTestCase):
     """Every call that can use QUIC does so."""
 
     def make_network(self) -> INetwork:
-        return _OnlyQuic(reactor, tls=self.member, connect_timeout=PATIENCE)
+        return _OnlyQuic(reactor, tls=self.member, connect_timeout=WAIT_TIMEOUT)
 
     serve, stop_serving = SocketTestCase.serve, SocketTestCase.stop_serving
 
