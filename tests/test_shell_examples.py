@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from textwrap import dedent
 from unittest import skipIf
 
 import pytest
@@ -19,12 +18,12 @@ from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.machines import INIT, MISSING, Machines
+from tests.kits.shell_blocks import PAGES, blocks, examples
 from zlayer_consensus._version import VERSION
 from zlayer_consensus.cli import program
 
-from . import DOCS, ROOT
+from . import ROOT
 
-PAGES = {"README": ROOT / "README.md", **{path.stem: path for path in DOCS.rglob("*.rst")}}
 SKIPPED = re.compile(
     r"\b(docker|kubectl|control-plane|etcdctl|make|m pip|m venv|ssh -L|tests\.\w+|zlayer_consensus\.testing\.\w+)\b"
 )
@@ -55,35 +54,6 @@ CURL = 'curl() { command curl --silent --show-error --fail "$@"; }'
 FOURTH = """from embedding import counter, zc
 zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "counter4", counter, join=["127.0.0.1:7001"])"""
 """The node that node.rst adds."""
-
-
-def blocks(page: str) -> Iterator[tuple[str, str]]:
-    """Yield the language of each shell block, ``sh`` or ``console``, and its text.
-
-    :param page: the name of a page. ``NAME before LABEL`` and ``NAME from LABEL`` select a part of it.
-    """
-    name, *part = page.split()
-    text = PAGES[name].read_text(encoding="utf-8")
-    if part:
-        side, label = part
-        text = text.split(f".. _{label}:")[("before", "from").index(side)]
-    if page == "README":
-        yield from (("sh", block) for block in re.findall(r"(?ms)^```sh\n(.*?)^```", text))
-        return
-    start = r"(?m)^( *)(?:\.\. code-block:: (console)|(?!\.\. )(?:.*[^:\n])?::)\n\n"
-    for _, language, block in re.findall(start + r"((?:\1 +.*\n|\n)+)", text):
-        yield language or "sh", dedent(block).strip() + "\n"
-
-
-def examples(page: str) -> Iterator[tuple[str, str]]:
-    """Yield each command or block of commands, and the output that the page shows for it."""
-    for language, block in blocks(page):
-        if language == "sh":
-            yield block, ""
-        else:
-            for example in re.split(r"(?m)^\$ ", block)[1:]:
-                command = re.findall(r"\A(?:.*\\\n)*.*\n", example)[0]
-                yield command, example[len(command) :]
 
 
 def normalize(text: str) -> str:

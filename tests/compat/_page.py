@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests import DOCS
-from tests.test_shell_examples import examples
+from tests.kits.shell_blocks import examples
 
 from ._control_plane import PROGRAMS
 from ._environment import ENVIRONMENT, Failed

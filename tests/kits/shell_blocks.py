@@ -1,0 +1,40 @@
+"""Extracts the shell commands from the pages of the documentation."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from textwrap import dedent
+
+from tests import DOCS, ROOT
+
+PAGES = {"README": ROOT / "README.md", **{path.stem: path for path in DOCS.rglob("*.rst")}}
+
+
+def blocks(page: str) -> Iterator[tuple[str, str]]:
+    """Yield the language of each shell block, ``sh`` or ``console``, and its text.
+
+    :param page: the name of a page. ``NAME before LABEL`` and ``NAME from LABEL`` select a part of it.
+    """
+    name, *part = page.split()
+    text = PAGES[name].read_text(encoding="utf-8")
+    if part:
+        side, label = part
+        text = text.split(f".. _{label}:")[("before", "from").index(side)]
+    if page == "README":
+        yield from (("sh", block) for block in re.findall(r"(?ms)^```sh\n(.*?)^```", text))
+        return
+    start = r"(?m)^( *)(?:\.\. code-block:: (console)|(?!\.\. )(?:.*[^:\n])?::)\n\n"
+    for _, language, block in re.findall(start + r"((?:\1 +.*\n|\n)+)", text):
+        yield language or "sh", dedent(block).strip() + "\n"
+
+
+def examples(page: str) -> Iterator[tuple[str, str]]:
+    """Yield each command or block of commands, and the output that the page shows for it."""
+    for language, block in blocks(page):
+        if language == "sh":
+            yield block, ""
+        else:
+            for example in re.split(r"(?m)^\$ ", block)[1:]:
+                command = re.findall(r"\A(?:.*\\\n)*.*\n", example)[0]
+                yield command, example[len(command) :]
