@@ -15,8 +15,7 @@ class CertsTests(SynchronousTestCase):
         self.assertEqual(done.exit_code, code, done.output)
         return done.output
 
-    def test_one_call_for_a_trial(self) -> None:
-        """And another for a node that comes later."""
+    def test_certs_issues_adds_and_renews_certificates_with_one_ca(self) -> None:
         directory = self.mktemp()
         folders = self.certs(directory, "node-1=10.0.0.1,db1.example", "node-2=::1", "--client", "alice").split()
         self.assertEqual(folders, [f"{directory}/{name}" for name in ("node-1", "node-2", "alice")])
@@ -24,9 +23,9 @@ class CertsTests(SynchronousTestCase):
         for name, folder in (("node-1", folders[0]), ("node-3", folders[3])):
             tls = PeerTls(f"{folder}/certificate.pem", f"{folder}/key.pem", f"{folders[1]}/authority.pem")
             self.assertEqual(tls.name, name)
-        self.assertEqual(self.certs(directory, "node-1").split(), folders[:1], "renewed")
+        self.assertEqual(self.certs(directory, "node-1").split(), folders[:1], "an existing certificate is renewed")
 
-    def test_revoke(self) -> None:
+    def test_revoke_adds_the_certificate_to_the_revocation_list(self) -> None:
         directory = self.mktemp()
         self.certs(directory, "node-1=10.0.0.1", "node-2=10.0.0.2")
         output = self.certs(directory, "--revoke", "node-2")
@@ -36,7 +35,7 @@ class CertsTests(SynchronousTestCase):
         self.assertEqual(tls.revoked, 1)
         self.assertIn("has never had a certificate", self.certs(directory, "--revoke", "node-3", code=2))
 
-    def test_refused(self) -> None:
+    def test_invalid_arguments_are_refused_with_a_reason(self) -> None:
         for arguments, reason in (
             ((), "name the nodes"),
             (("a/b=c",), "letters, digits"),

@@ -1,4 +1,4 @@
-"""``zconsensus log`` and what may lie in a directory: names that act on a terminal, files that are none."""
+"""Tests for the commands on hostile directory contents: control characters in names, and special files."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from tests.kits.cli import CliTestCase, make_log, save_snapshot, segments
 EVIL = "\x1b[2Jgone\nverdict  clean\x9b"
 
 
-class NamesTests(CliTestCase):
-    def test_a_name_cannot_move_the_cursor(self) -> None:
-        """A-34: who can write to the directory must not act on the terminal of who looks."""
+class FileNameTests(CliTestCase):
+    def test_control_characters_in_file_names_are_escaped(self) -> None:
+        """Write access to the directory must not give control of the operator's terminal (A-34)."""
         make_log(self.data, 5)
         save_snapshot(self.data, 4)
         (self.data / "quarantine").mkdir()
@@ -30,49 +30,51 @@ class NamesTests(CliTestCase):
             self.assertNotIn("\x1b", found.output, command)
             self.assertIn(r"snap/\x1b[2Jgone\n", found.output, command)
 
-    def test_neither_can_one_in_an_error(self) -> None:
+    def test_control_characters_in_error_messages_are_escaped(self) -> None:
         found = self.run_log("dump", self.root / EVIL, exit_code=4)
         self.assertNotIn("\x1b", found.output)
 
 
-class OddFilesTests(CliTestCase):
-    def refused(self, odd: Path, *commands: tuple[object, ...], exit_code: int = 6) -> None:
-        """Runs commands; each must name what is no file. One that opens it would hang, and is ended by an alarm."""
+class SpecialFileTests(CliTestCase):
+    def assert_pipe_is_refused(self, path: Path, *commands: tuple[object, ...], exit_code: int = 6) -> None:
+        """Replaces a file with a named pipe, which each command must refuse. An alarm ends a command that hangs."""
 
         def hangs(*_: object) -> None:
-            raise TimeoutError(f"{odd.name} was opened")
+            raise TimeoutError(f"{path.name} was opened")
 
         self.addCleanup(signal.signal, signal.SIGALRM, signal.signal(signal.SIGALRM, hangs))
-        odd.rename(self.root / "kept")
-        os.mkfifo(odd)
+        path.rename(self.root / "kept")
+        os.mkfifo(path)
         for command in commands:
             signal.alarm(60)
             output = self.run_program(*command, exit_code=exit_code).output
             signal.alarm(0)
-            self.assertIn(odd.name, output)
+            self.assertIn(path.name, output)
             self.assertIn("not a regular file", output)
-        odd.unlink()
-        (self.root / "kept").rename(odd)
+        path.unlink()
+        (self.root / "kept").rename(path)
 
-    def test_a_pipe_in_place_of_a_file_is_refused(self) -> None:
-        """To open it would wait for ever."""
+    def test_named_pipe_in_the_data_directory_is_refused(self) -> None:
+        """Opening the pipe would block forever."""
         make_log(self.data, 60)
         save_snapshot(self.data, 40)
-        self.refused(
+        self.assert_pipe_is_refused(
             self.data / "identity",
             ("log", "stat", self.data),
             ("log", "verify", self.data),
             ("log", "dump", self.data),
             ("backup", "--directory", self.data, self.root / "state.backup"),
         )
-        self.refused(segments(self.data)[1], ("log", "stat", self.data), ("log", "dump", self.data))
-        self.refused(self.data / "snap" / "40-1" / "manifest", ("log", "stat", self.data), ("log", "verify", self.data))
+        self.assert_pipe_is_refused(segments(self.data)[1], ("log", "stat", self.data), ("log", "dump", self.data))
+        self.assert_pipe_is_refused(
+            self.data / "snap" / "40-1" / "manifest", ("log", "stat", self.data), ("log", "verify", self.data)
+        )
         self.run_log("verify", self.data)
 
-    def test_neither_is_one_a_backup(self) -> None:
+    def test_named_pipe_as_a_backup_file_is_refused(self) -> None:
         make_log(self.data, 10)
         backup = self.root / "state.backup"
         backup.write_bytes(b"")
         members = ("--member", "1=127.0.0.1:7001,127.0.0.1:7000")
         commands = ("backup", "--verify", backup), ("restore", backup, "--out", self.root / "new", *members)
-        self.refused(backup, *commands, exit_code=2)
+        self.assert_pipe_is_refused(backup, *commands, exit_code=2)

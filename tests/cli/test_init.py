@@ -1,4 +1,4 @@
-"""``zconsensus init``: its files are what a node starts with, and what systemd reads."""
+"""Tests for ``zconsensus init``, which writes the nodes' configuration files and systemd units."""
 
 from __future__ import annotations
 
@@ -31,10 +31,9 @@ class InitTests(CliTestCase):
         self.assertEqual(config.warnings, ())
         return config
 
-    def test_a_machine_for_each_node(self) -> None:
-        """It knows its clients, and tells them who it is."""
-        said = self.init("db1=10.0.0.1", "db2=db2.example", "db3=fd00::3", "--token", "shop")
-        self.assertIn('| ssh root@fd00::3 "$start"', said)
+    def test_each_host_gets_a_configuration_with_all_members_and_tokens(self) -> None:
+        printed = self.init("db1=10.0.0.1", "db2=db2.example", "db3=fd00::3", "--token", "shop")
+        self.assertIn('| ssh root@fd00::3 "$start"', printed)
         for node_id, name in enumerate(("db1", "db2", "db3"), 1):
             config = self.config(name)
             self.assertEqual((config.node_id, config.name, config.exposure), (node_id, name, ""))
@@ -46,9 +45,9 @@ class InitTests(CliTestCase):
             client = config.clients.identify(b"Bearer " + token, str)
             self.assertEqual(client and client.name, "shop")
 
-    def test_application_is_set_for_all_nodes_and_for_those_that_join(self) -> None:
-        said = self.init("db1=10.0.0.1", "db2=10.0.0.2", "--application", "shop.seats:app")
-        self.assertIn("The nodes import shop.seats", said)
+    def test_application_is_set_for_initial_and_joining_nodes(self) -> None:
+        printed = self.init("db1=10.0.0.1", "db2=10.0.0.2", "--application", "shop.seats:app")
+        self.assertIn("The nodes import shop.seats", printed)
         self.init("db3=10.0.0.3", "--join", "10.0.0.1:7001")
         self.assertEqual({self.config(name).application for name in ("db1", "db2", "db3")}, {"shop.seats:app"})
 
@@ -56,20 +55,22 @@ class InitTests(CliTestCase):
         self.run_program("init", f"{self.root}/orders/", "a")
         self.assertEqual(load_config(str(self.root / "orders/a/node.toml"), {}).consensus.cluster_name, "orders")
 
-    def test_cluster_name_is_set_for_all_nodes_and_for_those_that_join(self) -> None:
+    def test_cluster_name_is_set_for_initial_and_joining_nodes(self) -> None:
         self.init("a", "b", "--cluster-name", 'Zürich "1"')
         self.init("c", "--join", "127.0.0.1:7001")
         self.assertEqual({self.config(name).consensus.cluster_name for name in "abc"}, {'Zürich "1"'})
 
     def test_local_application_that_is_not_found_gets_a_hint(self) -> None:
-        said = self.init("db1", "--application", "no_such_package.seats:app")
-        self.assertIn("The nodes import no_such_package.seats: install it, or add its directory to PYTHONPATH.", said)
+        printed = self.init("db1", "--application", "no_such_package.seats:app")
+        self.assertIn(
+            "The nodes import no_such_package.seats: install it, or add its directory to PYTHONPATH.", printed
+        )
 
     def test_application_needs_a_module_and_a_name(self) -> None:
         self.assertIn("package.module:attribute", self.init("db1", "--application", "seats.py", exit_code=2))
 
-    def test_operator_by_default(self) -> None:
-        """A cluster that other machines reach requires tokens, and with tokens somebody must be able to administer."""
+    def test_operator_token_is_created_unless_another_client_can_administer(self) -> None:
+        """A cluster that other machines can reach requires tokens, so one of them must allow administration."""
         everything = ClientRights(read=("",), write=("",), administer=True)
         for at, (arguments, names) in enumerate(
             (
@@ -82,28 +83,28 @@ class InitTests(CliTestCase):
                 (("a=10.0.0.1", "--token", "admin:administer"), {"admin"}),
             )
         ):
-            said = self.run_program("init", self.root / str(at), *arguments).output
+            printed = self.run_program("init", self.root / str(at), *arguments).output
             clients = load_config(str(self.root / str(at) / "a" / "node.toml"), {}).clients
             assert clients is not None
             self.assertEqual(clients.rights().keys(), names)
             self.assertIsNone(clients.identify(None, str))
             if "operator" in names:
                 self.assertEqual(clients.rights()["operator"], everything)
-                self.assertIn(str(self.root / str(at) / "tokens" / "operator"), said)
+                self.assertIn(str(self.root / str(at) / "tokens" / "operator"), printed)
 
     def test_output_names_the_token_of_every_new_client(self) -> None:
-        said = self.init("a", "--token", "shop", "--token", "prometheus:")
+        printed = self.init("a", "--token", "shop", "--token", "prometheus:")
         for name in ("shop", "prometheus", "operator"):
-            self.assertEqual(said.count(str(self.root / "cluster" / "tokens" / name)), 1)
+            self.assertEqual(printed.count(str(self.root / "cluster" / "tokens" / name)), 1)
 
-    def test_all_nodes_on_this_machine(self) -> None:
+    def test_nodes_without_hosts_get_distinct_local_ports_and_no_tokens(self) -> None:
         self.init("a", "b", "c")
         self.assertIsNone(self.config("c").clients)
         self.assertEqual(self.config("c").peer_endpoint, "tcp:7003:interface=127.0.0.1")
         self.assertEqual(self.config("c").client_address, "127.0.0.1:8003")
         self.assertIsNotNone(self.config("c").client_tls)
 
-    def test_rights_of_clients(self) -> None:
+    def test_token_option_sets_the_permissions_of_each_client(self) -> None:
         self.init("a", "--token", "app", "--token", "shop:read=a%2Cb/,read=c/,write=c/", "--token", "backups:read",
                   "--token", "prometheus:", "--token", "operator:administer")  # fmt: skip
         clients = self.config("a").clients
@@ -124,7 +125,7 @@ class InitTests(CliTestCase):
             },
         )
 
-    def test_a_node_that_comes_later(self) -> None:
+    def test_joining_node_gets_its_id_and_the_address_to_join(self) -> None:
         self.init("a=10.0.0.1")
         self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7")
         config = self.config("b")
@@ -150,21 +151,21 @@ class InitTests(CliTestCase):
         (self.root / "cluster" / "last-id").write_text("many")
         self.assertIn("last-id must contain", self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", exit_code=2))
 
-    def test_a_node_that_comes_later_has_the_ports_of_the_others(self) -> None:
+    def test_joining_node_derives_its_ports_from_the_existing_nodes(self) -> None:
         for name, hosts, ports in (
             ("here", ("", ""), (2103, 3103)),
             ("apart", ("=10.0.0.1", "=10.0.0.2"), (2101, 3101)),
         ):
             with self.subTest(name):
-                place, join = self.root / name, ("--join", "10.0.0.1:2101", "--first-id", "3")
+                directory, join = self.root / name, ("--join", "10.0.0.1:2101", "--first-id", "3")
                 first = (f"a{hosts[0]}", "--peer-port", "2101", "--client-port", "3101")
-                self.run_program("init", place, *first)
-                said = self.run_program("init", place, f"b{hosts[1]}", *join).output
+                self.run_program("init", directory, *first)
+                printed = self.run_program("init", directory, f"b{hosts[1]}", *join).output
                 host = hosts[1][1:] or "127.0.0.1"
-                self.assertIn(f"b: members at {host}:{ports[0]}, clients at {host}:{ports[1]}\n", said)
+                self.assertIn(f"b: members at {host}:{ports[0]}, clients at {host}:{ports[1]}\n", printed)
 
-    def test_a_node_that_comes_later_asks_for_the_same_tokens(self) -> None:
-        """Otherwise everybody could use the cluster through it."""
+    def test_joining_node_requires_the_same_tokens(self) -> None:
+        """Otherwise anyone could use the cluster through the new node."""
         self.init("a=10.0.0.1", "--token", "shop:read=shop/")
         join = ("--join", "10.0.0.1:7001", "--first-id", "7")
         self.assertIn("shop has a token already", self.init("b=10.0.0.2", *join, "--token", "shop", exit_code=2))
@@ -176,20 +177,20 @@ class InitTests(CliTestCase):
             client = clients.identify(b"Bearer " + token, str)
             self.assertEqual(client and [client.may_somewhere(right) for right in Right], rights)
 
-    def test_a_node_that_comes_later_needs_the_authority(self) -> None:
-        """In a wrong directory, it would get a certificate that no member trusts, and no clients."""
-        said = self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7", exit_code=2)
-        self.assertIn(f"{self.root / 'cluster' / 'authority'}': does not exist; name the directory", said)
+    def test_join_is_refused_in_a_directory_without_the_ca(self) -> None:
+        """The node would otherwise get a certificate that no member trusts, and no client tokens."""
+        printed = self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7", exit_code=2)
+        self.assertIn(f"{self.root / 'cluster' / 'authority'}': does not exist; name the directory", printed)
         self.assertFalse((self.root / "cluster").exists())
 
-    def test_services_of_compose(self) -> None:
-        said = self.init("--compose", "a", "b")
-        self.assertIn("docker compose exec a zconsensus status --wait --config /etc/zconsensus/node.toml", said)
+    def test_compose_option_uses_service_names_as_addresses(self) -> None:
+        printed = self.init("--compose", "a", "b")
+        self.assertIn("docker compose exec a zconsensus status --wait --config /etc/zconsensus/node.toml", printed)
         self.assertEqual([each.peer_address for each in self.config("b").members], ["a:7001", "b:7001"])
-        said = self.init("--compose", "c", "--join", "a:7001")
-        self.assertIn("docker compose exec a zconsensus member add c c:7001 --config /etc/", said)
+        printed = self.init("--compose", "c", "--join", "a:7001")
+        self.assertIn("docker compose exec a zconsensus member add c c:7001 --config /etc/", printed)
 
-    def test_refused(self) -> None:
+    def test_invalid_arguments_are_refused_and_nothing_is_written(self) -> None:
         for arguments, reason in (
             (("a/b",), "letters, digits"),
             (("a", "a"), "a is given twice"),
@@ -210,7 +211,7 @@ class InitTests(CliTestCase):
             self.assertIn(reason, self.init(*arguments, exit_code=2))
             self.assertFalse((self.root / "cluster").exists())
 
-    def test_the_unit_allows_the_documented_directory_for_backups(self) -> None:
+    def test_systemd_unit_allows_writing_to_the_documented_backup_directory(self) -> None:
         [directory] = re.findall(r'directory = "(.*)"', (DOCS / "backup.rst").read_text(encoding="utf-8"))
         self.assertIn(f"ReadWritePaths=-{directory}", SYSTEMD_UNITS["zconsensus.service"].splitlines())
 

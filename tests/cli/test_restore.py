@@ -1,4 +1,4 @@
-"""``zconsensus backup --directory``, and ``restore`` with the backups of survivors: what they show, ask and write."""
+"""Tests for ``zconsensus backup --directory``, and for ``restore`` from the backups of surviving nodes."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class BackupDirectoryTests(CliTestCase):
         self.back_up()
         self.assertEqual(fingerprint(self.data), before)
 
-    def test_command_and_verify_say_what_was_left_out(self) -> None:
+    def test_backup_and_verify_report_the_entries_that_were_left_out(self) -> None:
         damage(self.data, 21)
         text = self.back_up().stdout
         self.assertIn("no snapshot; entries up to 19 are known to be committed", text)
@@ -92,7 +92,7 @@ class BackupDirectoryTests(CliTestCase):
         (self.data / "LOCK").unlink()
         self.back_up()
 
-    def test_snapshots_that_are_left_without_a_log_can_be_restored(self) -> None:
+    def test_snapshot_without_a_log_can_be_backed_up_and_restored(self) -> None:
         save_snapshot(self.data, 20)
         shutil.rmtree(self.data / "wal")
         (self.data / "identity").unlink()
@@ -100,7 +100,7 @@ class BackupDirectoryTests(CliTestCase):
         found = self.run_program("restore", self.file, "--out", self.root / "new", "--member", "1=a:1,a:2", "--yes")
         self.assertIn("kept      entries up to 20,", found.stdout)
 
-    def test_nothing_intact_leaves_no_file(self) -> None:
+    def test_backup_fails_and_leaves_no_file_if_nothing_is_intact(self) -> None:
         damage(self.data, 1)
         self.back_up(exit_code=5)
         self.assertEqual(os.listdir(self.root), ["node-1"])
@@ -161,10 +161,10 @@ class RestoreSurvivorsTests(CliTestCase):
             self.restore("--node", "a", input="y\n")
         self.assertTrue((self.out / "a" / "data").exists())
 
-    def test_intact_majority_is_told_that_it_can_simply_be_started(self) -> None:
+    def test_restore_suggests_a_plain_restart_if_a_majority_is_intact(self) -> None:
         self.files.append(self.survivor(3, 30, 1))
-        said = self.restore("--node", "a", exit_code=2).stderr
-        self.assertRegex(said, r"intact survivors \(1, 2, 3\) are a majority.*simply start them")
+        printed = self.restore("--node", "a", exit_code=2).stderr
+        self.assertRegex(printed, r"intact survivors \(1, 2, 3\) are a majority.*simply start them")
 
     def test_backups_of_different_clusters_are_refused(self) -> None:
         self.restore("--node", "a", "--yes")
@@ -185,11 +185,11 @@ class RestoreSurvivorsTests(CliTestCase):
     def test_existing_folder_is_refused_without_advice_on_certificates(self) -> None:
         """The folder may have the last copy of the data, and a new certificate would not help."""
         (self.out / "a").mkdir(parents=True)
-        said = self.restore("--node", "a", "--yes", exit_code=2).output
-        self.assertIn(f"exists already; move it out of {self.out}, and do not delete it", said)
-        self.assertNotIn("certificate", said)
+        printed = self.restore("--node", "a", "--yes", exit_code=2).output
+        self.assertIn(f"exists already; move it out of {self.out}, and do not delete it", printed)
+        self.assertNotIn("certificate", printed)
 
-    def test_directory_of_init_keeps_its_authority_and_tokens(self) -> None:
+    def test_restore_into_an_init_directory_keeps_its_ca_and_tokens(self) -> None:
         self.run_program("init", self.out, "a=10.0.0.1", "--token", "shop")
         self.assertIn("exists already", self.restore("--node", "a=10.0.0.1", "--yes", exit_code=2).output)
         old = (self.out / "a").rename(self.root / "old")
@@ -199,7 +199,7 @@ class RestoreSurvivorsTests(CliTestCase):
         before, after = (tomllib.loads((each / "node.toml").read_text()) for each in (old, self.out / "a"))
         self.assertEqual(after, before | {"cluster": before["cluster"] | {"existing": True}})
 
-    def test_files_of_init_are_replaced_and_not_overwritten(self) -> None:
+    def test_files_written_by_init_are_replaced_atomically(self) -> None:
         """A power failure would leave an overwritten file empty, and the restore could not be repeated."""
         self.run_program("init", self.out, "a=10.0.0.1", "--token", "shop")
         (self.out / "a").rename(self.root / "old")
@@ -214,7 +214,7 @@ class RestoreSurvivorsTests(CliTestCase):
         self.assertIn("too long", self.restore("--node", "a", "--node", "x" * 70, "--yes", exit_code=2).output)
         self.assertEqual(os.listdir(self.out), ["authority"])
 
-    def test_wrong_nodes_are_refused(self) -> None:
+    def test_invalid_node_options_are_refused(self) -> None:
         member = ("--member", "1=a:1,a:2")
         for options in ((), ("--node", "a", *member), (*member, "--token", "t"), ("--node", "..")):
             self.restore(*options, "--yes", exit_code=2)

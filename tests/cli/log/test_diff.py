@@ -12,7 +12,7 @@ import sys
 import tracemalloc
 from typing import Any
 
-from tests.cli.log.test_dump import ORDERS, Order
+from tests.cli.log._helpers import ORDERS, Order
 from tests.kits.cli import (
     CliTestCase,
     config,
@@ -43,7 +43,7 @@ class DiffTests(CliTestCase):
         super().setUp()
         self.other = self.root / "node-2"
 
-    def both(self, mine: list[Entry], theirs: list[Entry], commits: tuple[int, int] = (0, 0)) -> None:
+    def make_logs(self, mine: list[Entry], theirs: list[Entry], commits: tuple[int, int] = (0, 0)) -> None:
         """Makes two logs, one record per entry."""
         for directory, node_id, entries, commit in (
             (self.data, 1, mine, commits[0]),
@@ -54,7 +54,7 @@ class DiffTests(CliTestCase):
                     write(log, entry, commit=min(commit, entry.index))
 
     def diff(self, exit_code: int = 0) -> dict[str, Any]:
-        """Compares, both ways round; both must say the same."""
+        """Compares the logs in both orders, which must give the same result."""
         one = self.lines("diff", self.data, self.other, exit_code=exit_code)[-1]
         other = self.lines("diff", self.other, self.data, exit_code=exit_code)[-1]
         self.assertEqual("result", one["kind"])
@@ -62,22 +62,21 @@ class DiffTests(CliTestCase):
             self.assertEqual(one.get(key), other.get(key))
         return one
 
-    def test_equal_logs_are_equal_however_they_were_written(self) -> None:
-        """Records and segments differ, entries do not."""
+    def test_logs_with_the_same_entries_in_different_records_are_equal(self) -> None:
         make_log(self.data, 60)
         with log_in(self.other, 2) as log:
             write(log, config(1), noop(2), *(put(index) for index in range(3, 61)), commit=60)
         found = self.diff()
         self.assertEqual(("equal", 60), (found["result"], found["compared"]))
 
-    def test_a_log_that_lags_is_equal_as_far_as_it_reaches(self) -> None:
+    def test_shorter_log_is_equal_up_to_its_last_entry(self) -> None:
         make_log(self.data, 60)
         make_log(self.other, 50, node_id=2)
         found = self.diff()
         self.assertEqual(("equal", 1, 50), (found["result"], found["first"], found["last"]))
         self.assertIn("10 entries more", found["detail"])
 
-    def test_what_was_purged_is_not_compared_and_said_so(self) -> None:
+    def test_purged_entries_are_reported_as_not_compared(self) -> None:
         make_log(self.data, 60)
         make_log(self.other, 60, node_id=2)
         purge(self.data, 30)
@@ -87,26 +86,26 @@ class DiffTests(CliTestCase):
         sides = self.of_kind("side", "diff", self.data, self.other)
         self.assertEqual([30, 0], [each["purged"]["index"] for each in sides])
 
-    def test_a_difference_that_both_know_as_committed_is_a_divergence(self) -> None:
+    def test_difference_in_entries_committed_on_both_sides_is_a_divergence(self) -> None:
         same = [put(index) for index in range(1, 20)]
-        self.both([*same, put(20, 1), put(21, 3)], [*same, put(20, 2), put(21, 2)], (20, 21))
+        self.make_logs([*same, put(20, 1), put(21, 3)], [*same, put(20, 2), put(21, 2)], (20, 21))
         found = self.diff(7)
         self.assertEqual(("divergence", 20), (found["result"], found["index"]))
         entries = self.of_kind("entry", "diff", self.data, self.other, exit_code=7)
         self.assertEqual([("A", 20, 1), ("B", 20, 2)], [(e["side"], e["index"], e["term"]) for e in entries])
 
-    def test_two_entries_of_one_index_and_term_are_a_divergence_committed_or_not(self) -> None:
-        """Log matching (§5.3); also where only time or session differ."""
+    def test_different_entries_with_the_same_index_and_term_are_a_divergence(self) -> None:
+        """This violates log matching (§5.3), even if the entries are uncommitted and differ only in time or session."""
         same = [put(index) for index in range(1, 5)]
         other = put(5)
         later = Entry.make(5, 1, EntryKind.COMMAND, other.payload, other.time_ms + 1, other.elapsed_ms, 2, 5)
-        self.both([*same, other], [*same, later])
+        self.make_logs([*same, other], [*same, later])
         found = self.diff(7)
         self.assertEqual((5, True), (found["index"], found["same_term"]))
 
-    def test_a_tail_that_is_not_committed_on_both_sides_may_differ(self) -> None:
+    def test_difference_not_committed_on_both_sides_is_no_divergence(self) -> None:
         same = [put(index) for index in range(1, 5)]
-        self.both([*same, put(5, 2), put(6, 2)], [*same, put(5, 3)], (4, 4))
+        self.make_logs([*same, put(5, 2), put(6, 2)], [*same, put(5, 3)], (4, 4))
         self.assertEqual(("uncommitted", []), (self.diff(1)["result"], self.diff(1)["committed_at"]))
         with log_in(self.other, 2) as log:
             write(log, commit=5, term=3)
@@ -114,17 +113,19 @@ class DiffTests(CliTestCase):
         self.assertEqual(5, found["index"])
         self.assertEqual(["B"], self.lines("diff", self.data, self.other, exit_code=1)[-1]["committed_at"])
 
-    def test_a_snapshot_says_what_is_committed(self) -> None:
-        """The commit on the disk is a hint that may lag; what is in a snapshot was applied."""
+    def test_entry_in_a_snapshot_counts_as_committed(self) -> None:
+        """The commit index on disk may lag, but every entry in a snapshot has been applied."""
         same = [put(index) for index in range(1, 5)]
-        self.both([*same, put(5, 2)], [*same, put(5, 3)], (5, 4))
+        self.make_logs([*same, put(5, 2)], [*same, put(5, 3)], (5, 4))
         self.diff(1)
+        self.run_log("diff", self.data, self.other, exit_code=1)
         save_snapshot(self.other, 5, term=3)
         self.diff(7)
+        self.run_log("diff", self.data, self.other, exit_code=7)
 
     def test_terms_that_differ_at_a_purged_position_are_found(self) -> None:
         same = [put(index) for index in range(1, 5)]
-        self.both([*same, put(5, 2), put(6, 3)], [*same, put(5, 3), put(6, 3)], (6, 6))
+        self.make_logs([*same, put(5, 2), put(6, 3)], [*same, put(5, 3), put(6, 3)], (6, 6))
         purge(self.data, 5, term=2)
         found = self.diff(7)
         self.assertEqual(5, found["index"])
@@ -141,7 +142,7 @@ class DiffTests(CliTestCase):
         self.assertEqual(0, self.diff()["compared"])
 
     def test_payloads_are_masked_or_shown_as_dump_does(self) -> None:
-        self.both([put(1, value=b"secret-a")], [put(1, value=b"secret-b")])
+        self.make_logs([put(1, value=b"secret-a")], [put(1, value=b"secret-b")])
         pair = (self.data, self.other)
         for arguments in ((), ("--json",)):
             self.assertNotIn("secret", self.run_log("diff", *pair, *arguments, exit_code=7).output)
@@ -151,38 +152,31 @@ class DiffTests(CliTestCase):
         self.run_log("diff", *pair, "--payload", "hex", "--application", "kv", exit_code=2)
         self.assertNotIn("crc", self.run_log("diff", *pair, "--payload", "none", "--json", exit_code=7).output)
 
-    def test_an_application_of_ones_own_decodes(self) -> None:
+    def test_application_option_decodes_the_differing_commands(self) -> None:
         mine, theirs = (
             Entry.make(1, 1, EntryKind.COMMAND, ORDERS.encode_request(Order(item, 3)), 5)
             for item in ("apples", "pears")
         )
-        self.both([mine], [theirs])
-        arguments = ("diff", self.data, self.other, "--application", "tests.cli.log.test_dump:orders")
+        self.make_logs([mine], [theirs])
+        arguments = ("diff", self.data, self.other, "--application", "tests.cli.log._helpers:orders")
         entries = self.of_kind("entry", *arguments, exit_code=7)
         self.assertEqual(["apples", "pears"], [each["payload"]["item"] for each in entries])
         self.assertIn("Order(item='pears', count=3", self.run_log(*arguments, exit_code=7).output)
 
-    def test_entry_in_a_snapshot_counts_as_committed(self) -> None:
-        same = [put(index) for index in range(1, 5)]
-        self.both([*same, put(5, 2)], [*same, put(5, 3)], (5, 4))
-        self.run_log("diff", self.data, self.other, exit_code=1)
-        save_snapshot(self.other, 5, term=3)
-        self.run_log("diff", self.data, self.other, exit_code=7)
-
-    def test_clusters_are_not_compared(self) -> None:
+    def test_logs_of_different_clusters_are_not_compared(self) -> None:
         make_log(self.data, 5)
         with log_in(self.other, 2, cluster=b"d" * 16) as log:
             write(log, put(1))
         self.assertIn("different clusters", self.diff(4)["detail"])
 
-    def test_a_log_that_joined_no_cluster_is_compared(self) -> None:
-        """It may be an embedding application's, which has none; its entries count."""
+    def test_log_without_a_cluster_id_is_compared(self) -> None:
+        """The log of an embedded node may have no cluster id."""
         for directory, node_id, cluster, entry in ((self.data, 1, b"", put(1)), (self.other, 2, b"c" * 16, put(1, 2))):
             with log_in(directory, node_id, cluster) as log:
                 write(log, entry, commit=1)
         self.assertEqual(1, self.diff(7)["index"])
 
-    def test_a_damaged_side_is_named(self) -> None:
+    def test_error_names_the_log_that_is_damaged(self) -> None:
         make_log(self.data, 60)
         make_log(self.other, 60, node_id=2)
         path = segments(self.other)[-1]
@@ -195,7 +189,7 @@ class DiffTests(CliTestCase):
         found = self.run_log("diff", self.data, self.other, exit_code=5)
         self.assertIn(path.name, found.stderr)
 
-    def test_running_nodes_are_compared(self) -> None:
+    def test_log_of_a_running_node_can_be_compared(self) -> None:
         make_log(self.data, 30)
         make_log(self.other, 30, node_id=2)
         with log_in(self.data) as log:
@@ -204,7 +198,7 @@ class DiffTests(CliTestCase):
 
 
 class DocumentTests(CliTestCase):
-    """What scripts rely on stands in the documentation."""
+    """The JSON output, which scripts rely on, is documented."""
 
     def documented(self) -> dict[str, set[str]]:
         """Reads the table of JSON objects: the keys of each kind."""
@@ -212,7 +206,7 @@ class DocumentTests(CliTestCase):
         rows = re.findall(r"^   \* - ``(\w+)``\n     - (.*(?:\n       .*)*)", text, re.MULTILINE)
         return {kind: set(re.findall(r"``(\w+)``", keys)) for kind, keys in rows}
 
-    def test_every_kind_and_every_key_is_documented(self) -> None:
+    def test_every_json_object_and_key_is_documented(self) -> None:
         with log_in(self.data) as log:
             session = Entry.make(3, 1, EntryKind.SESSION, b"\x83\x19\xea\x60\x19\x03\xe8\x18\x40", 7)
             write(log, config(1), noop(2), session, Entry.make(4, 1, EntryKind.COMMAND, b"\xff", 8), commit=1)
@@ -251,7 +245,7 @@ class DocumentTests(CliTestCase):
 
 class ManyEntriesTests(CliTestCase):
     def test_memory_does_not_grow_with_the_log(self) -> None:
-        """More than 12 MiB of entries pass through; what is kept is pieces of files, and a little of each segment."""
+        """The log has more than 12 MiB, but a command keeps only small parts of it in memory."""
         other_directory = self.root / "node-2"
         with log_in(self.data, size=1 << 20) as log, log_in(other_directory, 2, size=1 << 20) as other:
             for first in range(1, 1201, 40):
@@ -282,7 +276,7 @@ class ManyEntriesTests(CliTestCase):
 
 class TerminalTests(CliTestCase):
     def on_terminal(self, *arguments: str, **env: str) -> tuple[int, str]:
-        """Runs the program with a terminal as stdout and stderr; returns exit code and what it shows."""
+        """Runs the program with a terminal as stdout and stderr; returns the exit code and the output."""
         primary, secondary = pty.openpty()
         command = [sys.executable, "-m", "zlayer_consensus.cli", "log", *arguments]
         environment = {**os.environ, "TERM": "xterm", **env}
@@ -293,19 +287,19 @@ class TerminalTests(CliTestCase):
             shown = b""
             # The terminal reports an error once nobody has it open any more.
             with contextlib.suppress(OSError):
-                while piece := os.read(primary, 65536):
-                    shown += piece
+                while chunk := os.read(primary, 65536):
+                    shown += chunk
             code = process.wait(60)
         os.close(primary)
         return code, shown.decode()
 
-    def test_colours_and_progress_are_for_terminals(self) -> None:
+    def test_colours_and_progress_bars_appear_only_on_a_terminal(self) -> None:
         make_log(self.data, 60)
         code, shown = self.on_terminal("verify", str(self.data))
         self.assertEqual(0, code, shown)
         self.assertIn("\x1b[32m", shown)
         self.assertIn("verifying segments", shown)
-        # A line that is printed while there is a bar takes its place, and does not stand behind it.
+        # A line that is printed during a progress bar replaces the bar instead of following it.
         for line in shown.replace("\r\n", "\n").split("\n"):
             visible = line.rpartition("\x1b[K")[2].rpartition("\r")[2]
             self.assertFalse("%" in visible and "OK" in visible, line)
@@ -315,8 +309,8 @@ class TerminalTests(CliTestCase):
         self.assertNotIn("verifying segments", plain.output)
         self.assertNotIn("\x1b", plain.output)
 
-    def test_without_any_output_there_is_still_an_exit_code(self) -> None:
-        """As started by something that closes what it does not use."""
+    def test_verify_succeeds_with_closed_standard_output_and_error(self) -> None:
+        """Some supervisors close the descriptors that they do not use."""
         make_log(self.data, 10)
         command = f"{shlex.quote(sys.executable)} -m zlayer_consensus.cli log verify {shlex.quote(str(self.data))}"
         for closed in (">&-", "2>&-", ">&- 2>&-"):

@@ -10,9 +10,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-import attrs
-
-from tests.kits.application import Counter
+from tests.cli.log._helpers import ORDERS, Order
 from tests.kits.cli import (
     CliTestCase,
     add_torn_record,
@@ -28,23 +26,8 @@ from tests.kits.cli import (
     write,
 )
 from tests.kits.log_store import result
-from zlayer_consensus import Application
 from zlayer_consensus.kv import AsClient, Compare, Comparison, Grant, KeepAlive, Put, Target, Txn, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
-from zlayer_consensus.types import declare_raft_types
-
-
-@attrs.frozen
-class Order:
-    """A request."""
-
-    item: str
-    count: int
-    note: bytes = b""
-
-
-ORDERS = declare_raft_types(request=Order, response=int)
-orders = Application(Counter, types=ORDERS)
 
 
 class DumpTests(CliTestCase):
@@ -72,7 +55,7 @@ class DumpTests(CliTestCase):
         [entry] = self.of_kind("entry", "dump", self.data, "--type", "timer")
         self.assertEqual((4, "timer", 9000), (entry["index"], entry["type"], entry["elapsed_ms"]))
 
-    def test_an_entry_says_all_that_is_in_it(self) -> None:
+    def test_entry_is_shown_with_all_its_fields(self) -> None:
         make_log(self.data, 5)
         [entry] = self.of_kind("entry", "dump", self.data, "--from", 4, "--to", 4, "--payload", "decoded")
         record = next(each for each in records(segments(self.data)[0]) if each.first == 4)
@@ -96,7 +79,7 @@ class DumpTests(CliTestCase):
             entry,
         )
 
-    def test_what_changes_the_log_is_shown_where_it_happens(self) -> None:
+    def test_truncations_purges_and_resets_are_shown_in_order(self) -> None:
         with log_in(self.data) as log:
             write(log, config(1), put(2), put(3), commit=1)
             write(log, put(3, 2), after=2, commit=2)
@@ -110,7 +93,7 @@ class DumpTests(CliTestCase):
         self.assertEqual((4, 9, 1, 2), (reset["term"], reset["index"], purge["term"], purge["index"]))
         self.assertEqual(2, self.of_kind("truncate", "dump", self.data)[0]["last"])
 
-    def test_ranges_and_terms_and_types_select(self) -> None:
+    def test_entries_can_be_filtered_by_index_term_and_type(self) -> None:
         with log_in(self.data) as log:
             write(log, config(1), noop(2), put(3), commit=1)
             write(log, noop(4, 2), put(5, 2), put(6, 2))
@@ -130,7 +113,7 @@ class DumpTests(CliTestCase):
             {"ttl_ms": 60000, "max_sessions": 1000, "window": 64, "reply_bytes": 10000}, shown["session_settings"]
         )
 
-    def test_a_type_that_is_no_entry_shows_that_alone(self) -> None:
+    def test_type_filter_can_select_seals_marks_and_hard_states(self) -> None:
         make_log(self.data, 60)
         kinds = {line["kind"] for line in self.lines("dump", self.data, "--type", "seal")}
         self.assertEqual({"segment", "record", "seal"}, kinds)
@@ -140,8 +123,8 @@ class DumpTests(CliTestCase):
         states = self.of_kind("state", "dump", self.data, "--type", "state")
         self.assertEqual(59, states[-1]["commit"])
 
-    def test_a_range_selects_what_is_no_entry_too(self) -> None:
-        """By the entries that its record holds, or by where the log ended if it holds none."""
+    def test_index_range_also_filters_hard_states_and_marks(self) -> None:
+        """A record matches by its entries or, if it has none, by the log's last index when it was written."""
         with log_in(self.data) as log:
             write(log, config(1), noop(2), commit=1)
             write(log, put(3), commit=2)
@@ -161,8 +144,8 @@ class DumpTests(CliTestCase):
         self.assertEqual([], self.of_kind("record", "dump", self.data, "--type", "mark", "--to", 4))
         self.assertEqual(1, len(self.of_kind("record", "dump", self.data, "--type", "mark", "--from", 5)))
 
-    def test_a_range_is_the_same_with_and_without_reading_everything(self) -> None:
-        """Seals say which segments need not be read, and where to begin; truncations must not confuse that."""
+    def test_index_range_gives_the_same_entries_as_a_full_dump(self) -> None:
+        """The dump uses seals to skip segments, which must also work after truncations."""
         with log_in(self.data) as log:
             write(log, config(1), noop(2), commit=1)
             for index in range(3, 40):
@@ -176,7 +159,7 @@ class DumpTests(CliTestCase):
             newest = {each["index"]: each["term"] for each in some}
             self.assertEqual({n: term for n, term in live.items() if first <= n <= last}, newest)
 
-    def test_payloads_as_nothing_and_hex_and_text(self) -> None:
+    def test_payload_can_be_omitted_or_shown_as_hex_or_text(self) -> None:
         with log_in(self.data) as log:
             write(log, Entry.make(1, 1, EntryKind.COMMAND, b"caf\xc3\xa9\x1b[31m", 5))
 
@@ -187,12 +170,12 @@ class DumpTests(CliTestCase):
         self.assertEqual({"payload_bytes": 10}, shown("--payload", "none"))
         self.assertEqual({"payload_bytes": 10, "payload_hex": "636166c3a91b5b33316d"}, shown("--payload", "hex"))
         self.assertEqual({"payload_bytes": 10, "payload_text": "café\x1b[31m"}, shown("--payload", "text"))
-        # It is no command of the key-value store, and nobody said that it is.
+        # The payload is not a key-value command, which is an error only if that application is named.
         self.assertNotIn("payload_error", shown("--payload", "decoded"))
         self.assertIn("payload_error", shown("--application", "kv"))
 
-    def test_what_clients_sent_is_masked_unless_it_is_asked_for(self) -> None:
-        """Values may be secrets, and no type says which are. What the cluster itself writes is none."""
+    def test_client_payloads_are_masked_by_default(self) -> None:
+        """Any value from a client may be a secret. Entries that the cluster itself writes are not masked."""
         make_log(self.data, 5)
         for arguments in ((), ("--payload", "masked"), ("--json",)):
             shown = self.run_log("dump", self.data, *arguments).output
@@ -219,8 +202,8 @@ class DumpTests(CliTestCase):
         self.assertEqual(txn["success"][0]["success"][0]["value"], {"utf8": "secret"})
         self.assertEqual([each["operand"] for each in txn["compare"]], ["7", 7])
 
-    def test_text_cannot_move_the_cursor(self) -> None:
-        """A-34: what a client sent must not act on the terminal of who looks."""
+    def test_control_characters_in_payloads_are_escaped(self) -> None:
+        """Data from a client must not control the operator's terminal (A-34)."""
         with log_in(self.data) as log:
             write(log, Entry.make(1, 1, EntryKind.COMMAND, b"\x1b[2Jgone\nverdict  clean\x9b", 5))
         for mode in ("text", "decoded", "hex"):
@@ -228,11 +211,11 @@ class DumpTests(CliTestCase):
             self.assertNotIn("\x1b", output)
             self.assertEqual(5, len(output.splitlines()), output)
 
-    def test_an_application_of_ones_own_decodes(self) -> None:
+    def test_application_option_decodes_custom_commands(self) -> None:
         with log_in(self.data) as log:
             good = ORDERS.encode_request(Order("apples", 3, b"\xff"))
             write(log, Entry.make(1, 1, EntryKind.COMMAND, good, 5), Entry.make(2, 1, EntryKind.COMMAND, b"\xff", 6))
-        name = "tests.cli.log.test_dump:orders"
+        name = "tests.cli.log._helpers:orders"
         first, second = self.of_kind("entry", "dump", self.data, "--application", name)
         self.assertEqual({"type": "Order", "item": "apples", "count": 3, "note": {"hex": "ff"}}, first["payload"])
         self.assertIn("Order(item='apples', count=3", self.run_log("dump", self.data, "--application", name).output)
@@ -244,8 +227,8 @@ class DumpTests(CliTestCase):
             found = self.run_log("dump", self.data, "--application", wrong, exit_code=2)
             self.assertIn(wrong, found.output)
 
-    def test_damage_is_shown_and_reading_goes_on_behind_it(self) -> None:
-        """S-02: also with filters that would hide the record."""
+    def test_damaged_record_is_reported_and_later_entries_are_shown(self) -> None:
+        """The damage is also reported if a filter would hide the record (S-02)."""
         make_log(self.data, 60)
         path = segments(self.data)[-1]
         record = records(path)[2]
@@ -260,8 +243,8 @@ class DumpTests(CliTestCase):
         newest = self.of_kind("entry", "dump", self.data, "--last", 1, exit_code=5)
         self.assertEqual([60], [each["index"] for each in newest])
 
-    def test_a_damaged_header_of_a_record_does_not_hide_what_follows(self) -> None:
-        """S-03: its length is not believed."""
+    def test_damaged_record_header_does_not_hide_later_entries(self) -> None:
+        """The length in a damaged header must not be trusted (S-03)."""
         make_log(self.data, 60)
         path = segments(self.data)[-1]
         record = records(path)[2]
@@ -271,8 +254,8 @@ class DumpTests(CliTestCase):
         self.assertEqual((record.position, record.size), (damage["offset"], damage["size"]))
         self.assertEqual(60, [line["index"] for line in lines if line["kind"] == "entry"][-1])
 
-    def test_what_a_start_would_refuse_is_never_clean(self) -> None:
-        """S-07, S-08, J-100: where every record that is there checks, and with filters that skip the place."""
+    def test_dump_reports_damage_that_would_prevent_a_start(self) -> None:
+        """This holds even if all remaining records are valid, or a filter skips the damage (S-07, S-08, J-100)."""
         make_log(self.data, 120)
         files = segments(self.data)
         self.assertGreater(len(files), 4)
@@ -293,8 +276,8 @@ class DumpTests(CliTestCase):
             path.write_bytes(content)
         self.run_log("dump", self.data)
 
-    def test_a_filter_shows_damage_of_what_it_reads_only(self) -> None:
-        """As docs/log-tool.rst says: to read everything is the matter of verify."""
+    def test_filtered_dump_reports_damage_only_in_segments_that_it_reads(self) -> None:
+        """Only ``verify`` reads everything, as docs/log-tool.rst says."""
         make_log(self.data, 120)
         path = segments(self.data)[1]
         record = records(path)[2]
@@ -304,8 +287,8 @@ class DumpTests(CliTestCase):
         self.run_log("dump", self.data, "--to", record.first, exit_code=5)
         self.run_log("verify", self.data, exit_code=5)
 
-    def test_rot_is_not_hidden_by_a_torn_tail(self) -> None:
-        """S-01, S-02: a start would cut the one off, and not see the other."""
+    def test_torn_tail_does_not_hide_corruption_in_an_earlier_segment(self) -> None:
+        """A starting node would truncate the torn tail and not notice the corruption (S-01, S-02)."""
         make_log(self.data, 60)
         offset = add_torn_record(self.data)
         lines = self.lines("dump", self.data, exit_code=1)
@@ -319,7 +302,7 @@ class DumpTests(CliTestCase):
         self.assertEqual(("rot", f"wal/{path.name}"), (verdict["verdict"], verdict["file"]))
         self.assertEqual("cuts the torn tail", verdict["opening"])
 
-    def test_a_damaged_segment_header_is_named(self) -> None:
+    def test_damaged_segment_header_is_reported(self) -> None:
         make_log(self.data, 60)
         path = segments(self.data)[1]
         overwrite(path, 60, b"\xff")
@@ -327,7 +310,7 @@ class DumpTests(CliTestCase):
         self.assertEqual([f"wal/{path.name}"], [line["file"] for line in lines if line["kind"] == "damage"])
         self.assertIn(60, [line["index"] for line in lines if line["kind"] == "entry"])
 
-    def test_what_is_no_data_directory_cannot_be_opened(self) -> None:
+    def test_path_that_is_not_a_data_directory_exits_with_4(self) -> None:
         self.run_log("dump", self.root / "absent", exit_code=4)
         self.run_log("dump", self.root, exit_code=4)
         file = self.root / "file"
@@ -345,7 +328,7 @@ class DumpTests(CliTestCase):
         [entry] = self.of_kind("entry", "dump", self.data, "--payload", "hex")
         self.assertEqual("00" * 2000, entry["payload_hex"])
 
-    def test_colours_are_for_terminals(self) -> None:
+    def test_color_option_controls_colours_except_in_json(self) -> None:
         make_log(self.data, 3)
         for arguments, env, colourful in (
             ((), {}, False),
@@ -358,7 +341,7 @@ class DumpTests(CliTestCase):
 
 
 class UsageTests(CliTestCase):
-    def test_wrong_usage_is_neither_torn_nor_rot(self) -> None:
+    def test_invalid_arguments_exit_with_2(self) -> None:
         for arguments in (
             (),
             ("dump",),
@@ -374,12 +357,12 @@ class UsageTests(CliTestCase):
         ):
             self.run_log(*arguments, exit_code=2)
 
-    def test_help_is_clean(self) -> None:
+    def test_each_log_command_has_help(self) -> None:
         for command in ("dump", "verify", "stat", "diff"):
             self.assertIn("Usage", self.run_log(command, "--help").output)
 
-    def test_who_reads_may_stop_reading(self) -> None:
-        """``| head`` must not look like a torn tail."""
+    def test_dump_exits_quietly_with_141_when_its_output_is_closed(self) -> None:
+        """Piping into ``head`` must not give the exit code of a torn tail."""
         make_log(self.data, 400)
         command = [sys.executable, "-m", "zlayer_consensus.cli", "log", "dump", str(self.data)]
         reading, writing = os.pipe()

@@ -1,4 +1,4 @@
-"""What ``zconsensus`` shows while it works. Bars are for terminals, which :mod:`tests.cli.log.test_diff` sees to."""
+"""Tests for progress bars. :mod:`tests.cli.log.test_diff` checks that they appear only on a terminal."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zlayer_consensus.cli._output import Output
 
 
 class Bar(NamedTuple):
-    """A bar, and how it moved."""
+    """A progress bar and the steps by which it advanced."""
 
     label: str
     length: int
@@ -22,8 +22,8 @@ class Bar(NamedTuple):
 
 
 @contextmanager
-def watched() -> Iterator[list[Bar]]:
-    """Collects the bars that there would be on a terminal."""
+def recorded_bars() -> Iterator[list[Bar]]:
+    """Collects the progress bars that a terminal would show."""
     bars: list[Bar] = []
 
     @contextmanager
@@ -41,13 +41,13 @@ class LogTests(CliTestCase):
         make_log(self.data, 60)
 
     def bars(self, *arguments: object, exit_code: int = 0) -> list[Bar]:
-        with watched() as bars:
+        with recorded_bars() as bars:
             self.run_log(*arguments, exit_code=exit_code)
         for bar in bars:
             self.assertLessEqual(sum(bar.steps), bar.length, bar.label)
         return bars
 
-    def test_a_dump_that_shows_little_of_much_has_a_bar(self) -> None:
+    def test_filtered_dump_of_a_long_log_shows_a_progress_bar(self) -> None:
         filters = ("--term", 7), ("--type", "session"), ("--from", 40, "--term", 7)
         for some in filters:
             self.assertEqual([], self.bars("dump", self.data, *some))
@@ -61,7 +61,7 @@ class LogTests(CliTestCase):
 
 
 class BackupTests(CliTestCase):
-    def test_waiting_for_the_snapshot_has_a_bar(self) -> None:
+    def test_backup_shows_a_progress_bar_while_waiting_for_the_snapshot(self) -> None:
         moved = threading.Event()
 
         class Slow(BaseHTTPRequestHandler):

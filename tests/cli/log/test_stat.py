@@ -1,4 +1,4 @@
-"""``zconsensus log stat``: what it says of a log, of each segment, and of those that are missing."""
+"""Tests for ``zconsensus log stat``, which summarizes a log and its segments."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from zlayer_consensus.raft import LogWrite
 
 
 class SegmentTests(CliTestCase):
-    def test_rot_in_the_oldest_entry_hides_nothing_else(self) -> None:
+    def test_log_is_summarized_despite_a_corrupt_first_entry(self) -> None:
         make_log(self.data, 60)
         path = segments(self.data)[0]
         flip(path, records(path)[0].position + 80)
         self.assertEqual(60, self.of_kind("log", "stat", self.data, exit_code=5)[0]["entries"])
         self.assertEqual(f"wal/{path.name}", self.verdict("stat", exit_code=5)["file"])
 
-    def test_a_log_that_cannot_be_opened_is_read_all_the_same(self) -> None:
+    def test_segments_are_listed_even_if_the_log_cannot_be_opened(self) -> None:
         make_log(self.data, 120)
         files = segments(self.data)
         overwrite(files[0], 60, b"\xff")
@@ -38,8 +38,8 @@ class SegmentTests(CliTestCase):
         self.assertEqual(["bad"] + ["ok"] * (len(files) - 1), [each["header"] for each in found])
         self.assertEqual(1, self.of_kind("identity", "stat", self.data, exit_code=5)[0]["node_id"])
 
-    def test_missing_numbers_are_shown(self) -> None:
-        """S-07: a start is refused, and says where; this says which."""
+    def test_each_gap_in_the_segment_numbers_is_shown(self) -> None:
+        """A node refuses to start with a gap, and ``stat`` shows all the missing segments (S-07)."""
         make_log(self.data, 120)
         self.assertIn("no gap", self.run_log("stat", self.data).output)
         files = segments(self.data)
@@ -54,8 +54,8 @@ class SegmentTests(CliTestCase):
         self.assertLess(shown.index(files[2].name), shown.index("segments 4 to 5"))
         self.assertLess(shown.index("segments 4 to 5"), shown.index(files[5].name))
 
-    def test_a_log_that_does_not_continue_the_snapshot(self) -> None:
-        """Each is whole by itself, and a start is refused."""
+    def test_purged_log_without_its_snapshot_is_reported_as_damaged(self) -> None:
+        """The log itself is intact, but a node would refuse to start."""
         make_log(self.data, 120)
         save_snapshot(self.data, 100)
         purge(self.data, 90)
@@ -66,7 +66,7 @@ class SegmentTests(CliTestCase):
 
 
 class StatTests(CliTestCase):
-    def test_it_says_what_there_is(self) -> None:
+    def test_stat_shows_identity_hard_state_entries_and_segments(self) -> None:
         make_log(self.data, 60)
         save_snapshot(self.data, 20)
         lines = {line["kind"]: line for line in self.lines("stat", self.data)}
@@ -86,8 +86,8 @@ class StatTests(CliTestCase):
             self.assertEqual(max(r.position + r.size for r in records(path)), each["used"])
         self.assertEqual(4 << 20, lines["reserve"]["bytes"])
 
-    def test_a_hard_state_of_a_header_is_found_there(self) -> None:
-        """J-02: the newest segment may have no record with one."""
+    def test_hard_state_is_read_from_the_segment_header_if_no_record_has_it(self) -> None:
+        """A new segment may not yet contain a record with a hard state (J-02)."""
         make_log(self.data, 60)
         count = len(segments(self.data))
         with log_in(self.data) as log:
@@ -107,14 +107,14 @@ class StatTests(CliTestCase):
         flip(self.data / "snap" / "40-1" / "manifest", 40)
         self.assertIn("manifest", self.of_kind("snapshot", "stat", self.data, exit_code=5)[0]["problem"])
 
-    def test_a_log_that_was_just_begun(self) -> None:
+    def test_new_empty_log_is_clean_and_has_no_entries(self) -> None:
         result(open_log(self.data).close())
         self.verdict("stat")
         self.verdict("verify")
         [found] = self.of_kind("log", "stat", self.data)
         self.assertEqual((None, 0), (found["first"], found["entries"]))
 
-    def test_text_is_for_people(self) -> None:
+    def test_text_output_summarizes_the_log_and_gives_a_verdict(self) -> None:
         make_log(self.data, 60)
         save_snapshot(self.data, 40)
         output = self.run_log("stat", self.data).output

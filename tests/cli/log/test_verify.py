@@ -1,4 +1,4 @@
-"""``zconsensus log verify`` and ``stat``: every kind of damage, what an opening would decide, nodes that run."""
+"""Tests for ``zconsensus log verify`` and ``stat`` on damaged directories and on those of running nodes."""
 
 from __future__ import annotations
 
@@ -78,8 +78,8 @@ class VerifyTests(CliTestCase):
             shutil.rmtree(copy)
         return True
 
-    def rot(self, path: Path, exit_code: int = 5, **expected: Any) -> dict[str, Any]:
-        """Verifies: it must be rot in that file, and a start must be refused if the verdict says so."""
+    def assert_damaged(self, path: Path, exit_code: int = 5, **expected: Any) -> dict[str, Any]:
+        """Checks that ``verify`` reports damage in that file, and correctly predicts whether the log opens."""
         found = self.verdict("verify", exit_code=exit_code)
         self.assertEqual(self.opens(), found["opening"] != "refuses")
         self.assertEqual(str(path.relative_to(self.data)), found["file"])
@@ -87,15 +87,15 @@ class VerifyTests(CliTestCase):
         self.assertNotEqual("", found["advice"])
         return found
 
-    def test_a_whole_directory_is_clean(self) -> None:
+    def test_intact_directory_is_reported_as_clean(self) -> None:
         found = self.verdict("verify")
         self.assertEqual(("clean", "opens", 0), (found["verdict"], found["opening"], found["findings"]))
         checked = {line["file"] for line in self.of_kind("check", "verify", self.data)}
         self.assertLessEqual({f"wal/{path.name}" for path in self.segments}, checked)
         self.assertLessEqual({"snap/20-1", "snap/40-1"}, checked)
 
-    def test_a_torn_tail_is_what_an_opening_cuts(self) -> None:
-        """S-01: the offset is the one that the opening cuts at, the entries are those that it drops."""
+    def test_torn_tail_is_reported_where_opening_the_log_truncates_it(self) -> None:
+        """The report also names the first entry that is dropped (S-01)."""
         offset = add_torn_record(self.data)
         found = self.verdict("verify", exit_code=1)
         self.assertEqual(("torn", "cuts the torn tail"), (found["verdict"], found["opening"]))
@@ -108,8 +108,8 @@ class VerifyTests(CliTestCase):
         [aside] = self.of_kind("quarantine", "stat", self.data)
         self.assertIn(f"-at-{offset}-", aside["file"])
 
-    def test_damage_in_the_newest_segment_is_rot(self) -> None:
-        """S-02 to S-05: a flipped bit, a flipped length, a lost record before others, a misdirected one."""
+    def test_damage_in_the_newest_segment_is_reported_as_corruption(self) -> None:
+        """The cases are a flipped bit, a wrong length, a lost record, and a misdirected write (S-02 to S-05)."""
         data = self.newest.read_bytes()
         before, record = records(self.newest)[2:4]
         for offset, damage, first, rule in (
@@ -119,24 +119,24 @@ class VerifyTests(CliTestCase):
             (0, data[before.position : record.position], before.first, "offset"),
         ):
             overwrite(self.newest, record.position + offset, damage)
-            found = self.rot(self.newest, offset=record.position, first_index=first, opening="refuses")
+            found = self.assert_damaged(self.newest, offset=record.position, first_index=first, opening="refuses")
             self.assertIn(rule, found["rule"])
             self.newest.write_bytes(data)
 
-    def test_a_file_of_another_size_is_rot(self) -> None:
-        """Also one that ends between two records: what follows is nothing, and not a record that does not check."""
+    def test_segment_of_the_wrong_size_is_reported_as_corrupt(self) -> None:
+        """This includes a file that ends exactly between two records, where no checksum fails."""
         for path in (self.segments[0], self.newest):
             data = path.read_bytes()
             ends = [data[: record.position] for record in records(path)[1:3]]
             for content in (data[:-SECTOR], *ends, data + b"x", data + bytes(SECTOR), data + b"x" * SECTOR):
                 path.write_bytes(content)
-                self.rot(path, opening="refuses")
+                self.assert_damaged(path, opening="refuses")
                 self.verdict("stat", exit_code=5)
                 self.run_log("dump", self.data, exit_code=5)
             path.write_bytes(data)
 
-    def test_a_seal_that_contradicts_itself_is_rot(self) -> None:
-        """J-100: intact by its checksums, and it miscounts."""
+    def test_seal_with_a_wrong_count_is_reported_as_corrupt(self) -> None:
+        """The seal's checksums are valid (J-100)."""
         path = self.segments[1]
         data, (before, seal) = path.read_bytes(), records(path)[-2:]
         salt = decode_header(data[:SEGMENT_HEADER]).salt
@@ -144,14 +144,14 @@ class VerifyTests(CliTestCase):
         payload[8] += 1
         record, _ = encode_record(SEAL, bytes(payload), 0, seal.first, seal.last, seal.position, salt, before.chain)
         overwrite(path, seal.position, record)
-        found = self.rot(path, offset=seal.position, opening="refuses")
+        found = self.assert_damaged(path, offset=seal.position, opening="refuses")
         self.assertIn("counts", found["rule"])
 
-    def test_rot_in_a_sealed_segment_is_found_though_a_start_would_succeed(self) -> None:
-        """S-02: and each damaged segment is named."""
+    def test_corruption_in_sealed_segments_is_found_although_the_log_opens(self) -> None:
+        """Each damaged segment is named (S-02)."""
         for path in self.segments[:2]:
             flip(path, records(path)[2].position + 80)
-        self.rot(self.segments[0], offset=records(self.segments[0])[2].position, opening="opens")
+        self.assert_damaged(self.segments[0], offset=records(self.segments[0])[2].position, opening="opens")
         found = self.of_kind("finding", "verify", self.data, exit_code=5)
         self.assertEqual([f"wal/{path.name}" for path in self.segments[:2]], [each["file"] for each in found])
 
@@ -165,32 +165,32 @@ class VerifyTests(CliTestCase):
                 write(log, put(index, 2), after=2 if index == 3 else None, commit=1)
         path = segments(self.data)[0]
         flip(path, records(path)[1].position + 80)
-        self.rot(path, offset=records(path)[1].position, opening="opens")
+        self.assert_damaged(path, offset=records(path)[1].position, opening="opens")
 
-    def test_data_after_a_seal_is_damage(self) -> None:
+    def test_data_after_a_seal_is_reported_as_damage(self) -> None:
         path = self.segments[0]
         seal = records(path)[-1]
         overwrite(path, seal.position + seal.size + SECTOR, b"x")
-        self.rot(path, rule="there is data after the seal", opening="opens")
+        self.assert_damaged(path, rule="there is data after the seal", opening="opens")
 
-    def test_no_segments_at_all_is_rot(self) -> None:
+    def test_missing_log_directory_is_reported_as_damage(self) -> None:
         shutil.rmtree(self.data / "wal")
         self.assertEqual("refuses", self.verdict("verify", exit_code=5)["opening"])
         self.assertEqual("refuses", self.verdict("stat", exit_code=5)["opening"])
 
-    def test_a_damaged_or_missing_identity_is_rot(self) -> None:
+    def test_damaged_or_missing_identity_file_is_reported(self) -> None:
         path = self.data / "identity"
         data = path.read_bytes()
         flip(path, 30)
-        self.rot(path, opening="refuses")
+        self.assert_damaged(path, opening="refuses")
         path.unlink()
-        self.rot(path, opening="refuses")
+        self.assert_damaged(path, opening="refuses")
         self.assertEqual("bad", self.of_kind("identity", "stat", self.data, exit_code=5)[0]["identity"])
         path.write_bytes(data)
         self.verdict("verify")
 
-    def test_damaged_snapshots_are_rot(self) -> None:
-        """S-16: the newest is refused at a start; the older one is not looked at there."""
+    def test_damaged_snapshots_are_reported(self) -> None:
+        """Only damage in the newest snapshot prevents a start, because a node does not read the older one (S-16)."""
         for name, part, opening in (("40-1", "manifest", "refuses"), ("40-1", "1", "refuses"), ("20-1", "0", "opens")):
             path = self.data / "snap" / name / part
             flip(path, 40)
@@ -201,12 +201,12 @@ class VerifyTests(CliTestCase):
         (self.data / "snap" / "40-1" / "1").unlink()
         self.assertEqual("snap/40-1/1", self.verdict("verify", exit_code=5)["file"])
 
-    def test_a_name_that_is_no_snapshot_is_named(self) -> None:
+    def test_snapshot_directory_with_an_invalid_name_is_reported(self) -> None:
         (self.data / "snap" / "4O-1").mkdir()
         self.assertEqual("snap/4O-1", self.verdict("verify", exit_code=5)["file"])
 
-    def test_a_log_and_a_snapshot_that_do_not_fit_are_rot(self) -> None:
-        """S-17, J-81: the log ends before the node's own snapshot; the log was purged past the snapshot."""
+    def test_gap_between_log_and_snapshot_is_reported_as_damage(self) -> None:
+        """The log ends before the node's own snapshot, or was purged past the snapshot (S-17, J-81)."""
         save_snapshot(self.data, 70)
         self.assertIn("before the node's own snapshot", self.verdict("verify", exit_code=5)["rule"])
         shutil.rmtree(self.data / "snap")
@@ -221,15 +221,15 @@ class VerifyTests(CliTestCase):
         save_snapshot(self.data, 35)
         self.verdict("verify")
 
-    def test_a_snapshot_of_another_cluster_is_rot(self) -> None:
-        """S-09: it fits the log by its position, but knows this node's id as another member's."""
+    def test_snapshot_of_another_cluster_is_reported(self) -> None:
+        """The snapshot's index fits the log, but its membership has another incarnation for this node's id (S-09)."""
         others = Membership.initial([replace(each, incarnation=b"o" * 16) for each in MEMBERSHIP.members.values()])
         save_snapshot(self.data, 50, membership=others)
         found = self.verdict("verify", exit_code=4)
         self.assertEqual(("snap/50-1", "refuses"), (found["file"], found["opening"]))
         self.assertIn((b"o" * 16).hex(), found["rule"])
 
-    def test_what_may_not_be_read_is_neither_damaged_nor_wrong_usage(self) -> None:
+    def test_unreadable_file_is_reported_as_a_disk_error_and_not_as_damage(self) -> None:
         with mock.patch("os.access", return_value=False):
             self.run_log("verify", self.data)
         (self.data / "identity").unlink()
@@ -240,13 +240,13 @@ class VerifyTests(CliTestCase):
             self.assertIn("Is a directory", output)
             self.assertNotIn("None", output)
 
-    def test_a_configuration_that_does_not_decode_is_rot(self) -> None:
+    def test_undecodable_configuration_entry_is_reported_as_damage(self) -> None:
         with log_in(self.data) as log:
             write(log, Entry.make(61, 1, EntryKind.CONFIG, b"nonsense", START_MS + 61), commit=60)
         self.assertIn("configuration in entry 61", self.verdict("verify", exit_code=5)["rule"])
 
-    def test_what_only_looks_odd_is_clean(self) -> None:
-        """Truncations into earlier segments, resets, purges, and a crash between a new segment and the seal."""
+    def test_unusual_but_valid_logs_are_reported_as_clean(self) -> None:
+        """The logs have truncations across segments, resets, purges, and a crash just before a segment is sealed."""
         with log_in(self.data) as log:
             for index in range(61, 110):
                 write(log, put(index), commit=60)
@@ -269,8 +269,8 @@ class VerifyTests(CliTestCase):
         save_snapshot(self.data, 500, term=3)
         self.verdict("verify")
 
-    def test_every_verdict_is_an_openings_verdict(self) -> None:
-        """A sweep over sectors and bytes of the newest segment: refused, cut or opened, by both alike."""
+    def test_verdict_agrees_with_opening_the_log_wherever_the_damage_is(self) -> None:
+        """The test zeroes each sector of the newest segment in turn, and flips bytes throughout it."""
         data = self.newest.read_bytes()
         end = max(each.position + each.size for each in records(self.newest))
         spots = [(at, bytes(SECTOR)) for at in range(0, end, SECTOR)]
@@ -282,7 +282,7 @@ class VerifyTests(CliTestCase):
             self.assertEqual(self.opens(), found.opening != "refuses", (offset, found))
             self.newest.write_bytes(data)
 
-    def test_a_file_that_cannot_be_read_says_nothing_about_the_log(self) -> None:
+    def test_read_error_is_reported_as_a_disk_failure(self) -> None:
         @implementer(IFileSystem)
         class Failing(ReadOnlyFileSystem):
             def read(self, path: str, offset: int, size: int) -> bytes:
@@ -293,7 +293,7 @@ class VerifyTests(CliTestCase):
 
 
 class RunningTests(CliTestCase):
-    """A store that is open, in this very process."""
+    """Tests on a log store that is open in the test's own process."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -301,7 +301,7 @@ class RunningTests(CliTestCase):
         self.log = open_log(self.data)
         self.addCleanup(lambda: result(self.log.close()))
 
-    def test_a_running_node_is_seen_by_its_lock_and_keeps_it(self) -> None:
+    def test_running_node_is_detected_by_its_lock(self) -> None:
         lock = str(self.data / "LOCK")
         if lock_holder(lock) is None:
             self.skipTest("the system does not list its locks")
@@ -313,7 +313,7 @@ class RunningTests(CliTestCase):
         self.assertIsNone(lock_holder(lock, str(self.root / "no-list")))
         self.assertFalse(lock_holder(str(self.root / "no-lock")))
 
-    def test_what_is_durable_is_shown_while_it_grows(self) -> None:
+    def test_commands_see_new_entries_while_the_log_grows(self) -> None:
         for index in range(41, 60):
             write(self.log, put(index), commit=index - 1)
             entries = self.of_kind("entry", "dump", self.data, "--last", 1)
@@ -324,8 +324,8 @@ class RunningTests(CliTestCase):
         save_snapshot(self.data, 35)
         self.verdict("verify")
 
-    def test_the_tool_never_stands_in_the_way_of_a_start(self) -> None:
-        """S-20: no lock is taken, not even for a moment."""
+    def test_examining_a_directory_does_not_prevent_a_node_from_starting(self) -> None:
+        """The commands never take the directory's lock (S-20)."""
         result(self.log.close())
         directory = DataDirectory(str(self.data))
         directory.examine()
@@ -334,7 +334,7 @@ class RunningTests(CliTestCase):
         result(again.close())
 
     def torn(self, heals_after: int) -> tuple[DataDirectory, list[float]]:
-        """Returns the directory as it is seen in the middle of a write that completes after so many looks."""
+        """Returns the directory as it is seen in the middle of a write that completes after ``heals_after`` retries."""
         write(self.log, put(41, value=b"v" * 3000), commit=40)
         path = str(segments(self.data)[-1])
         record = records(Path(path))[-1]
@@ -352,7 +352,7 @@ class RunningTests(CliTestCase):
 
         return DataDirectory(str(self.data), files=Halfway(RealFileSystem()), sleep=slept.append), slept
 
-    def test_a_write_that_is_under_way_is_no_damage(self) -> None:
+    def test_write_in_progress_is_not_reported_as_damage(self) -> None:
         for heals_after in (1, 5):
             directory, slept = self.torn(heals_after)
             if directory.running is None:
@@ -365,7 +365,7 @@ class RunningTests(CliTestCase):
             self.assertEqual([], self.problems(directory))
             write(self.log, after=40, commit=40)
 
-    def test_a_record_that_stays_unfinished_is_reported_after_a_while(self) -> None:
+    def test_record_that_stays_incomplete_is_reported_as_torn(self) -> None:
         directory, slept = self.torn(1000)
         _, _, verdict = judge(directory)
         self.assertEqual("torn", verdict.verdict)
@@ -380,7 +380,7 @@ class RunningTests(CliTestCase):
         return [json.loads(line) for line in shown.getvalue().splitlines()]
 
     def purging(self, after: int) -> DataDirectory:
-        """Returns the directory of a node that purges a segment when it has been read from so many times."""
+        """Returns the directory of a node that purges a segment after ``after`` reads of it."""
         log = self.log
         oldest = str(segments(self.data)[0])
         reads: list[int] = []
@@ -396,7 +396,7 @@ class RunningTests(CliTestCase):
 
         return DataDirectory(str(self.data), files=Purging(), sleep=lambda _seconds: None)
 
-    def test_a_segment_that_is_purged_while_it_is_looked_at_is_no_damage(self) -> None:
+    def test_segment_purged_while_it_is_read_is_not_reported_as_damage(self) -> None:
         other = DataDirectory(str(self.data))
         commands: list[Callable[[DataDirectory, Output], ExitCode]] = [
             lambda directory, out: dump(directory, out, Payloads("none", None), Selection()),
@@ -418,8 +418,8 @@ class RunningTests(CliTestCase):
                 purged += not oldest.exists()
             self.assertGreater(purged, 0)
 
-    def test_a_snapshot_newer_than_the_look_at_the_log_is_no_damage(self) -> None:
-        """S-17, but for a moment only: the log is looked at before or after the snapshot, never at once."""
+    def test_snapshot_taken_after_the_log_was_read_is_not_reported_as_damage(self) -> None:
+        """The log and the snapshot are read at different times, so the log can briefly seem to end too early (S-17)."""
         save_snapshot(self.data, 50)
 
         def later(_seconds: float) -> None:
@@ -438,7 +438,7 @@ class RunningTests(CliTestCase):
 
 
 class ReadOnlyTests(CliTestCase):
-    def test_the_file_system_of_the_tools_cannot_write(self) -> None:
+    def test_read_only_file_system_refuses_every_write(self) -> None:
         make_log(self.data, 5)
         before = fingerprint(self.root)
         files = ReadOnlyFileSystem(RealFileSystem())
@@ -456,7 +456,7 @@ class ReadOnlyTests(CliTestCase):
             self.assertRaises(StorageFailed, attempt)
         self.assertEqual(before, fingerprint(self.root))
 
-    def test_errors_of_storage_have_their_verdict(self) -> None:
+    def test_storage_errors_map_to_verdicts_and_exit_codes(self) -> None:
         directory = DataDirectory(str(self.root))
         for error, verdict, code in (
             (StorageCorrupt("p", 5, "why", 1, 2), "rot", ExitCode.DATA_DAMAGED),

@@ -122,7 +122,7 @@ class RunningNodeTests(CliTestCase):
 
         self.check(self.at_each_replay(move_on))
 
-    def test_no_interleaving_with_the_node_looks_like_damage(self) -> None:
+    def test_concurrent_node_activity_is_never_reported_as_damage(self) -> None:
         node = self.node
         for seed in range(40):
             with self.subTest(seed):

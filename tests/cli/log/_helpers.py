@@ -1,0 +1,20 @@
+"""An application whose commands the tests of ``zconsensus log`` decode."""
+
+import attrs
+
+from tests.kits.application import Counter
+from zlayer_consensus import Application
+from zlayer_consensus.types import declare_raft_types
+
+
+@attrs.frozen
+class Order:
+    """A request."""
+
+    item: str
+    count: int
+    note: bytes = b""
+
+
+ORDERS = declare_raft_types(request=Order, response=int)
+orders = Application(Counter, types=ORDERS)
