@@ -378,7 +378,7 @@ class AbuseTests(SynchronousTestCase):
 
     def test_sender_header_that_differs_from_body_gets_400(self) -> None:
         """The headers are what the node authorizes, so the body must agree with them (A-09)."""
-        self.assert_refused(400, self.message(REQUESTS["vote"], X_ZLayer_From=f"2:{'32' * 16}"))
+        self.assert_refused(400, self.message(REQUESTS["vote"], X_ZLayer_From=f"3:{'33' * 16}"))
 
     def test_excessive_content_length_gets_413(self) -> None:
         """The node responds before the body arrives, and does not send 100 Continue (A-10)."""
