@@ -88,7 +88,7 @@ def _members_recording(relays: Sequence[Relay]) -> dict[str, Any]:
         largest = max(first, *others, first, key=lambda call: len(call["request"]["body"] + call["reply"]["body"]))
         calls += [first] if largest is first else [first, largest]
     upgrade = next(sent for sent, _ in relays[0].recorded if sent.startswith(b"GET") and b"-From: 3:" in sent)
-    return {"upgrade": as_text(upgrade.partition(_HEAD_END)[0] + _HEAD_END), "calls": calls}
+    return {"upgrade": as_text(bytes(upgrade).partition(_HEAD_END)[0] + _HEAD_END), "calls": calls}
 
 
 def _take_batches(relay: Relay) -> list[dict[str, str]]:
