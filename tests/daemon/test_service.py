@@ -189,7 +189,7 @@ class OptionsTests(SynchronousTestCase):
             line = self.assert_refused("--config", self.write(application=f"{module}:application"), "--check")
             self.assertIn(problem, line)
 
-    def test_invalid_application_resource_is_a_configuration_error(self) -> None:
+    def test_invalid_resource_is_refused(self) -> None:
         def klein(node: Any) -> Any:
             return Klein()
 

@@ -32,7 +32,7 @@ class ResolverTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.reactor: Any = self.make_reactor()
         self.reactor.callFromThread = lambda call, *args: call(*args)
-        self.answers: dict[str, Any] = {}
+        self.records: dict[str, Any] = {}
         self.threads: list[Callable[[], None]] = []
         self.names = Names(self.reactor, self.getaddrinfo, self.threads.append)
 
@@ -40,7 +40,7 @@ class ResolverTestCase(SynchronousTestCase):
         return Clock()
 
     def getaddrinfo(self, host: str, port: None, type: int) -> Sequence[tuple[Any, ...]]:
-        found = self.answers.get(host, socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"))
+        found = self.records.get(host, socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"))
         if isinstance(found, Exception):
             raise found
         return [entry(each) if "." in each else entry(each, socket.AF_INET6) for each in found]
@@ -81,7 +81,7 @@ class NamesTests(ResolverTestCase):
         verifyObject(IHostnameResolver, self.names)
 
     def test_concurrent_requests_share_one_lookup(self) -> None:
-        self.answers["a"] = ["192.0.2.1", "::1"]
+        self.records["a"] = ["192.0.2.1", "::1"]
         receivers = [self.look_up("a") for _ in range(20)]
         self.assertEqual([each.found for each in receivers], [None] * 20)
         self.assertEqual(len(self.threads), 1)
@@ -94,7 +94,7 @@ class NamesTests(ResolverTestCase):
 
     def test_hanging_lookup_blocks_one_thread_and_no_other_name(self) -> None:
         """Later requests for the same name fail immediately instead of waiting."""
-        self.answers["good"] = ["192.0.2.1"]
+        self.records["good"] = ["192.0.2.1"]
         with capturedLogs() as events:
             early = late = self.look_up("hangs")
             [stuck] = self.threads
@@ -113,17 +113,17 @@ class NamesTests(ResolverTestCase):
         self.assertIn("Temporary failure", self.names.reason("hangs"))
 
     def test_cached_address_is_used_while_the_refresh_hangs_or_fails(self) -> None:
-        self.answers["a"] = ["192.0.2.1"]
+        self.records["a"] = ["192.0.2.1"]
         self.look_up("a")
         self.finish_lookups()
-        del self.answers["a"]
+        del self.records["a"]
         for _ in range(3):
             self.reactor.advance(100)
             for _ in range(5):
                 self.assertEqual(self.look_up("a").found, [IPv4Address("TCP", "192.0.2.1", 7001)])
             self.assertEqual(len(self.threads), 1)
             self.finish_lookups()
-        self.answers["a"] = ["192.0.2.2"]
+        self.records["a"] = ["192.0.2.2"]
         self.reactor.advance(1)
         self.look_up("a")
         self.finish_lookups()
@@ -135,7 +135,7 @@ class NamesTests(ResolverTestCase):
         self.assertEqual((first.found, self.look_up("a").found), ([], []))
         self.assertEqual(self.threads, [])
         self.reactor.advance(1)
-        self.answers["a"] = ["192.0.2.1"]
+        self.records["a"] = ["192.0.2.1"]
         again = self.look_up("a")
         self.finish_lookups()
         self.assertEqual(len(again.found or ()), 1)
@@ -164,7 +164,7 @@ class NamedEndpointTests(ResolverTestCase):
         self.endpoint = NamedEndpoint(self.reactor, self.names, "peer", 7001, 5)
 
     def test_endpoint_connects_to_the_resolved_address(self) -> None:
-        self.answers["peer"] = ["192.0.2.1"]
+        self.records["peer"] = ["192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         self.assertNoResult(connecting)
         self.finish_lookups()
@@ -177,7 +177,7 @@ class NamedEndpointTests(ResolverTestCase):
         self.assertIn("peer: Temporary failure in name resolution", str(error))
 
     def test_cancelled_connect_does_not_connect_after_the_lookup(self) -> None:
-        self.answers["peer"] = ["192.0.2.1"]
+        self.records["peer"] = ["192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         connecting.cancel()
         self.failureResultOf(connecting)
@@ -186,7 +186,7 @@ class NamedEndpointTests(ResolverTestCase):
 
     def test_refused_connection_is_reported_promptly(self) -> None:
         """Fast failover depends on this error."""
-        self.answers["peer"] = ["::1", "192.0.2.1"]
+        self.records["peer"] = ["::1", "192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         self.finish_lookups()
         for _ in range(5):
@@ -197,13 +197,13 @@ class NamedEndpointTests(ResolverTestCase):
 
     def test_failed_connection_triggers_a_new_lookup(self) -> None:
         """The peer may have moved, so the cached address must not be kept until it expires."""
-        self.answers["peer"] = ["192.0.2.1"]
+        self.records["peer"] = ["192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         self.finish_lookups()
         self.reactor.tcpClients[0][2].clientConnectionFailed(None, ConnectionRefusedError())
         self.reactor.advance(0.01)  # there might be a second address
         self.failureResultOf(connecting)
-        self.answers["peer"] = ["192.0.2.2"]
+        self.records["peer"] = ["192.0.2.2"]
         self.reactor.advance(1)
         _ = self.endpoint.connect(Factory.forProtocol(Protocol)).addErrback(lambda _: None)
         self.finish_lookups()

@@ -770,10 +770,10 @@ class HalfCloseTests(HalfCloseTestCase):
         self.half_close()
         for n in range(3):
             self.assertFalse(self.wire.disconnecting)
-            self.finish(b"answer %d" % n)
+            self.finish(b"response %d" % n)
         self.assertEqual(
-            re.findall(b"answer [0-9]|<[0-9]>", self.wire.value()),
-            [b"answer 0", b"answer 1", b"answer 2", b"<4>", b"<5>"],
+            re.findall(b"response [0-9]|<[0-9]>", self.wire.value()),
+            [b"response 0", b"response 1", b"response 2", b"<4>", b"<5>"],
         )
         self.assert_closed()
 
