@@ -42,6 +42,10 @@ class RelayedTestCase(TestCase):
     async def close(self) -> None:
         await self.network.stop()
         await self.relay.close()
+        # The site keeps a half-closed connection open for ten seconds while a reply is outstanding.
+        for request, reply in self.service.held:
+            if not reply.called:
+                reply.callback(REPLIES["append" if isinstance(request, AppendRequest) else "heartbeat"])
         while self.site.connections:
             await deferLater(reactor, 0.001)
 
