@@ -152,7 +152,7 @@ class EtcdCase(SynchronousTestCase):
         self.addCleanup(wire.hang_up)
         return wire
 
-    def ask(
+    def request(
         self, path: str, body: Any = b"", headers: dict[str, str] | None = None, node: ConsensusNode | None = None
     ) -> Wire:
         """Send a request, and wait for the whole response."""
@@ -165,7 +165,7 @@ class EtcdCase(SynchronousTestCase):
         self, path: str, body: Any = b"", headers: dict[str, str] | None = None, node: ConsensusNode | None = None
     ) -> Any:
         """Return the JSON of a request that must succeed."""
-        wire = self.ask(path, body, headers, node)
+        wire = self.request(path, body, headers, node)
         self.assertEqual(wire.status, 200, wire.value())
         return wire.json
 

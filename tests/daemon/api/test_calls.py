@@ -35,7 +35,7 @@ class CallsTests(EtcdCase):
     connections: ClassVar[int] = 40
 
     def batch(self, *calls: list[Any]) -> Wire:
-        return self.ask("/v1/calls", cbor2.dumps(calls), HEADERS)
+        return self.request("/v1/calls", cbor2.dumps(calls), HEADERS)
 
     def test_invalid_batch_is_refused_as_a_whole(self) -> None:
         put = call(COMMAND, kv.Put(b"a"))
@@ -47,7 +47,7 @@ class CallsTests(EtcdCase):
             ({"X-ZLayer-Application": "seats"}, "other_application"),
             ({"Content-Type": "text/plain"}, "unsupported_media_type"),
         ):
-            self.assertEqual(self.ask("/v1/calls", cbor2.dumps([put]), HEADERS | headers).json["code"], code)
+            self.assertEqual(self.request("/v1/calls", cbor2.dumps([put]), HEADERS | headers).json["code"], code)
         self.assertEqual(self.lead.machine.revision, 1)
 
     def test_invalid_call_fails_alone_and_is_not_proposed(self) -> None:

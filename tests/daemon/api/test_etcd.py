@@ -36,7 +36,7 @@ class KeyTests(EtcdCase):
             "raft_term": str(self.node.metrics().term),
         }
         for prefix in ("/v3", "/v3beta", "/v3alpha"):
-            wire = self.ask(f"{prefix}/kv/range", {"key": "YQ=="})
+            wire = self.request(f"{prefix}/kv/range", {"key": "YQ=="})
             self.assertEqual(wire.json, {"header": header, "kvs": [kv], "count": "1"})
             self.assertFalse(wire.is_chunked)
         deleted = self.call("kv/deleterange", {"key": "YQ==", "prevKv": True})
@@ -49,7 +49,7 @@ class KeyTests(EtcdCase):
         self.put(key, value)
         self.assertEqual(self.call("kv/range", {"key": b64(key)})["kvs"][0]["value"], b64(value))
         for size in (1600 << 10, 3 << 20):
-            wire = self.ask("kv/put", {"key": "YQ==", "value": b64(bytes(size))})
+            wire = self.request("kv/put", {"key": "YQ==", "value": b64(bytes(size))})
             self.assertEqual((wire.status, wire.json["message"]), (400, "etcdserver: request is too large"))
 
     def test_nested_transaction_returns_nested_responses(self) -> None:
@@ -68,7 +68,7 @@ class KeyTests(EtcdCase):
         for number in range(5):
             self.put(f"k{number}", bytes(600_000))
         for options, keys, more in (({}, 5, None), ({"limit": 4, "serializable": True}, 4, True)):
-            wire = self.ask("kv/range", ALL | options)
+            wire = self.request("kv/range", ALL | options)
             self.assertTrue(wire.is_chunked)
             self.assertEqual([kv["key"] for kv in wire.json["kvs"]], [b64(f"k{each}") for each in range(keys)])
             self.assertEqual((wire.json["count"], wire.json.get("more")), ("5", more))
@@ -151,7 +151,7 @@ class ErrorTests(EtcdCase):
             ("kv/nothing", {}, 404, 5, "there is nothing"),
             ("kv/range", None, 405, 12, "this path does not support"),
         ):
-            wire = self.ask(path, body)
+            wire = self.request(path, body)
             self.assertEqual((wire.status, wire.json["code"], wire.json["error"][: len(text)]), (status, code, text))
         self.assertEqual(self.call("kv/range", ALL)["header"]["revision"], "1")
 
@@ -169,9 +169,9 @@ class ErrorTests(EtcdCase):
             ),
         ):
             self.patch(self.node, "propose_with_index", lambda *_, error=error, **__: fail(error))
-            wire = self.ask("kv/put", {"key": "YQ=="})
+            wire = self.request("kv/put", {"key": "YQ=="})
             self.assertEqual((wire.status, wire.json["code"], wire.json["message"]), (status, code, text))
-            wire = self.ask("kv/put", {"key": "YQ=="}, NATIVE)
+            wire = self.request("kv/put", {"key": "YQ=="}, NATIVE)
             self.assertEqual((wire.status, wire.json["code"]), (error.http_status, error.code))
 
     def test_isolated_node_serves_only_serializable_reads_and_members(self) -> None:
@@ -179,10 +179,10 @@ class ErrorTests(EtcdCase):
         self.cluster.isolate(self.node)
         self.cluster.run(7, step=0.05)
         for path in ("kv/range", "kv/put", "kv/txn", "lease/grant", "lease/leases"):
-            wire = self.ask(f"{path}?timeout=0.2", {"key": "YQ=="})
+            wire = self.request(f"{path}?timeout=0.2", {"key": "YQ=="})
             self.assertEqual((wire.status, wire.json["code"]), (503, 14), path)
         error = {"grpc_code": 14, "http_code": 503, "http_status": "Service Unavailable"}
-        wire = self.ask("lease/keepalive", {"ID": 1})
+        wire = self.request("lease/keepalive", {"ID": 1})
         self.assertEqual(wire.json["error"], error | {"message": "etcdserver: no leader"})
         self.call("kv/range", ALL | {"serializable": True})
         self.call("cluster/member/list")
@@ -196,12 +196,12 @@ class ErrorTests(EtcdCase):
             ("watch", {"cancel_request": {}}),
             ("watch", {"create_request": {"progress_seconds": 0.01}}),
         ):
-            self.assertEqual(self.ask(path, body).json["error"]["grpc_code"], 3, body)
+            self.assertEqual(self.request(path, body).json["error"]["grpc_code"], 3, body)
 
     def test_text_plain_post_is_refused_only_from_browsers(self) -> None:
         form = {"Content-Type": "text/plain"}
-        self.assertEqual(self.ask("kv/put", {"key": "YQ=="}, form | {"User-Agent": "Mozilla/4.0"}).status, 400)
-        self.assertEqual(self.ask("kv/put", {"key": "YQ=="}, form | {"Origin": "http://evil.example"}).status, 403)
+        self.assertEqual(self.request("kv/put", {"key": "YQ=="}, form | {"User-Agent": "Mozilla/4.0"}).status, 400)
+        self.assertEqual(self.request("kv/put", {"key": "YQ=="}, form | {"Origin": "http://evil.example"}).status, 403)
         self.assertEqual(self.call("kv/put", {"key": "YQ=="}, form)["header"]["revision"], "2")
 
 
@@ -220,16 +220,16 @@ class LeaseTests(EtcdCase):
         self.assertEqual(without_header(self.call("lease/timetolive", lease)), lease | {"TTL": "-1"})
         self.assertEqual(without_header(self.call("lease/leases")), {})
         text = "etcdserver: requested lease not found"
-        wire = self.ask("lease/revoke", lease)
+        wire = self.request("lease/revoke", lease)
         self.assertEqual((wire.status, wire.json), (404, {"error": text, "code": 5, "message": text}))
-        wire = self.ask("lease/revoke", lease, NATIVE)
+        wire = self.request("lease/revoke", lease, NATIVE)
         self.assertEqual((wire.status, wire.json["code"]), (404, "lease_not_found"))
         self.assertIsInstance(wire.json["attributes"]["lease"], str)
 
     def test_maximum_number_of_leases_is_listed_in_chunks(self) -> None:
         ids = list(range(1, MAX_LEASES + 1))
         self.patch(self.stores[self.node.node_id], "leases", lambda: succeed((1, ids)))
-        wire = self.ask("lease/leases")
+        wire = self.request("lease/leases")
         self.assertEqual([int(each["ID"]) for each in wire.json["leases"]], ids)
         self.assertLess(max(map(len, wire.chunks)), 1 << 20)
 
@@ -426,7 +426,7 @@ class StaleNodeTests(EtcdCase):
         cluster.network.heal()
         while self.node.term == old_term:
             cluster.clock.advance(0.0001)
-        response = self.ask("kv/range", {"key": b64("leader"), "serializable": True}).json
+        response = self.request("kv/range", {"key": b64("leader"), "serializable": True}).json
         self.assertEqual((response["kvs"][0]["value"], response["header"]["raft_term"]), (b64("old"), str(old_term)))
         cluster.settle()
         response = self.call("kv/range", {"key": b64("leader"), "serializable": True})
@@ -441,8 +441,8 @@ class StaleNodeTests(EtcdCase):
         self.node = self.cluster.make(self.node.node_id)
         self.cluster.isolate(self.node)
         self.serve(self.node)
-        self.assertEqual(self.ask("kv/range?timeout=0.5", ALL | {"serializable": True}).json["code"], 14)
-        self.assertEqual(self.ask("watch?timeout=0.5", {"create_request": {}}).json["error"]["grpc_code"], 14)
+        self.assertEqual(self.request("kv/range?timeout=0.5", ALL | {"serializable": True}).json["code"], 14)
+        self.assertEqual(self.request("watch?timeout=0.5", {"create_request": {}}).json["error"]["grpc_code"], 14)
 
 
 class RightsTests(EtcdCase):
@@ -468,11 +468,11 @@ class RightsTests(EtcdCase):
         for node in self.cluster.nodes.values():
             self.call("kv/put", {"key": b64("alice")}, {"Authorization": token}, node)
         for name, password in (("bob", "alice" * 8), ("alice", "wrong"), ("alice", "\ud800"), ("", "")):
-            wire = self.ask("auth/authenticate", {"name": name, "password": password})
+            wire = self.request("auth/authenticate", {"name": name, "password": password})
             self.assert_refused(wire, 400, "authentication failed, invalid user ID or password")
         for path in ("kv/range", "kv/txn", "watch", "lease/keepalive", "lease/leases", "maintenance/status"):
-            self.assert_refused(self.ask(path), 400, "user name is empty")
-            self.assert_refused(self.ask(path, {}, {"Authorization": "old" * 8}), 401, "invalid auth token")
+            self.assert_refused(self.request(path), 400, "user name is empty")
+            self.assert_refused(self.request(path, {}, {"Authorization": "old" * 8}), 401, "invalid auth token")
 
     def test_unauthenticated_member_list_has_only_client_urls(self) -> None:
         members = [{"clientURLs": [f"http://client{each}:8000"]} for each in (1, 2, 3)]
@@ -483,13 +483,13 @@ class RightsTests(EtcdCase):
     def test_access_to_keys_of_another_client_is_denied(self) -> None:
         lines, foreign = log_lines(self), {"key": b64("bob")}
         for path in ("kv/range", "kv/put", "kv/deleterange"):
-            self.assert_refused(self.ask(path, foreign, self.alice), 403, "permission denied")
+            self.assert_refused(self.request(path, foreign, self.alice), 403, "permission denied")
         self.assert_refused(self.watch("bob", self.alice), 403, "permission denied")
-        self.assert_refused(self.ask("kv/compaction", {"revision": 1}, self.alice), 403, "permission denied")
+        self.assert_refused(self.request("kv/compaction", {"revision": 1}, self.alice), 403, "permission denied")
         operations = ("request_range", "request_put", "request_delete_range")
         for hidden in ({"compare": [foreign]}, *({"failure": [{name: foreign}]} for name in operations)):
             txn = {"success": [{"request_txn": {"failure": [{"request_txn": hidden}]}}]}
-            self.assert_refused(self.ask("kv/txn", txn, self.alice), 403, "permission denied")
+            self.assert_refused(self.request("kv/txn", txn, self.alice), 403, "permission denied")
         self.assertTrue(any("403: the client alice may not read these keys" in line for line in lines), lines)
 
     def test_use_of_a_lease_of_another_client_is_denied(self) -> None:
@@ -502,7 +502,7 @@ class RightsTests(EtcdCase):
             ("kv/put", put),
             ("kv/txn", {"success": [{"request_txn": {"success": [{"request_put": put}]}}]}),
         ):
-            self.assert_refused(self.ask(path, body, self.bob), 403, "permission denied")
+            self.assert_refused(self.request(path, body, self.bob), 403, "permission denied")
         self.assertNotIn("keys", self.call("lease/timetolive", lease | {"keys": True}, self.bob))
         self.call("lease/revoke", lease, self.alice)
 

@@ -14,7 +14,7 @@ class EdgeCaseTests(EtcdCase):
         revision = self.put("a")
         self.call("kv/compaction", {"revision": revision})
         for earlier in (0, -1):
-            self.assertEqual(self.ask("kv/compaction", {"revision": earlier}).json["code"], 11)
+            self.assertEqual(self.request("kv/compaction", {"revision": earlier}).json["code"], 11)
         wire = self.watch("a", start_revision=-1)
         self.cluster.run(0.1)
         self.assertEqual(wire.messages[-1]["result"]["compact_revision"], str(revision))
@@ -30,4 +30,4 @@ class EdgeCaseTests(EtcdCase):
             ("kv/txn", {"success": [{"request_range": {"key": "YQ==", "serializable": 1}}]}),
             ("watch", {"create_request": {"key": "YQ==", "fragment": 1}}),
         ):
-            self.assertEqual(self.ask(path, body).status, 400, body)
+            self.assertEqual(self.request(path, body).status, 400, body)
