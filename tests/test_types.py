@@ -433,6 +433,14 @@ class ExactTypeTests(SynchronousTestCase):
                 else:
                     self.assertEqual(repr(types.decode_response(data).x), repr(value), kind)
 
+    def test_set_or_dict_in_place_of_a_scalar_is_refused_without_being_built(self) -> None:
+        """A client can choose items with the same hash, which take quadratic time to add. These cannot be added."""
+        for kind in (str, int | None, Right):
+            cls = holder(kind)
+            for marker, name in ((b"s", "set"), (b"d", "dict")):
+                with self.assertRaisesRegex(ConversionError, f"expected .*, got {name}"):
+                    declare_raft_types(cls).decode_request(_cbor.dumps({cls.__name__: {"x": {marker: [[], []]}}}))
+
     def test_data_encoded_for_another_type_is_either_rejected_or_decodes_to_a_valid_value(self) -> None:
         encoded = [declare_raft_types(holder(kind)) for kind, _ in KINDS_AND_VALUES]
         data = [

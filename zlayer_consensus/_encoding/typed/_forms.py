@@ -134,11 +134,12 @@ class Union(Form):
             [(tag, content)] = wire.items()
             if type(tag) is str:
                 return self.member(tag).read(content)
-            wire = ANY.read(wire)
-        if type(wire) not in self._scalars:
-            name = type_name(type(wire))
-            raise Unknown(f"expected {self._name}, got {name}", name)
-        return wire
+            # A container is not built only to be refused: the items of a set may all have the same hash.
+            if (kind := open_container(wire)[0]) in self._scalars:
+                return ANY.read(wire)
+        elif (kind := type(wire)) in self._scalars:
+            return wire
+        raise Unknown(f"expected {self._name}, got {type_name(kind)}", type_name(kind))
 
     def member(self, tag: str) -> Form:
         """Return the form of the class with that tag."""
@@ -232,6 +233,8 @@ class Flags(Form):
 
     def read(self, wire: Any) -> Any:
         """See :data:`~.Read`."""
+        if (kind := open_container(wire)[0]) in CONTAINERS:
+            raise Unknown(f"expected {type_name(self._kind)}, got {kind.__name__}", kind.__name__)
         return self._kind(self._checked(ANY.read(wire)))
 
     def _checked(self, bits: Any) -> Any:
