@@ -1,6 +1,7 @@
 """The blocking client, with a real node. mypy checks the types that are asserted here."""
 
 import threading
+from collections.abc import Generator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from typing import assert_type
 
@@ -103,6 +104,7 @@ def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blockin
         for _ in range(3):
             for _event in limited.watch("key", start_revision=revision):
                 break
+            limited.get("key")  # until this call, the reactor's thread may still refer to the watch
         with limited.watch("key"), pytest.raises(RequestRefused, match="has 1 watches"):
             limited.watch("key").start()
 
@@ -115,3 +117,14 @@ def test_observer_sees_campaign_and_resignation(client: blocking.Client) -> None
     assert next(leaders) == b"me"
     election.resign()
     assert next(leaders) is None
+
+
+def test_lock_of_a_generator_is_released_if_the_garbage_collector_runs_in_the_reactor(client: blocking.Client) -> None:
+    def rows() -> Generator[blocking.Lock, None, None]:
+        with client.lock("export") as lock:
+            yield lock
+
+    abandoned = rows()
+    lock = next(abandoned)
+    private_reactor().call(abandoned.close)
+    assert lock.when_ended() is None

@@ -112,3 +112,31 @@ def test_gevent_is_refused(address: str) -> None:
             print(str(error).split(",")[0])
     """
     assert output_of(program, address) == ["gevent has replaced threads by greenlets"]
+
+
+def test_forked_child_keeps_the_settings_that_the_client_has_found_in_the_environment(address: str) -> None:
+    program = """
+        os.environ["ZCONSENSUS_ENDPOINTS"] = sys.argv[1]
+        client = blocking.Client(timeout=60)
+        os.environ["ZCONSENSUS_TOKEN_FILE"] = "/unreadable/for/the/worker"
+        del os.environ["ZCONSENSUS_ENDPOINTS"]
+        if not os.fork():
+            print(client.put("by/worker", "").version)
+            sys.exit(0)
+        os.wait()
+    """
+    assert output_of(program, address) == ["1"]
+
+
+def test_forked_child_closes_a_socket_that_the_parent_is_about_to_connect(address: str) -> None:
+    program = """
+        from twisted.internet.protocol import ClientFactory
+        from zlayer_consensus._bridge.reactor import private_reactor
+
+        handle = private_reactor().connectTCP("127.0.0.1", 1, ClientFactory()).transport.socket
+        if not os.fork():
+            print(handle.fileno())
+            sys.exit(0)
+        os.wait()
+    """
+    assert output_of(program, address) == ["-1"]

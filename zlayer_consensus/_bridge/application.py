@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from ..client import ApplicationClient, ClientTls
+from ..client._settings import complete_settings
 from ..types import RaftTypes, Request, Response
-from .client import PerProcess, copy_addresses
+from .client import PerProcess
 from .methods import Attribute
 
 
@@ -28,16 +29,5 @@ class BaseApplicationClient(PerProcess[ApplicationClient[Request, Response]]):
         token: str | Callable[[], str] = "",
         timeout: float = 10.0,
     ) -> None:
-        super().__init__(
-            partial(
-                ApplicationClient,
-                addresses=copy_addresses(addresses),
-                name=name,
-                types=types,
-                discover=discover,
-                cluster_id=cluster_id,
-                tls=tls,
-                token=token,
-                timeout=timeout,
-            )
-        )
+        settings = complete_settings(addresses, discover, cluster_id, tls, token)
+        super().__init__(partial(ApplicationClient, name=name, types=types, timeout=timeout), settings)

@@ -8,7 +8,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, Generic, TypeVar
 
+import attrs
+
 from ..client import ClientTls, ConsensusClient, Election, Lease, Lock, WatchStream
+from ..client._settings import Settings, complete_settings
 from ..kv import Compare, Event
 from .methods import Attribute, Proxy
 from .reactor import PrivateReactor, private_reactor
@@ -19,12 +22,15 @@ SCAN_BATCH: Final = 32
 
 
 class PerProcess(Generic[_Target]):
-    """Like a ``Proxy``, but each process makes its own target when it needs one."""
+    """Like a ``Proxy``, but each process makes its own target when it needs one.
 
-    def __init__(self, make: Callable[[PrivateReactor], _Target]) -> None:
-        self._make = make
+    :param settings: for all processes. A child may have another environment, or lack the right to read the files.
+    """
+
+    def __init__(self, make: Callable[..., _Target], settings: Settings) -> None:
+        self._make = partial(make, **attrs.asdict(settings, recurse=False))
         reactor = private_reactor()
-        self._targets = {reactor: make(reactor)}  # now, so that a wrong argument is reported now
+        self._targets = {reactor: self._make(reactor)}  # now, so that a wrong argument is reported now
 
     @property
     def _reactor(self) -> PrivateReactor:
@@ -54,23 +60,8 @@ class BaseClient(PerProcess[ConsensusClient]):
         timeout: float = 10.0,
         max_watches: int = 256,
     ) -> None:
-        super().__init__(
-            partial(
-                ConsensusClient,
-                addresses=copy_addresses(addresses),
-                discover=discover,
-                cluster_id=cluster_id,
-                tls=tls,
-                token=token,
-                timeout=timeout,
-                max_watches=max_watches,
-            )
-        )
-
-
-def copy_addresses(addresses: Iterable[str] | None) -> Iterable[str] | None:
-    """Copy the addresses, which a forked child needs again. A string is left for the client to refuse."""
-    return addresses if addresses is None or isinstance(addresses, str) else tuple(addresses)
+        settings = complete_settings(addresses, discover, cluster_id, tls, token)
+        super().__init__(partial(ConsensusClient, timeout=timeout, max_watches=max_watches), settings)
 
 
 class BaseWatchStream(Proxy[WatchStream]):

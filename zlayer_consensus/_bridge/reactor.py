@@ -128,6 +128,20 @@ class PrivateReactor(_Reactor):
         if not self.is_inherited:
             self.callFromThread(function)
 
+    def exit_block(self, target: Any, kind: type[BaseException] | None) -> None:
+        """End the ``with`` block of a lock or a lease, given the class of the block's exception."""
+        if kind is GeneratorExit and threading.current_thread() is self._loop_thread:
+            # The garbage collector closes an abandoned generator in any thread, and at any point.
+            self.post(lambda: Deferred.fromCoroutine(target.__aexit__(kind)))
+        elif kind is None or not self.is_inherited:  # a forked child may leave the block with sys.exit
+            self.call(lambda: target.__aexit__(kind))
+
+    def connectTCP(self, *args: Any, **kwargs: Any) -> Any:
+        """See ``IReactorTCP``. The socket exists from now on, but becomes a reader only in a later turn."""
+        connector: Any = super().connectTCP(*args, **kwargs)
+        self._transports.add(connector.transport)
+        return connector
+
     def addReader(self, reader: Any) -> None:
         """See ``IReactorFDSet``. Every connection and listener is added as a reader at least once."""
         self._transports.add(reader)

@@ -72,8 +72,7 @@ class Lease(BaseLease):
         return self.grant()
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
-            self._reactor.call(lambda: self._target.__aexit__(kind))
+        self._reactor.exit_block(self._target, kind)
 
 
 class Lock(BaseLock):
@@ -102,8 +101,7 @@ class Lock(BaseLock):
         return self.acquire()
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
-            self._reactor.call(lambda: self._target.__aexit__(kind))
+        self._reactor.exit_block(self._target, kind)
 
 
 class Election(BaseElection):

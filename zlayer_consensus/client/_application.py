@@ -15,6 +15,7 @@ from ..errors import ResultUnavailable
 from ..tls import ClientTls
 from ..types import Query, RaftTypes, Request, Response
 from ._calls import Calls, connect
+from ._settings import complete_settings
 from ._waiting import ReactorThread
 
 _T = TypeVar("_T")
@@ -54,7 +55,8 @@ class ApplicationClient(Generic[Request, Response]):
         if not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
         self.clock = monotonic(IReactorTime(reactor) if clock is None else clock)
-        members = connect(reactor, self.clock, addresses, discover, cluster_id, tls, token, agent)
+        settings = complete_settings(addresses, discover, cluster_id, tls, token)
+        members = connect(reactor, self.clock, settings, agent)
         self._caller = members.caller
         self._calls = Calls(members, self.clock, name)
         self._types = types

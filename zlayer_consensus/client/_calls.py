@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -12,35 +11,21 @@ from twisted.web.iweb import IAgent
 
 from .._encoding._calls import CONTENT_TYPE, CallKind
 from ..errors import ProposalTooLarge, RequestRefused
-from ..tls import ClientTls
 from ._caller import JSON, Caller, Request
 from ._members import Members, Retry
 from ._responses import CallResponse
 from ._sessions import Sessions
-from ._settings import settings_from_environment
+from ._settings import Settings
 
 _REGISTER: Final = Request("POST", "/v1/sessions", b"{}", JSON, waits=True)
 
 
-def connect(
-    reactor: Any,
-    clock: IReactorTime,
-    addresses: Iterable[str] | None,
-    discover: bool,
-    cluster_id: str,
-    tls: ClientTls | None,
-    token: str | Callable[[], str],
-    agent: IAgent | None,
-) -> Members:
+def connect(reactor: Any, clock: IReactorTime, settings: Settings, agent: IAgent | None) -> Members:
     """Return the members of a cluster, without sending anything. See :class:`ConsensusClient` for the parameters."""
-    if addresses is None:
-        found = settings_from_environment()
-        addresses, discover = found.addresses, discover and found.discover
-        cluster_id, tls, token = cluster_id or found.cluster_id, tls or found.tls, token or found.token
-    if not re.fullmatch("([0-9a-f]{32})?", cluster_id):
+    if not re.fullmatch("([0-9a-f]{32})?", settings.cluster_id):
         raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
-    caller = Caller(reactor, clock, tls, token, cluster_id, agent)
-    return Members(caller, clock, addresses, "http" if tls is None else "https", discover)
+    caller = Caller(reactor, clock, settings.tls, settings.token, settings.cluster_id, agent)
+    return Members(caller, clock, settings.addresses, "http" if settings.tls is None else "https", settings.discover)
 
 
 class Calls:

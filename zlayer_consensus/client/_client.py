@@ -24,6 +24,7 @@ from ._caller import JSON, Request
 from ._calls import Calls, connect
 from ._members import STATUS, Retry
 from ._responses import Response
+from ._settings import complete_settings
 from ._stream import HttpWatch, watch_request_of
 from ._waiting import ReactorThread
 
@@ -79,7 +80,8 @@ class ConsensusClient(KeyValueClient):
         super().__init__(IReactorTime(reactor) if clock is None else clock, timeout)
         self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
         self._backend.check_thread = ReactorThread(reactor).check
-        self._members = connect(reactor, self.clock, addresses, discover, cluster_id, tls, token, agent)
+        settings = complete_settings(addresses, discover, cluster_id, tls, token)
+        self._members = connect(reactor, self.clock, settings, agent)
         self._caller = self._members.caller
         self._calls = Calls(self._members, self.clock, APPLICATION_NAME)
 

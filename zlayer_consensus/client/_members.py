@@ -66,8 +66,6 @@ class Members:
     def __init__(
         self, caller: Caller, clock: IReactorTime, addresses: Iterable[str], scheme: str, discover: bool
     ) -> None:
-        if isinstance(addresses, str):
-            raise TypeError("addresses must be a list of addresses, not one string")
         self.caller = caller
         self._clock = clock
         self._scheme = scheme

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -24,6 +24,23 @@ class Settings:
     token: Callable[[], str]
     discover: bool
     cluster_id: str
+
+
+def complete_settings(
+    addresses: Iterable[str] | None,
+    discover: bool,
+    cluster_id: str,
+    tls: ClientTls | None,
+    token: str | Callable[[], str],
+) -> Settings:
+    """Return the settings for the arguments of a client. Without addresses, the environment adds to them."""
+    if isinstance(addresses, str):
+        raise TypeError("addresses must be a list of addresses, not one string")
+    if addresses is None:
+        found = settings_from_environment()
+        addresses, discover = found.addresses, discover and found.discover
+        cluster_id, tls, token = cluster_id or found.cluster_id, tls or found.tls, token or found.token
+    return Settings(tuple(addresses), tls, token if callable(token) else lambda: token, discover, cluster_id)
 
 
 def settings_from_environment() -> Settings:
