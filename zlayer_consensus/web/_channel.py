@@ -80,6 +80,7 @@ class Channel:
         producer, self._producer = self._producer, None
         if producer is not None:
             producer.stopProducing()
+        self._request.producer = None  # it refers to the request, and the cycle would keep the connection
         self._request.connectionLost(reason)
 
     def _pull(self) -> None:

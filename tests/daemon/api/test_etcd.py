@@ -1,8 +1,10 @@
 """Tests for etcd's JSON API, from request bytes to response bytes, on a simulated cluster."""
 
+import gc
 import json
 import socket
 import tempfile
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -367,6 +369,22 @@ class SeveralWatchesTests(EtcdCase):
         ):
             self.assertEqual(self.open(first, *others).status, status)
             self.assertEqual(self.stores[self.node.node_id].watches, 0)
+
+
+class MemoryTests(EtcdCase):
+    def test_a_closed_watch_is_freed_although_it_was_frozen(self) -> None:
+        request = b'POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 21\r\n\r\n{"create_request":{}}'
+        wire = Wire(self.sites[self.node.node_id], request)
+        self.cluster.run(1)
+        self.assertEqual(wire.status, 200)
+        gc.freeze()
+        wire.hang_up()
+        self.cluster.run(1)
+        wire.channel = wire.producer = None
+        transport = weakref.ref(wire)
+        del wire
+        gc.collect()
+        self.assertIsNone(transport())
 
 
 class FastSocket(socket.socket):

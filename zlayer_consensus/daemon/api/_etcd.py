@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Any, Final
 
 from attrs import evolve
-from twisted.internet.defer import Deferred, DeferredLock, FirstError, gatherResults, succeed
+from twisted.internet.defer import CancelledError, Deferred, DeferredLock, FirstError, gatherResults, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
@@ -202,6 +202,8 @@ class EtcdApi:
             tasks = [Deferred.fromCoroutine(_follow(*each, stream, lock, responder)) for each in watchers.items()]
             for task in tasks:
                 cleanup.callback(task.cancel)
+                # gatherResults would keep the failure, in a cycle with its frames, and so the whole connection.
+                _ = task.addErrback(Failure.trap, CancelledError)
             try:
                 await gatherResults(tasks, consumeErrors=True).addErrback(_first_error)
             except ConsensusError as error:
