@@ -297,6 +297,10 @@ class Responder:
         """Fires with the revision of this node's state."""
         return self._node.read_state(lambda machine: machine.revision, linearizable=False)
 
+    def compacted_revision(self) -> Deferred[int]:
+        """Fires with the oldest revision in this node's history."""
+        return self._node.read_state(lambda machine: machine.compacted_revision, linearizable=False)
+
     def members(self) -> MemberListResponse:
         """Return the members as this node knows them; none if it belongs to no cluster yet."""
         members: list[_Member] = [

@@ -1,9 +1,13 @@
 """Tests for etcd's gRPC methods on a simulated cluster. ``tests/differential`` compares them with etcd."""
 
+import gc
 import tempfile
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from twisted.internet.defer import Deferred
 
 from tests.kits.etcd_messages import RPCS
 from tests.kits.etcd_wire import EtcdCase
@@ -199,6 +203,20 @@ class WatchTests(GrpcTestCase):
         self.assertEqual((messages + self.exchange(stream))[-1], {"revision": 0, "canceled": True})
         self.assertEqual(self.stores[self.node.node_id].watches, 0)
 
+    def test_unsent_events_of_a_cancelled_call_are_freed_without_the_garbage_collector(self) -> None:
+        revision = self.put("a", b"x" * 1_000_000)
+        self.wait(0.5)  # until every node has stored the value
+        self.client.opens_windows = False
+        gc.disable()
+        self.addCleanup(gc.enable)
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        stream = self.open_stream()
+        self.exchange(stream, create(b"a", start_revision=revision))
+        stream.reset()
+        self.wait(0.1)
+        self.assertLess(max(trace.size for trace in tracemalloc.take_snapshot().traces), 1_000_000)
+
     def test_progress_is_reported_only_when_every_watch_has_caught_up(self) -> None:
         revision = max(self.put("a", b"x" * 1_100_000) for _ in range(3))
         stream = self.open_stream()
@@ -248,6 +266,27 @@ class WatchTests(GrpcTestCase):
         code, text = self.finish(stream)
         self.assertEqual(code, 14)
         self.assertNotIn("etcdserver: no leader", text)
+
+    def test_a_node_that_stops_reports_progress_to_watches_that_would_resume_at_a_compacted_revision(self) -> None:
+        stream = self.open_stream()
+        self.exchange(stream, create(b"idle"), create(b"busy"))
+        self.put("other")
+        self.rpc("Compact", revision=self.put("busy"))
+        revision = self.put("other")
+        self.exchange(stream)
+        drained = Deferred.fromCoroutine(self.sites[self.node.node_id].drain())
+        self.assertEqual(self.finish(stream)[0], 14)
+        [message] = map(WATCH.decode, stream.messages)
+        self.assertEqual((message.pop("header")["revision"], message), (revision, {}))
+        self.cluster.result(drained)
+
+    def test_a_watch_whose_client_does_not_read_is_ended_when_the_node_stops(self) -> None:
+        self.client.opens_windows = False
+        stream = self.open_stream()
+        self.exchange(stream, create(b"a", start_revision=self.put("a", b"x" * 100_000)))
+        self.cluster.result(Deferred.fromCoroutine(self.sites[self.node.node_id].drain()))
+        self.client.pump()
+        self.assertEqual(stream.status, 14)
 
 
 class RightsTests(GrpcTestCase):

@@ -90,6 +90,8 @@ class Call:
         self.task: Deferred[Any] | None = None
         """The running method."""
         self.ended = False
+        self.on_send_away: Callable[[], Coroutine[Any, Any, None]] | None = None
+        """Sends the last messages of an endless call, before the node ends it."""
         self._connection = connection
         self._stream_id = stream_id
         self._route = route
@@ -268,7 +270,7 @@ class Call:
 
     def release(self) -> None:
         """Return all slots. A call keeps them until its method has ended, even if the client has reset it."""
-        self.task = None
+        self.task = self.on_send_away = None
         self._admission.leave(self._route.kind)
         while self._watches:
             self.remove_watch()

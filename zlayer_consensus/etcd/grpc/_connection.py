@@ -73,11 +73,8 @@ class _Call(Protocol):
     """What a connection needs of a call."""
 
     has_slot: bool
-    endless: bool
 
     def data_received(self, data: bytes, is_last: bool) -> None: ...
-
-    def finish(self, code: int, message: str) -> None: ...
 
     def cancel(self) -> None: ...
 

@@ -8,7 +8,7 @@ from traceback import clear_frames
 from typing import Final, Protocol
 from weakref import proxy
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -25,6 +25,8 @@ _CHECK_SECONDS: Final = 1.0
 """How often the server checks that the node is ready, while it has connections."""
 _DRAIN_SECONDS: Final = 2.0
 """How long a node that stops waits for open calls."""
+_LAST_MESSAGES_SECONDS: Final = 1.0
+"""How long an endless call may take for its last messages."""
 _POLL_SECONDS: Final = 0.01
 _STOPPING: Final = "the node is stopping"
 
@@ -132,7 +134,7 @@ class GrpcServer:
         elif not (call.ended and failure.check(CancelledError)):
             error = self._host.explain(failure.value, call.head)
             if call.endless and error.code == Code.UNAVAILABLE:
-                _interrupt(call.finish, error.detail or error.message)
+                _interrupt(call, error.detail or error.message)
             elif error.detail and failure.check(DomainError):  # a limit that etcd lacks, so no client knows the text
                 call.finish(error.code, f"{error.message}: {error.detail}")
             else:
@@ -159,8 +161,12 @@ class GrpcServer:
     def _go_away(self, connection: Http2Connection, reason: str) -> None:
         connection.go_away(reason)
         for call in connection.calls.values():
-            if call.endless:
-                self._site.admission.budget.later(partial(_interrupt, call.finish, reason), caller=connection.network)
+            if isinstance(call, Call) and call.endless:
+                self._site.admission.budget.later(partial(self._end_call, call, reason), caller=connection.network)
+
+    def _end_call(self, call: Call, reason: str) -> None:
+        sent = succeed(None) if call.on_send_away is None else Deferred.fromCoroutine(call.on_send_away())
+        _ = sent.addTimeout(_LAST_MESSAGES_SECONDS, self._clock).addBoth(lambda _: _interrupt(call, reason))
 
     async def _drain(self) -> None:
         self._send_away(_STOPPING)
@@ -175,6 +181,6 @@ async def _run(call: Call, method: Method) -> None:
         await call.send(last)
 
 
-def _interrupt(finish: Callable[[int, str], None], reason: str) -> None:
+def _interrupt(call: Call, reason: str) -> None:
     """End an endless call so that Go's client resumes it. After etcd's text for "no leader", it would give up."""
-    finish(Code.UNAVAILABLE, f"this node cannot continue the call: {reason}")
+    call.finish(Code.UNAVAILABLE, f"this node cannot continue the call: {reason}")

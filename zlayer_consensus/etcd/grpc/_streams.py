@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import asynccontextmanager
 from itertools import count
+from traceback import clear_frames
 from typing import Any, Final
 
 from msgspec import Struct
@@ -69,6 +70,8 @@ class _Stream:
 
     def _task_ended(self, failure: Failure | None, task: Deferred[None]) -> None:
         self._tasks.remove(task)
+        if failure is not None and failure.value is not None and failure.check(CancelledError):
+            clear_frames(failure.value.__traceback__)  # they are in a cycle, and may have large messages
         if self._ended.called:
             return
         if failure is not None and not failure.check(CancelledError):
@@ -114,7 +117,10 @@ class WatchStream(_Stream):
     def __init__(self, call: Call, store: KeyValueService, responder: Responder, budget: TimeBudget) -> None:
         super().__init__(call, store, responder, budget)
         self._watchers: dict[int, Watcher] = {}
+        self._reported: dict[int, int] = {}
+        """For each watch, the last revision that its client has heard of. It resumes there after a reconnection."""
         self._ids = count()
+        call.on_send_away = self._report_idle_watches
 
     async def serve(self) -> None:
         """Serve watches. They go on after the client has closed its half."""
@@ -150,6 +156,7 @@ class WatchStream(_Stream):
             return await self._refuse("etcdserver: too many requests")
         watch_id = request.watch_id or next(number for number in self._ids if number not in self._watchers)
         self._watchers[watch_id] = watcher
+        self._reported[watch_id] = request.start_revision or watcher.revision
         async with self._sending():
             await self._send(self._responder.watch_created(watch_id, watcher))
             self._start(self._follow(watch_id, watcher))
@@ -160,6 +167,7 @@ class WatchStream(_Stream):
 
     async def _follow(self, watch_id: int, watcher: Watcher) -> None:
         def send(changes: Changes) -> Awaitable[None]:
+            self._reported[watch_id] = changes.events[-1].kv.mod_revision if changes.events else changes.revision
             return self._send(self._responder.watch_changes(watch_id, changes))
 
         try:
@@ -174,6 +182,7 @@ class WatchStream(_Stream):
         async with self._sending():
             if watcher is not None and self._watchers.get(watch_id) is watcher:
                 self._watchers.pop(watch_id).close()
+                del self._reported[watch_id]
                 self._call.remove_watch()
                 await self._send(self._responder.watch_canceled(watch_id, compact_revision))
 
@@ -187,3 +196,14 @@ class WatchStream(_Stream):
             revisions = {watcher.progress for watcher in self._watchers.values()}
             if len(revisions) == 1 and (revision := revisions.pop()) is not None:
                 await self._send(self._responder.watch_changes(-1, Changes(revision)))
+
+    async def _report_idle_watches(self) -> None:
+        """Report progress to the watches that have missed nothing, but would be resumed at a compacted revision.
+
+        The others get none, because a client that has not asked for progress may not expect it.
+        """
+        compacted = await self._responder.compacted_revision()
+        async with self._sending():
+            for watch_id, watcher in list(self._watchers.items()):
+                if self._reported[watch_id] < compacted and (revision := watcher.progress) is not None:
+                    await self._send(self._responder.watch_changes(watch_id, Changes(revision)))
