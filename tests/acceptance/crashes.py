@@ -15,11 +15,11 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from tests.kits.crashes import make_log, make_machine_store
 from zlayer_consensus.storage import IExecutor, IFileSystem, ILogStore
 from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.crashes import CrashViolation, Depth, Explored, explore_crashes
-from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_story
-from zlayer_consensus.testing.crashes._nodes import NODE_SCRIPTS, NodeSubject, node_story
+from zlayer_consensus.testing.crashes import CrashStatistics, CrashViolation, Depth, explore_crashes
+from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_workload
+from zlayer_consensus.testing.crashes._nodes import NODE_SCRIPTS, NodeSubject, node_workload
 from zlayer_consensus.testing.crashes._scripts import SCRIPTS, random_script
-from zlayer_consensus.testing.crashes._snapshots import SNAPSHOT_STEPS, SnapshotSubject, snapshot_story
+from zlayer_consensus.testing.crashes._snapshots import SNAPSHOT_STEPS, SnapshotSubject, snapshot_workload
 
 __all__ = ["main"]
 
@@ -37,18 +37,18 @@ def _initial_disk(*makers: Callable[[SimulatedFileSystem, IExecutor], ILogStore]
     return files.crash("all")
 
 
-def _explore(kind: str, name: str, depth: Depth) -> Explored:
+def _explore(kind: str, name: str, depth: Depth) -> CrashStatistics:
     """Explore one script: ``log/<segment size>``, ``snapshots`` or ``node``."""
     seed = f"{kind} {name}"
     if kind == "snapshots":
-        story = snapshot_story(make_machine_store, SNAPSHOT_STEPS[name])
+        workload = snapshot_workload(make_machine_store, SNAPSHOT_STEPS[name])
         return explore_crashes(
-            SnapshotSubject(make_machine_store), story, depth=depth, files=_initial_disk(), seed=seed
+            SnapshotSubject(make_machine_store), workload, depth=depth, files=_initial_disk(), seed=seed
         )
     if kind == "node":
-        story = node_story(make_log, make_machine_store, NODE_SCRIPTS[name]())
+        workload = node_workload(make_log, make_machine_store, NODE_SCRIPTS[name]())
         subject = NodeSubject(make_log, make_machine_store)
-        return explore_crashes(subject, story, depth=depth, files=_initial_disk(make_log), seed=seed)
+        return explore_crashes(subject, workload, depth=depth, files=_initial_disk(make_log), seed=seed)
     size = int(kind.partition("/")[2])
 
     def make(files: IFileSystem, executor: IExecutor) -> ILogStore:
@@ -56,7 +56,7 @@ def _explore(kind: str, name: str, depth: Depth) -> Explored:
 
     steps = SCRIPTS[name]().steps if name in SCRIPTS else random_script(name, 30).steps
     files = _initial_disk() if name == "identity" else _initial_disk(make)
-    return explore_crashes(LogSubject(make), log_story(make, steps), depth=depth, files=files, seed=seed)
+    return explore_crashes(LogSubject(make), log_workload(make, steps), depth=depth, files=files, seed=seed)
 
 
 def _tasks(seeds: int) -> list[tuple[str, str]]:
@@ -76,7 +76,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     options = parser.parse_args()
     depth = Depth(5, options.samples, options.samples, options.further, options.levels)
-    total, found = Explored(), 0
+    total, found = CrashStatistics(), 0
     started = time.monotonic()
     with ProcessPoolExecutor(options.jobs) as pool:
         running = {pool.submit(_explore, kind, name, depth): (kind, name) for kind, name in _tasks(options.seeds)}
@@ -94,7 +94,7 @@ def main() -> int:
     return 1 if found else 0
 
 
-def _summary(seen: Explored) -> str:
+def _summary(seen: CrashStatistics) -> str:
     return f"{seen.moments} moments, {seen.openings} openings, {seen.torn} of torn disks"
 
 

@@ -27,9 +27,9 @@ from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, IFileSystem, RealFileSystem
 from zlayer_consensus.testing import MemoryNetwork, SimulatedFileSystem
-from zlayer_consensus.testing.crashes import CrashSubject, CrashViolation, Story
-from zlayer_consensus.testing.crashes._logs import LogSubject, log_story
-from zlayer_consensus.testing.crashes._nodes import NodeScript, NodeSubject, node_story
+from zlayer_consensus.testing.crashes import CrashSubject, CrashViolation, Workload
+from zlayer_consensus.testing.crashes._logs import LogSubject, log_workload
+from zlayer_consensus.testing.crashes._nodes import NodeScript, NodeSubject, node_workload
 from zlayer_consensus.testing.crashes._scripts import random_script
 
 __all__ = ["NodeKiller", "StoreKiller", "chain", "make_node"]
@@ -98,7 +98,7 @@ def _report(writer: int, message: bytes) -> None:
 class StoreKiller:
     """Kills processes that write directly to the stores, each in its own directory.
 
-    A process runs a story on real files, and reports each step. The recovered state must be one that the story allows
+    A process runs a workload on real files and reports each step. The recovered state must be one that is allowed
     at that step. Half of the recoveries are killed too.
 
     :param directory: an empty directory.
@@ -112,13 +112,13 @@ class StoreKiller:
     def round(self) -> None:
         """Let one process write, and kill it.
 
-        :raises CrashViolation: if the recovered state is not one that the story allows.
+        :raises CrashViolation: if the recovered state is not one that the workload allows.
         """
-        subject, story = self._choose()
-        expected = list(story(SimulatedFileSystem()))
+        subject, workload = self._choose()
+        expected = list(workload(SimulatedFileSystem()))
         directory = tempfile.mkdtemp(dir=self._directory)
         disk = RealDisk.make(directory)
-        steps = self._run_story(disk, story, self._random.randrange(len(expected) + 1))
+        steps = self._run_workload(disk, workload, self._random.randrange(len(expected) + 1))
         self.steps += steps
         self.finished += steps == len(expected)
         # The process may have started the step after the last one that it reported.
@@ -130,22 +130,22 @@ class StoreKiller:
         self._check(subject, disk, allowed, what)
         shutil.rmtree(directory)
 
-    def _choose(self) -> tuple[CrashSubject, Story]:
+    def _choose(self) -> tuple[CrashSubject, Workload]:
         seed = self._random.random()
         if self._random.random() < 0.5:
-            return LogSubject(make_log), log_story(make_log, random_script(seed, 25).steps)
+            return LogSubject(make_log), log_workload(make_log, random_script(seed, 25).steps)
         script = NodeScript(seed)
         for _ in range(self._random.randint(1, 4)):
             script.append(self._random.randint(1, 9), self._random.choice((30, 300, 900)), with_state=True)
             script.conflict(2, 3, 200) if self._random.random() < 0.4 else script.elect()
             script.snapshot(self._random.choice((None, 0, 3))) if self._random.random() < 0.6 else script.install(5)
-        return NodeSubject(make_log, make_machine_store), node_story(make_log, make_machine_store, script)
+        return NodeSubject(make_log, make_machine_store), node_workload(make_log, make_machine_store, script)
 
-    def _run_story(self, disk: RealDisk, story: Story, enough: int) -> int:
-        """Run the story in a process, kill it shortly after ``enough`` steps, and return how many it reported."""
+    def _run_workload(self, disk: RealDisk, workload: Workload, enough: int) -> int:
+        """Run the workload in a process, kill it shortly after ``enough`` steps, and return how many it reported."""
 
         def work(report: Callable[[bytes], None]) -> None:
-            for _ in story(disk):
+            for _ in workload(disk):
                 report(b".")
 
         victim = Victim(work)
@@ -162,11 +162,11 @@ class StoreKiller:
             found = subject.recover(disk)
         except Exception as error:
             raise CrashViolation(f"{disk.root}: {what}: recovery failed: {error}") from error
-        if not any(subject.admits(each, found) for each in allowed):
+        if not any(subject.accepts(each, found) for each in allowed):
             shown = "\n  or ".join(map(str, allowed))
             raise CrashViolation(f"{disk.root}: {what}: found\n  {found}\ninstead of\n  {shown}")
         disk.die()
-        wanted = subject.go_on(disk)
+        wanted = subject.write_after_recovery(disk)
         disk.die()
         again = subject.recover(disk)
         disk.die()

@@ -19,8 +19,8 @@ from zlayer_consensus.errors import ExitCode, StorageCorrupt
 from zlayer_consensus.storage import FileLogStore, IExecutor, IFileSystem
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing._inodes import Content
-from zlayer_consensus.testing.crashes import CrashViolation, Story
-from zlayer_consensus.testing.crashes._nodes import NodeScript, NodeSubject, node_story
+from zlayer_consensus.testing.crashes import CrashViolation, Workload
+from zlayer_consensus.testing.crashes._nodes import NodeScript, NodeSubject, node_workload
 
 __all__ = ["Directory", "Sweep", "Verifier", "flips", "kind_of"]
 
@@ -58,8 +58,8 @@ class Directory:
         # The last record has sectors of all kinds: zeros, single bits among zeros, and none of these.
         return script.append(6, 560, with_state=True)
 
-    def _story(self) -> Story:
-        return node_story(self._make_log, make_machine_store, self._script())
+    def _workload(self) -> Workload:
+        return node_workload(self._make_log, make_machine_store, self._script())
 
     def recover(self, files: SimulatedFileSystem) -> Any:
         """Return what a start of the node finds."""
@@ -68,15 +68,15 @@ class Directory:
     def stopped(self) -> SimulatedFileSystem:
         """Return the disk after a clean stop."""
         files = SimulatedFileSystem()
-        for _ in self._story()(files):
+        for _ in self._workload()(files):
             pass
         return files.crash("all")
 
     def busy(self) -> SimulatedFileSystem:
         """Return the disk after a power failure directly after the last write was acknowledged."""
-        count = sum(1 for _ in self._story()(SimulatedFileSystem()))
+        count = sum(1 for _ in self._workload()(SimulatedFileSystem()))
         files = SimulatedFileSystem()
-        for _ in islice(self._story()(files), count):
+        for _ in islice(self._workload()(files), count):
             pass
         return files.crash("none")
 

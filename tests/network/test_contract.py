@@ -94,7 +94,7 @@ class StreamNetworkTests(HttpNetworkTests):
 class TlsStreamNetworkTests(StreamNetworkTests):
     """Every call goes over a stream with TLS."""
 
-    def test_cluster(self) -> None:
+    def test_three_nodes_form_a_cluster(self) -> None:
         raise SkipTest("each node needs a certificate; see tests/cluster/test_tls.py")
 
     def setUp(self) -> None:

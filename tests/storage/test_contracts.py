@@ -53,7 +53,7 @@ class OwnLogStoreContract(LogStoreContract):
         """Every field of the recovered state is compared (J-01)."""
         config = Entry.make(4, 2, EntryKind.CONFIG, elapsed_ms=9)
         log = (*entries(1, 1, 1, 1), config, *entries(5, 2, 2, elapsed_ms=9))
-        store = await self.holding(log, hard_state=HardState(2, 3, 4))
+        store = await self.store_with(log, hard_state=HardState(2, 3, 4))
         _, start = await self.reopened(store)
         terms = ((1, 1), (4, 2))
         expected = RecoveredState(HardState(2, 3, 4), NO_LOG, log[-1].id, terms, (config,), log)
@@ -74,7 +74,7 @@ class OwnLogStoreContract(LogStoreContract):
             LogId(2, 9),
             LogId(1, 6),
         ):
-            store = await self.holding(entries(1, *[2] * 6), hard_state=HardState(2, 1, 2))
+            store = await self.store_with(entries(1, *[2] * 6), hard_state=HardState(2, 1, 2))
             waiting = store.purge(broken) if isinstance(broken, LogId) else store.write(broken)
             await refused(self, InvariantBroken, waiting)
             await refused(self, InvariantBroken, store.write(LogWrite(entries=entries(7, 2))))
@@ -83,7 +83,7 @@ class OwnLogStoreContract(LogStoreContract):
 
     @contract_test
     async def test_reading_a_missing_entry_fails_without_stopping_the_store(self) -> None:
-        store = await self.holding(entries(1, 1, 1))
+        store = await self.store_with(entries(1, 1, 1))
         await refused(self, ValueError, store.read(3, 3, 1))
         await self.assert_log(store, entries(1, 1, 1))
 
@@ -97,7 +97,7 @@ class OwnLogStoreContract(LogStoreContract):
             await store.write(LogWrite(entries=entries(1, 1)))
             again = store.adopt(Identity(99, b"", wanted, b"members"))
             await (again if error is None else refused(self, error, again))
-        store = await self.holding(entries(1, 1))
+        store = await self.store_with(entries(1, 1))
         await refused(self, InvariantBroken, store.adopt(Identity(1, b"", b"c" * 16)))
 
     @contract_test
@@ -250,7 +250,12 @@ class BrokenImplementationTests(SynchronousTestCase):
                 return MemLogStore(self.identity.node_id)
 
         self.assertTrue(
-            {"test_identity_stays", "test_vote", "test_acknowledged_writes_survive_a_crash"} <= self.log_store(Broken)
+            {
+                "test_identity_survives_restart",
+                "test_hard_state_survives_restart",
+                "test_acknowledged_writes_survive_a_crash",
+            }
+            <= self.log_store(Broken)
         )
 
     def test_contract_detects_a_log_that_does_not_truncate(self) -> None:
@@ -258,7 +263,7 @@ class BrokenImplementationTests(SynchronousTestCase):
             def write(self, write: LogWrite) -> Deferred[None]:
                 return super().write(dataclasses.replace(write, truncate_after=None))
 
-        self.assertIn("test_truncate_without_appending", self.log_store(Broken))
+        self.assertIn("test_truncation_survives_restart", self.log_store(Broken))
 
     def test_contract_detects_a_log_that_returns_an_empty_read(self) -> None:
         class Broken(MemLogStore):
@@ -281,7 +286,7 @@ class BrokenImplementationTests(SynchronousTestCase):
                 other.__class__ = Broken
                 return other
 
-        self.assertIn("test_last_of_a_purged_log", self.log_store(Broken))
+        self.assertIn("test_fully_purged_log_reports_last_position", self.log_store(Broken))
 
     def state_machine_store(self, broken: type[MemStateMachine]) -> set[str]:
         def reopen(case: Any, store: MemStateMachine) -> MemStateMachine:
@@ -296,7 +301,7 @@ class BrokenImplementationTests(SynchronousTestCase):
             def _check_newer(self, point: SnapshotPoint) -> None:
                 pass
 
-        self.assertIn("test_older_is_refused", self.state_machine_store(Broken))
+        self.assertIn("test_older_snapshot_is_refused", self.state_machine_store(Broken))
 
     def test_contract_detects_a_store_that_forgets_its_own_snapshots(self) -> None:
         """The broken store finds only snapshots that it has received from a leader."""
@@ -306,7 +311,7 @@ class BrokenImplementationTests(SynchronousTestCase):
                 manifest = super().newest()
                 return manifest if manifest is not None and manifest.installed else None
 
-        self.assertIn("test_publish", self.state_machine_store(Broken))
+        self.assertIn("test_published_snapshot_survives_restart", self.state_machine_store(Broken))
 
     def test_contract_detects_a_store_that_does_not_resume_transfers(self) -> None:
         class Broken(MemStateMachine):
@@ -314,7 +319,7 @@ class BrokenImplementationTests(SynchronousTestCase):
                 self._receiver = None
                 return super().receiver(manifest)
 
-        self.assertIn("test_receiver_resumes", self.state_machine_store(Broken))
+        self.assertIn("test_receiver_resumes_interrupted_transfer", self.state_machine_store(Broken))
 
     def test_contract_detects_a_machine_that_changes_its_state_before_raising(self) -> None:
         found = failing(
@@ -333,7 +338,7 @@ class BrokenImplementationTests(SynchronousTestCase):
             def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 yield from super().snapshot()
 
-        self.assertEqual(self.machine(Broken), {"test_snapshot_is_of_its_moment"})
+        self.assertEqual(self.machine(Broken), {"test_snapshot_excludes_later_commands"})
 
     def test_contract_detects_a_machine_that_clears_its_state_before_restoring(self) -> None:
         class Broken(FunctionStateMachine):
@@ -378,10 +383,10 @@ class BrokenImplementationTests(SynchronousTestCase):
             def state_digest(self) -> bytes:
                 return b"%d" % self.count
 
-        self.assertEqual(self.machine(Broken), {"test_digest_is_of_the_state"})
+        self.assertEqual(self.machine(Broken), {"test_digests_are_equal_only_for_equal_states"})
         for wrong in (lambda self: b"%d" % id(self), lambda self: b"always", lambda self: b"x" * 65):
             self.patch(Broken, "state_digest", wrong)
-            self.assertEqual(self.machine(Broken), {"test_digest_is_of_the_state"})
+            self.assertEqual(self.machine(Broken), {"test_digests_are_equal_only_for_equal_states"})
         self.patch(Broken, "state_digest", lambda self: sha256(repr(self.state["log"]).encode()).digest())
         self.assertEqual(self.machine(Broken), set())
 

@@ -27,7 +27,7 @@ from zlayer_consensus.testing.crashes import (
     explore_crashes,
 )
 from zlayer_consensus.testing.crashes._explore import explore_failures
-from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_story
+from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_workload
 from zlayer_consensus.testing.crashes._scripts import SCRIPTS, random_script
 from zlayer_consensus.testing.crashes._snapshots import (
     SnapshotContent,
@@ -47,9 +47,9 @@ class FileLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
         subject = LogSubject(self.make_log)
         for seed in range(20):
             files = SimulatedFileSystem()
-            *_, expected = log_story(self.make_log, random_script(seed, 120).steps)(files)
+            *_, expected = log_workload(self.make_log, random_script(seed, 120).steps)(files)
             found = subject.recover(files)
-            self.assertTrue(subject.admits(expected[0], found), f"seed {seed}: {found} instead of {expected[0]}")
+            self.assertTrue(subject.accepts(expected[0], found), f"seed {seed}: {found} instead of {expected[0]}")
             self.assertEqual(found.purged, expected[0].purged)
 
 
@@ -123,24 +123,24 @@ class DetectionTests(SynchronousTestCase):
         def make(files: SimulatedFileSystem, executor: IExecutor) -> RewritingLogStore:
             return RewritingLogStore(files, executor, without)
 
-        story = log_story(make, SCRIPTS[script]().steps)
-        error: CrashViolation = self.assertRaises(CrashViolation, explore_crashes, LogSubject(make), story)
+        workload = log_workload(make, SCRIPTS[script]().steps)
+        error: CrashViolation = self.assertRaises(CrashViolation, explore_crashes, LogSubject(make), workload)
         return str(error)
 
     def test_explorer_detects_a_missing_file_sync(self) -> None:
-        self.assertIn("it does not open", self.explore_rewriting("sync"))
+        self.assertIn("recovery failed", self.explore_rewriting("sync"))
 
     def test_explorer_detects_a_missing_directory_sync(self) -> None:
-        self.assertIn("what is found is not what was left", self.explore_rewriting("sync_dir"))
+        self.assertIn("the recovered state is not an expected one", self.explore_rewriting("sync_dir"))
 
     def test_explorer_detects_a_file_overwritten_in_place(self) -> None:
-        self.assertIn("it does not open", self.explore_rewriting("replace"))
+        self.assertIn("recovery failed", self.explore_rewriting("replace"))
 
     def test_explorer_detects_truncated_entries_that_come_back(self) -> None:
-        self.assertIn("what is found is not what was left", self.explore_rewriting("truncate"))
+        self.assertIn("the recovered state is not an expected one", self.explore_rewriting("truncate"))
 
     def test_explorer_detects_a_write_acknowledged_too_early(self) -> None:
-        self.assertIn("what is found is not what was left", self.explore_rewriting("wait", "groups"))
+        self.assertIn("the recovered state is not an expected one", self.explore_rewriting("wait", "groups"))
 
     def explore_log(self, script: str, forgets: str = "") -> str:
         files = ForgetfulFileSystem()
@@ -148,20 +148,20 @@ class DetectionTests(SynchronousTestCase):
         self.successResultOf(log.open())
         self.successResultOf(log.close())
         files.forgets = forgets
-        story = log_story(make_log, SCRIPTS[script]().steps)
+        workload = log_workload(make_log, SCRIPTS[script]().steps)
         error: CrashViolation = self.assertRaises(
-            CrashViolation, explore_crashes, LogSubject(make_log), story, files=files
+            CrashViolation, explore_crashes, LogSubject(make_log), workload, files=files
         )
         return str(error)
 
     def test_explorer_detects_unsynced_segment_names(self) -> None:
         """A new segment can disappear in a crash if its directory is not synced (J-96)."""
-        self.assertIn("it does not open", self.explore_log("rotate", "sync_dir /data/wal"))
+        self.assertIn("recovery failed", self.explore_log("rotate", "sync_dir /data/wal"))
 
     def test_explorer_detects_recovery_that_trusts_the_page_cache(self) -> None:
         """A killed process leaves pages that are not yet on the disk."""
         with mock.patch.object(_Recovery, "_rewrite", lambda *_: None):
-            self.assertIn("the process alone dies; then", self.explore_log("append"))
+            self.assertIn("only the process dies; then", self.explore_log("append"))
 
     def test_explorer_detects_recovery_that_is_not_crash_safe(self) -> None:
         """The broken recovery overwrites a torn record with garbage before it zeroes it (S-24)."""
@@ -172,7 +172,7 @@ class DetectionTests(SynchronousTestCase):
             recovery._write(segment.path, segment.end, bytes(len(data)))
 
         with mock.patch.object(_Recovery, "_set_aside", set_aside):
-            self.assertIn("then, in the opening, ", self.explore_log("large"))
+            self.assertIn("then, during recovery, ", self.explore_log("large"))
 
     def test_explorer_detects_a_hidden_write_failure(self) -> None:
         """The store reports a write as durable although its sync has failed (S-12)."""
@@ -185,8 +185,8 @@ class DetectionTests(SynchronousTestCase):
         def make(files: SimulatedFileSystem, executor: IExecutor) -> Hiding:
             return Hiding(files, executor)
 
-        story = log_story(make, SCRIPTS["append"]().steps)
-        error = self.assertRaises(CrashViolation, explore_failures, LogSubject(make), story)
+        workload = log_workload(make, SCRIPTS["append"]().steps)
+        error = self.assertRaises(CrashViolation, explore_failures, LogSubject(make), workload)
         self.assertIn("failed", str(error))
 
 
@@ -254,10 +254,10 @@ class ExplorationTests(SynchronousTestCase):
                 files.sync_dir("/")
                 return opened[-1]
 
-            def go_on(self, files: SimulatedFileSystem) -> bytes:
+            def write_after_recovery(self, files: SimulatedFileSystem) -> bytes:
                 return self.recover(files)
 
-        def story(files: SimulatedFileSystem) -> Iterator[Sequence[bytes]]:
+        def workload(files: SimulatedFileSystem) -> Iterator[Sequence[bytes]]:
             yield [b""]
             yield [b"", b"\0", b"x"]
             file = files.create("/a")
@@ -268,7 +268,7 @@ class ExplorationTests(SynchronousTestCase):
             files.read("/a", 0, 1)
             files.list("/")
 
-        seen = explore_crashes(Register(), story, depth=Depth(levels=0))
+        seen = explore_crashes(Register(), workload, depth=Depth(levels=0))
         # The empty disk; before write, sync and sync_dir; the end.
         self.assertEqual(5, seen.moments)
         self.assertEqual({b"", b"\0", b"x"}, set(opened))
@@ -276,8 +276,8 @@ class ExplorationTests(SynchronousTestCase):
         self.assertEqual(len(disks), seen.openings)
 
     def test_exploration_with_the_same_seed_gives_the_same_result(self) -> None:
-        story = log_story(RewritingLogStore, SCRIPTS["append"]().steps)
-        runs = [explore_crashes(LogSubject(RewritingLogStore), story, seed="x") for _ in range(2)]
+        workload = log_workload(RewritingLogStore, SCRIPTS["append"]().steps)
+        runs = [explore_crashes(LogSubject(RewritingLogStore), workload, seed="x") for _ in range(2)]
         self.assertEqual(runs[0], runs[1])
 
     def test_gated_executor_holds_calls_while_it_is_closed(self) -> None:

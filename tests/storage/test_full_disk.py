@@ -13,8 +13,8 @@ from tests.kits.real_disk import RealDisk, mount
 from zlayer_consensus.errors import StorageFailed, StorageFull
 from zlayer_consensus.raft import LogWrite
 from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.crashes import Explored, Story, explore_crashes
-from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogContent, LogSubject, log_story, outcome
+from zlayer_consensus.testing.crashes import CrashStatistics, Workload, explore_crashes
+from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogContent, LogSubject, log_workload, outcome
 from zlayer_consensus.testing.crashes._scripts import Script
 from zlayer_consensus.testing.crashes._snapshots import SNAPSHOT_STEPS, SnapshotStep, SnapshotSubject
 
@@ -24,18 +24,18 @@ KIB = 1 << 10
 class FullDiskSubject(LogSubject):
     """A log that is opened while the disk is full, and is written to when there is space again."""
 
-    def go_on(self, files: SimulatedFileSystem) -> LogContent:
+    def write_after_recovery(self, files: SimulatedFileSystem) -> LogContent:
         files.capacity = None
-        return super().go_on(files)
+        return super().write_after_recovery(files)
 
 
-def until_full(script: Script) -> Story:
-    """Return a story that runs until both the disk and the reserve are full."""
-    story = log_story(make_log, script.steps)
+def until_full(script: Script) -> Workload:
+    """Return a workload that runs until both the disk and the reserve are full."""
+    workload = log_workload(make_log, script.steps)
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[LogContent]]:
         try:
-            yield from story(files)
+            yield from workload(files)
         except StorageFull:
             return
         raise AssertionError("the disk was not filled")
@@ -57,15 +57,15 @@ def filling() -> Script:
 class FullDiskCrashTests(SynchronousTestCase):
     def test_log_survives_a_crash_at_any_operation_while_the_disk_fills(self) -> None:
         """The writes continue until the reserve is used up, and each recovery has no free space (S-10, S-11, S-24)."""
-        seen = Explored()
+        seen = CrashStatistics()
         for free in range(0, 60 * KIB, 15 * KIB + 500):
             files = SimulatedFileSystem()
             log = make_log(files, GatedExecutor())
             self.successResultOf(log.open())
             self.successResultOf(log.close())
             files.capacity = files.used() + free
-            subject, story = FullDiskSubject(make_log), until_full(filling())
-            seen += explore_crashes(subject, story, files=files.crash("all"), seed=free)
+            subject, workload = FullDiskSubject(make_log), until_full(filling())
+            seen += explore_crashes(subject, workload, files=files.crash("all"), seed=free)
         self.assertGreater(seen.torn, 100)
 
     def test_torn_record_is_discarded_without_quarantine_on_a_full_disk(self) -> None:
@@ -123,10 +123,10 @@ class RealFullDiskTests(SynchronousTestCase):
         for _ in range(2):
             disk.die()
             found = subject.recover(disk)
-            self.assertTrue(subject.admits(acknowledged, found), f"{found} instead of {acknowledged}")
+            self.assertTrue(subject.accepts(acknowledged, found), f"{found} instead of {acknowledged}")
         disk.die()
         os.remove(f"{disk.directory}/ballast")
-        wanted = subject.go_on(disk)
+        wanted = subject.write_after_recovery(disk)
         disk.die()
         self.assertEqual(wanted, subject.recover(disk))
 

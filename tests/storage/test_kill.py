@@ -52,7 +52,7 @@ class KillTests(SynchronousTestCase):
         self.assertEqual([], os.listdir(self.directory))
 
     def test_kill_checks_detect_lost_or_unexpected_data(self) -> None:
-        """They reject a store state that the story does not allow, and a node that lacks acknowledged commands."""
+        """They reject a store state that the workload does not allow, and a node that lacks acknowledged commands."""
         disk = RealDisk.make(self.directory)
         self.addCleanup(disk.die)
         subject = LogSubject(make_log)

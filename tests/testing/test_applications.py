@@ -336,7 +336,7 @@ class LedgerTests(SynchronousTestCase):
         self.check(3)
 
     def test_applying_a_command_that_was_never_proposed_is_a_violation(self) -> None:
-        self.assert_violated("nothing from nowhere", self.apply_at, 3, "a", 5)
+        self.assert_violated("validity", self.apply_at, 3, "a", 5)
 
     def test_applying_a_command_twice_is_a_violation(self) -> None:
         """A command that was proposed once must take effect at most once (J-42, J-43)."""
@@ -361,18 +361,20 @@ class LedgerTests(SynchronousTestCase):
             self.ledger.proposed(self.encoded("a", number))
         self.apply_at(3, "a", 5)
         self.apply_at(4, "a", 6)
-        self.assert_violated("answers", self.ledger.acknowledged, self.encoded("a", 5), 0, 4, [11, 11])
+        self.assert_violated("responses", self.ledger.acknowledged, self.encoded("a", 5), 0, 4, [11, 11])
 
     def test_responding_with_a_wrong_result_is_a_violation(self) -> None:
         self.ledger.proposed(self.encoded("a", 5))
         self.apply_at(3, "a", 5)
-        self.assert_violated("answers", self.ledger.acknowledged, self.encoded("a", 5), 0, 3, [6, 6])
+        self.assert_violated("responses", self.ledger.acknowledged, self.encoded("a", 5), 0, 3, [6, 6])
 
     def test_domain_error_in_a_response_must_match_the_one_raised_by_apply(self) -> None:
         self.ledger.proposed(self.encoded("a", 17))
         error = self.assertRaises(DomainError, self.apply_at, 3, "a", 17)
         self.assertEqual(self.ledger.acknowledged(self.encoded("a", 17), 0, None, error), 3)
-        self.assert_violated("answers", self.ledger.acknowledged, self.encoded("a", 17), 0, None, DomainError("other"))
+        self.assert_violated(
+            "responses", self.ledger.acknowledged, self.encoded("a", 17), 0, None, DomainError("other")
+        )
 
     def test_command_ordered_before_an_earlier_acknowledgement_is_a_violation(self) -> None:
         self.ledger.proposed(self.encoded("a", 5))

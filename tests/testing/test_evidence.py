@@ -35,19 +35,19 @@ class EvidenceTests(SynchronousTestCase):
 
     def test_read_is_confirmed_only_by_a_heartbeat_round_started_after_it(self) -> None:
         self.evidence.leads(5, 1, configuration(1, 2, 3))
-        self.evidence.asked(5, 1, 7)
+        self.evidence.heartbeat_sent(5, 1, 7)
         began = self.evidence.moment
-        self.evidence.answered(5, 1, 7, 2)
+        self.evidence.heartbeat_acknowledged(5, 1, 7, 2)
         self.assertFalse(self.evidence.confirms(began))
-        self.evidence.asked(5, 1, 8)
+        self.evidence.heartbeat_sent(5, 1, 8)
         self.assertFalse(self.evidence.confirms(began))
-        self.evidence.answered(5, 1, 8, 2)
+        self.evidence.heartbeat_acknowledged(5, 1, 8, 2)
         self.assertTrue(self.evidence.confirms(began))
 
     def test_reply_from_a_learner_does_not_confirm_a_read(self) -> None:
         self.evidence.leads(5, 1, configuration(1, 2, 3))
-        self.evidence.asked(5, 1, 8)
-        self.evidence.answered(5, 1, 8, 4)
+        self.evidence.heartbeat_sent(5, 1, 8)
+        self.evidence.heartbeat_acknowledged(5, 1, 8, 4)
         self.assertFalse(self.evidence.confirms(0))
 
     def test_single_voter_confirms_reads_without_replies(self) -> None:

@@ -81,10 +81,10 @@ class QuicContractTests(NetworkContract, SocketTestCase):
     serve, stop_serving = SocketTestCase.serve, SocketTestCase.stop_serving
 
     @pytest.mark.slow
-    def test_largest_messages(self) -> Any:
-        return super().test_largest_messages()
+    def test_messages_of_maximum_size_arrive(self) -> Any:
+        return super().test_messages_of_maximum_size_arrive()
 
-    def test_cluster(self) -> None:
+    def test_three_nodes_form_a_cluster(self) -> None:
         raise SkipTest("each node needs a certificate; see test_cluster.py")
 
 

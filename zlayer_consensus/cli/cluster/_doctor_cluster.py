@@ -34,7 +34,7 @@ def examine_cluster(responses: Sequence[Response]) -> Iterator[Finding]:
         for each in responses:
             yield _no_response(each, each.address)
         return
-    cluster = _Cluster(responses, best)
+    cluster = _ClusterState(responses, best)
     for check in _CHECKS:
         yield from check(cluster)
 
@@ -44,7 +44,7 @@ def lost_majority(responses: Sequence[Response]) -> Finding | None:
     best = best_informed(responses)
     if best is None:
         return None
-    cluster = _Cluster(responses, best)
+    cluster = _ClusterState(responses, best)
     is_lost = cluster.voters and cluster.spare < 0 and not cluster.is_uncertain
     return next(_unavailable(cluster), None) if is_lost else None
 
@@ -52,7 +52,7 @@ def lost_majority(responses: Sequence[Response]) -> Finding | None:
 def works(responses: Sequence[Response]) -> bool:
     """Return whether a leader and a majority of the voters have responded just now, and the leader is ready."""
     best = best_informed(responses)
-    if best is None or (cluster := _Cluster(responses, best)).is_unavailable:
+    if best is None or (cluster := _ClusterState(responses, best)).is_unavailable:
         return False
     # Check the leader itself: followers stay ready while it cannot commit, because they have all committed entries.
     leaders = [status for status in cluster.responding.values() if status.role == "leader"]
@@ -60,7 +60,7 @@ def works(responses: Sequence[Response]) -> bool:
 
 
 @attrs.define(slots=False)  # for the cached properties
-class _Cluster:
+class _ClusterState:
     """The state of the whole cluster, derived from the responses.
 
     :param best: the status of the best informed member.
@@ -138,7 +138,7 @@ _VOLUME: Final = (
 )
 
 
-def _unavailable(cluster: _Cluster) -> Iterator[Finding]:
+def _unavailable(cluster: _ClusterState) -> Iterator[Finding]:
     """Report a cluster that can neither read nor write."""
     voters, stops = len(cluster.voters), "It can neither read nor write."
     if not cluster.is_unavailable or _awaits_membership(cluster.best):  # or only a non-member responds
@@ -164,7 +164,7 @@ def _unavailable(cluster: _Cluster) -> Iterator[Finding]:
     yield Finding(ExitCode.UNAVAILABLE, "The cluster", problem, stops, remedy)
 
 
-def _missing(cluster: _Cluster) -> Iterator[Finding]:
+def _missing(cluster: _ClusterState) -> Iterator[Finding]:
     """Report members that do not respond."""
     for each in cluster.responses:
         owner = cluster.owners.get(each.address)
@@ -211,7 +211,7 @@ def _awaits_membership(status: Status) -> bool:
     return any(problem.kind in ("not_member", "no_data") for problem in status.problems)
 
 
-def _reported(cluster: _Cluster) -> Iterator[Finding]:
+def _reported(cluster: _ClusterState) -> Iterator[Finding]:
     """Pass on the problems that the nodes report, except those that only repeat why the cluster is unavailable."""
     members = (cluster.reports | cluster.responding).items()
     statuses = {cluster.name(node_id): status for node_id, status in members if not _awaits_membership(status)}
@@ -229,7 +229,7 @@ def _reported(cluster: _Cluster) -> Iterator[Finding]:
             yield Finding(problem.exit_code, name, problem.text, problem.consequence, remedy)
 
 
-def _wrong_nodes(cluster: _Cluster) -> Iterator[Finding]:
+def _wrong_nodes(cluster: _ClusterState) -> Iterator[Finding]:
     """Report addresses at which the wrong node responds: another member, or a node of another cluster."""
     for each in cluster.responses:
         status, owner = each.status, cluster.owners.get(each.address)
@@ -253,7 +253,7 @@ def _wrong_nodes(cluster: _Cluster) -> Iterator[Finding]:
             )
 
 
-def _writes(cluster: _Cluster) -> Iterator[Finding]:
+def _writes(cluster: _ClusterState) -> Iterator[Finding]:
     """Report members at which the test write has failed."""
     for each in cluster.responses:
         if each.status is None or (error := each.write_error) is None:
@@ -272,7 +272,7 @@ def _writes(cluster: _Cluster) -> Iterator[Finding]:
             )
 
 
-def _open_members(cluster: _Cluster) -> Iterator[Finding]:
+def _open_members(cluster: _ClusterState) -> Iterator[Finding]:
     """Report members that require no authentication, although others require tokens or certificates."""
     exposed = [cluster.name(node_id) for node_id, status in cluster.responding.items() if status.open]
     if exposed and len(exposed) < len(cluster.responding):
@@ -285,7 +285,7 @@ def _open_members(cluster: _Cluster) -> Iterator[Finding]:
         )
 
 
-def _rights(cluster: _Cluster) -> Iterator[Finding]:
+def _rights(cluster: _ClusterState) -> Iterator[Finding]:
     """Report clients whose rights differ between members."""
     statuses = cluster.responding.items()
     known = {cluster.name(node_id): status.rights for node_id, status in statuses if status.rights is not None}
@@ -304,7 +304,7 @@ def _rights(cluster: _Cluster) -> Iterator[Finding]:
             )
 
 
-def _revocations(cluster: _Cluster) -> Iterator[Finding]:
+def _revocations(cluster: _ClusterState) -> Iterator[Finding]:
     """Report members that accept certificates that others have revoked."""
     for kind in ("peer", "client"):
         listeners = {node_id: status.certificates.get(kind) for node_id, status in cluster.responding.items()}
@@ -330,7 +330,7 @@ def _as_text(rights: ClientRights | None) -> str:
     return ",".join([*kinds, *(["administer"] if rights.administer else [])]) or "none"
 
 
-def _versions(cluster: _Cluster) -> Iterator[Finding]:
+def _versions(cluster: _ClusterState) -> Iterator[Finding]:
     """Report an unfinished upgrade."""
     versions = {status.version for status in (cluster.reports | cluster.responding).values()}
     if len(versions) > 1:
@@ -343,7 +343,7 @@ def _versions(cluster: _Cluster) -> Iterator[Finding]:
         )
 
 
-def _few_voters(cluster: _Cluster) -> Iterator[Finding]:
+def _few_voters(cluster: _ClusterState) -> Iterator[Finding]:
     """Report a cluster that cannot tolerate the loss of a voter."""
     voters = len(cluster.voters)
     if voters in (1, 2):
@@ -357,7 +357,7 @@ def _few_voters(cluster: _Cluster) -> Iterator[Finding]:
         )
 
 
-def _clocks(cluster: _Cluster) -> Iterator[Finding]:
+def _clocks(cluster: _ClusterState) -> Iterator[Finding]:
     """Report members whose clocks differ from this machine's."""
     ahead = {
         each.status.node_id: (each.status.time_ms - each.now_ms) / 1000 for each in cluster.responses if each.status
@@ -373,7 +373,7 @@ def _clocks(cluster: _Cluster) -> Iterator[Finding]:
             )
 
 
-_CHECKS: Final[Sequence[Callable[[_Cluster], Iterator[Finding]]]] = (
+_CHECKS: Final[Sequence[Callable[[_ClusterState], Iterator[Finding]]]] = (
     _unavailable,
     _missing,
     _wrong_nodes,

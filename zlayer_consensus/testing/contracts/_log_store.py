@@ -109,7 +109,7 @@ class LogStoreContract(Base):
 
         By default, the tests that need it are skipped, since not every backend can simulate a power failure.
         """
-        raise SkipTest("this backend has no crash in tests")
+        raise SkipTest("this backend cannot simulate a crash")
 
     # Helpers
 
@@ -120,7 +120,7 @@ class LogStoreContract(Base):
         self.addCleanup(store.close)
         return store
 
-    async def holding(self, *batches: Iterable[Entry], hard_state: HardState | None = None) -> ILogStore:
+    async def store_with(self, *batches: Iterable[Entry], hard_state: HardState | None = None) -> ILogStore:
         """Return an open store with these entries, one write for each batch."""
         store = await self.opened()
         for batch in batches:
@@ -147,7 +147,7 @@ class LogStoreContract(Base):
         one_by_one: list[Entry] = []
         while len(one_by_one) < len(wanted):
             some = await store.read(first + len(one_by_one), last, 1)
-            self.assertTrue(some, "a read gave no entry at all")
+            self.assertTrue(some, "a read returned no entry")
             one_by_one += some
         self.assertEqual(one_by_one, wanted)
 
@@ -166,21 +166,21 @@ class LogStoreContract(Base):
         )
 
     @contract_test
-    async def test_identity(self) -> None:
+    async def test_store_has_node_id_and_unique_incarnation(self) -> None:
         """A store belongs to one node, and has a unique incarnation, which reveals a wiped disk."""
-        one, other = await self.opened(), self.make_store_of_its_own()
+        one, other = await self.opened(), self.make_separate_store()
         await other.open()
         self.addCleanup(other.close)
         self.assertEqual(one.identity.node_id, self.node_id)
         self.assertEqual((len(one.identity.incarnation), one.identity.cluster_id), (16, b""))
         self.assertNotEqual(one.identity.incarnation, other.identity.incarnation)
 
-    def make_store_of_its_own(self) -> ILogStore:
+    def make_separate_store(self) -> ILogStore:
         """Return a second new store beside the first one; by default from ``make_store``."""
         return self.make_store()
 
     @contract_test
-    async def test_identity_stays(self) -> None:
+    async def test_identity_survives_restart(self) -> None:
         """Node id, incarnation, cluster and origin survive a restart."""
         store = await self.opened()
         await store.adopt(type(store.identity)(1234, b"", cluster_id=b"c" * 16, origin=b"members"))
@@ -190,7 +190,7 @@ class LogStoreContract(Base):
         self.assertEqual(again.identity, identity)
 
     @contract_test
-    async def test_every_opening_is_another_run(self) -> None:
+    async def test_each_open_gets_new_run_id(self) -> None:
         """Each opening has a higher start count than the one before, and a new random run id."""
         store = await self.opened()
         first = store.run_id
@@ -200,7 +200,7 @@ class LogStoreContract(Base):
         self.assertNotIn(again.run_id.ids[:8], (first.ids, bytes(8)))
 
     @contract_test
-    async def test_run_ids_of_others_are_remembered(self) -> None:
+    async def test_known_run_ids_survive_restart(self) -> None:
         """The latest known run ids of other nodes survive a restart."""
         store = await self.opened()
         await store.save_run_ids({b"a" * 16: RunId(3, b"3" * 8), b"b" * 16: RunId(1, b"1" * 8)})
@@ -211,24 +211,24 @@ class LogStoreContract(Base):
     # Reading and appending
 
     @contract_test
-    async def test_append_and_read(self) -> None:
+    async def test_entries_are_read_as_written(self) -> None:
         """Entries are read as they were written: every field, and any payload, also of zeros."""
         payloads = [b"", b"\0" * 5000, b"\xff" * 5000, b"x", bytes(range(256)) * 4096]
         written = [
             Entry.make(i, 3, EntryKind.COMMAND, payload, time_ms=i, elapsed_ms=i * 3, session=i * 7, sequence=i * 11)
             for i, payload in enumerate(payloads, 1)
         ]
-        store = await self.holding(written[:2], written[2:])
+        store = await self.store_with(written[:2], written[2:])
         await self.assert_log(store, written)
         again, start = await self.reopened(store)
         self.assertEqual(start.last, LogId(3, len(payloads)))
         await self.assert_log(again, written)
 
     @contract_test
-    async def test_read_a_part(self) -> None:
+    async def test_read_returns_requested_range(self) -> None:
         """A read returns exactly the requested range."""
         log = entries(1, *[1] * 10)
-        store = await self.holding(log)
+        store = await self.store_with(log)
         self.assertEqual(await store.read(4, 6, ROOMY), list(log[3:6]))
         self.assertEqual(await store.read(7, 7, ROOMY), [log[6]])
 
@@ -236,14 +236,14 @@ class LogStoreContract(Base):
     async def test_read_is_bounded_in_bytes(self) -> None:
         """A read returns as many entries as fit, but at least one: an empty result would stop replication."""
         log = entries(1, *[1] * 10, size=1000)
-        store = await self.holding(log)
+        store = await self.store_with(log)
         self.assertEqual(await store.read(2, 10, 1), [log[1]])
         some = await store.read(2, 10, 4 * len(log[0].raw))
         self.assertEqual(some, list(log[1 : 1 + len(some)]))
         self.assertTrue(1 <= len(some) <= 4, f"{len(some)} entries")
 
     @contract_test
-    async def test_writes_overlap(self) -> None:
+    async def test_concurrent_writes_complete_in_order(self) -> None:
         """Writes that overlap take effect, and complete, in their order."""
         store = await self.opened()
         log = entries(1, *[1] * 50)
@@ -275,10 +275,10 @@ class LogStoreContract(Base):
     # Term, vote, commit
 
     @contract_test
-    async def test_vote(self) -> None:
+    async def test_hard_state_survives_restart(self) -> None:
         """The latest term, vote and commit survive a restart, and so does the log."""
         log = entries(1, 1, 2)
-        store = await self.holding(log, hard_state=HardState(2, 5, 1))
+        store = await self.store_with(log, hard_state=HardState(2, 5, 1))
         await store.write(LogWrite(hard_state=HardState(3, 0, 1)))
         await store.write(LogWrite(hard_state=HardState(3, 9, 2)))
         again, start = await self.reopened(store)
@@ -286,18 +286,18 @@ class LogStoreContract(Base):
         await self.assert_log(again, log)
 
     @contract_test
-    async def test_vote_without_log(self) -> None:
+    async def test_vote_is_kept_without_log(self) -> None:
         """A vote is kept even without a log."""
-        store = await self.holding(hard_state=HardState(4, 1, 0))
+        store = await self.store_with(hard_state=HardState(4, 1, 0))
         _, start = await self.reopened(store)
         self.assertEqual((start.hard_state, start.last), (HardState(4, 1, 0), NO_LOG))
 
     # Truncation
 
     @contract_test
-    async def test_truncate_and_append(self) -> None:
+    async def test_one_write_truncates_and_appends(self) -> None:
         """A truncated suffix never comes back, and one write can truncate it and append other entries."""
-        store = await self.holding(entries(1, *[1] * 10))
+        store = await self.store_with(entries(1, *[1] * 10))
         other = entries(6, 2, 2)
         await store.write(LogWrite(truncate_after=5, entries=other, hard_state=HardState(2)))
         expected = (*entries(1, *[1] * 5), *other)
@@ -308,9 +308,9 @@ class LogStoreContract(Base):
         await self.assert_log(again, expected)
 
     @contract_test
-    async def test_truncate_without_appending(self) -> None:
+    async def test_truncation_survives_restart(self) -> None:
         """A truncation without further entries survives a restart."""
-        store = await self.holding(entries(1, *[1] * 10))
+        store = await self.store_with(entries(1, *[1] * 10))
         await store.write(LogWrite(truncate_after=3))
         await self.assert_log(store, entries(1, 1, 1, 1))
         again, start = await self.reopened(store)
@@ -319,9 +319,9 @@ class LogStoreContract(Base):
         await self.assert_log(again, (*entries(1, 1, 1, 1), *entries(4, 3)))
 
     @contract_test
-    async def test_truncate_everything(self) -> None:
+    async def test_log_can_be_truncated_completely(self) -> None:
         """A log can be truncated completely, and begins again at index 1."""
-        store = await self.holding(entries(1, *[1] * 10))
+        store = await self.store_with(entries(1, *[1] * 10))
         await store.write(LogWrite(truncate_after=0))
         await store.write(LogWrite(entries=entries(1, 2)))
         again, start = await self.reopened(store)
@@ -331,10 +331,10 @@ class LogStoreContract(Base):
     # Purging and resetting
 
     @contract_test
-    async def test_purge_nothing(self) -> None:
+    async def test_purge_before_first_entry_changes_nothing(self) -> None:
         """Purging up to a position before the first entry changes nothing."""
         log = entries(1, 1, 1, 1)
-        store = await self.holding(log)
+        store = await self.store_with(log)
         await store.purge(NO_LOG)
         await self.assert_log(store, log)
         await store.purge(LogId(1, 2))
@@ -342,10 +342,10 @@ class LogStoreContract(Base):
         await self.assert_log(store, log[2:])
 
     @contract_test
-    async def test_purge_a_prefix(self) -> None:
+    async def test_purge_removes_only_the_prefix(self) -> None:
         """Purged entries cannot be read, the error names the first remaining index, and other entries stay."""
         log = entries(1, 1, 1, 1, 2, 2, 2, 3, 3)
-        store = await self.holding(log[:4], log[4:])
+        store = await self.store_with(log[:4], log[4:])
         await store.purge(LogId(2, 5))
         error = await refused(self, LogCompacted, store.read(5, 8, ROOMY))
         self.assertEqual(error.first_index, 6)
@@ -358,10 +358,10 @@ class LogStoreContract(Base):
         await self.assert_log(again, left)
 
     @contract_test
-    async def test_purge_everything(self) -> None:
+    async def test_fully_purged_log_accepts_appends(self) -> None:
         """A log that was purged completely keeps its last position, and continues from there."""
         log = entries(1, 1, 1, 2)
-        store = await self.holding(log, hard_state=HardState(2, 1, 3))
+        store = await self.store_with(log, hard_state=HardState(2, 1, 3))
         await store.purge(LogId(2, 3))
         error = await refused(self, LogCompacted, store.read(3, 3, ROOMY))
         self.assertEqual(error.first_index, 4)
@@ -373,18 +373,18 @@ class LogStoreContract(Base):
         await self.assert_log(again, more)
 
     @contract_test
-    async def test_last_of_a_purged_log(self) -> None:
+    async def test_fully_purged_log_reports_last_position(self) -> None:
         """A log that was purged completely reports the purged position as its last one."""
-        store = await self.holding(entries(1, 1, 1, 2))
+        store = await self.store_with(entries(1, 1, 1, 2))
         await store.purge(LogId(2, 3))
         _, start = await self.reopened(store)
         self.assertEqual(start.last, LogId(2, 3))
         self.assertLessEqual(start.purged.index, 3)
 
     @contract_test
-    async def test_reset(self) -> None:
+    async def test_reset_empties_log_and_keeps_vote(self) -> None:
         """After a reset, the log is empty, begins after the given position, and keeps term and vote."""
-        store = await self.holding(entries(1, *[1] * 10), hard_state=HardState(4, 2, 10))
+        store = await self.store_with(entries(1, *[1] * 10), hard_state=HardState(4, 2, 10))
         await store.write(LogWrite(reset=LogId(3, 100)))
         error = await refused(self, LogCompacted, store.read(10, 10, ROOMY))
         self.assertEqual(error.first_index, 101)
@@ -396,9 +396,9 @@ class LogStoreContract(Base):
         await self.assert_log(again, more)
 
     @contract_test
-    async def test_reset_and_append(self) -> None:
+    async def test_one_write_resets_and_appends(self) -> None:
         """One write can reset the log, truncate it, append entries and set the hard state, in this order."""
-        store = await self.holding(entries(1, 1, 1))
+        store = await self.store_with(entries(1, 1, 1))
         more = entries(51, 5)
         await store.write(LogWrite(LogId(4, 50), truncate_after=50, entries=more, hard_state=HardState(5, 0, 50)))
         await self.assert_log(store, more)
@@ -410,14 +410,14 @@ class LogStoreContract(Base):
     # The recovered state
 
     @contract_test
-    async def test_start_reports_terms(self) -> None:
+    async def test_open_reports_terms(self) -> None:
         """The first index of each term is reported, however the entries were written."""
-        store = await self.holding(entries(1, 1, 1, 2), entries(4, 2, 5), entries(6, 5, 5, 6))
+        store = await self.store_with(entries(1, 1, 1, 2), entries(4, 2, 5), entries(6, 5, 5, 6))
         _, start = await self.reopened(store)
         self.assertEqual(start.terms, ((1, 1), (3, 2), (5, 5), (8, 6)))
 
     @contract_test
-    async def test_start_reports_configurations(self) -> None:
+    async def test_open_reports_configurations(self) -> None:
         """All configurations in the log are reported in order, without truncated ones."""
         configs = [
             Entry.make(index, 1, EntryKind.CONFIG, membership(*range(1, count + 1)).encode())
@@ -426,7 +426,7 @@ class LogStoreContract(Base):
         log = list(entries(1, *[1] * 6))
         for each in configs:
             log[each.index - 1] = each
-        store = await self.holding(log[:3], log[3:])
+        store = await self.store_with(log[:3], log[3:])
         store, start = await self.reopened(store)
         self.assertEqual(list(start.configs), configs)
         await store.write(LogWrite(truncate_after=5))
@@ -434,17 +434,17 @@ class LogStoreContract(Base):
         self.assertEqual(list(start.configs), configs[:2])
 
     @contract_test
-    async def test_start_reports_no_configuration(self) -> None:
+    async def test_open_reports_no_configuration_if_log_has_none(self) -> None:
         """A log without a configuration reports none."""
-        store = await self.holding(entries(1, 1, 1))
+        store = await self.store_with(entries(1, 1, 1))
         _, start = await self.reopened(store)
         self.assertEqual(start.configs, ())
 
     @contract_test
-    async def test_start_reports_tail(self) -> None:
+    async def test_open_reports_contiguous_tail(self) -> None:
         """The reported tail, if there is one, ends with the last entry, and has no gap."""
         log = entries(1, *[1] * 20)
-        store = await self.holding(log[:10], log[10:])
+        store = await self.store_with(log[:10], log[10:])
         _, start = await self.reopened(store)
         self.assertEqual(list(start.tail), list(log[len(log) - len(start.tail) :]))
 
@@ -454,7 +454,7 @@ class LogStoreContract(Base):
     async def test_acknowledged_writes_survive_a_crash(self) -> None:
         """Acknowledged writes survive repeated power failures, and the log can continue afterwards."""
         log = entries(1, 1, 1, 2, 2)
-        store = await self.holding(log[:2], log[2:], hard_state=HardState(2, 3, 3))
+        store = await self.store_with(log[:2], log[2:], hard_state=HardState(2, 3, 3))
         for _ in range(2):
             store = self.crash(store)
             start = await store.open()

@@ -278,12 +278,12 @@ class NetworkContract(Base):
     # Delivery
 
     @contract_test
-    async def test_interface(self) -> None:
+    async def test_network_provides_the_interface(self) -> None:
         """The network provides ``INetwork``."""
         verifyObject(INetwork, self.network())
 
     @contract_test
-    async def test_every_message(self) -> None:
+    async def test_every_message_type_arrives_unchanged(self) -> None:
         """Requests, envelopes and replies of every type arrive as they were sent, each once."""
         address, service = await self.peer()
         network = self.network()
@@ -292,7 +292,7 @@ class NetworkContract(Base):
         self.assertEqual(service.arrived, [(ENVELOPE, request) for request in REQUESTS.values()])
 
     @contract_test
-    async def test_call_returns_first(self) -> None:
+    async def test_service_is_never_called_synchronously(self) -> None:
         """The service is never called synchronously, because the calling node may be in the middle of a step."""
         address, service = await self.peer()
         call = self.call(self.network(), address, REQUESTS["vote"])
@@ -300,12 +300,12 @@ class NetworkContract(Base):
         await call
 
     @contract_test
-    async def test_smallest_messages(self) -> None:
+    async def test_empty_fields_arrive_empty(self) -> None:
         """Empty fields arrive empty."""
         await self._exchange(_SMALLEST)
 
     @contract_test
-    async def test_largest_messages(self) -> None:
+    async def test_messages_of_maximum_size_arrive(self) -> None:
         """Messages of the maximum size arrive, since an entry cannot be split."""
         entry = Entry.make(1, 1, EntryKind.COMMAND, bytes(range(256)) * (16 * _MIB // 256))
         proposal = ForwardedProposal(entry.payload, 1, 0, 0, 1, False)
@@ -332,7 +332,7 @@ class NetworkContract(Base):
             self.assertTrue(service.arrived.pop()[1] == request, type(request).__name__)
 
     @contract_test
-    async def test_envelope_of_a_non_member(self) -> None:
+    async def test_non_member_may_omit_cluster_id_and_target(self) -> None:
         """A node that only asks for an identity may leave the cluster id and the target empty."""
         address, service = await self.peer()
         envelope = Envelope(b"", 1, b"1" * 16, 0, b"", RunId(1, b"1" * 8))
@@ -340,7 +340,7 @@ class NetworkContract(Base):
         self.assertEqual(service.arrived, [(envelope, REQUESTS["identify"])])
 
     @contract_test
-    async def test_many_calls_at_once(self) -> None:
+    async def test_concurrent_calls_get_their_own_replies(self) -> None:
         """Each call gets its own reply, in whatever order the peer responds."""
         address, service = await self.peer()
         service.hold()
@@ -355,7 +355,7 @@ class NetworkContract(Base):
     # Errors
 
     @contract_test
-    async def test_errors_of_the_service(self) -> None:
+    async def test_service_errors_reach_the_caller(self) -> None:
         """A refusal, whatever the reason, reaches the caller with its class and attributes."""
         address, service = await self.peer()
         network = self.network()
@@ -365,7 +365,7 @@ class NetworkContract(Base):
             self.assertEqual((type(found), found.attributes()), (type(error), error.attributes()))
 
     @contract_test
-    async def test_defect_of_the_service(self) -> None:
+    async def test_internal_error_is_logged_and_not_revealed(self) -> None:
         """An internal error is logged by the peer, and not revealed. The caller gets an unknown outcome."""
         address, service = await self.peer()
         network = self.network()
@@ -377,7 +377,7 @@ class NetworkContract(Base):
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
     @contract_test
-    async def test_request_that_breaks_the_schema(self) -> None:
+    async def test_invalid_request_does_not_reach_the_service(self) -> None:
         """An invalid request is rejected before it reaches the service."""
         address, service = await self.peer()
         waiting = self.call(self.network(), address, VoteRequest(0, NO_LOG, 0))
@@ -389,21 +389,21 @@ class NetworkContract(Base):
     # Peers that are down
 
     @contract_test
-    async def test_nobody_listens(self) -> None:
+    async def test_call_without_listener_fails_as_not_sent(self) -> None:
         """If nobody listens, the caller learns that the request was not executed, so that it can retry elsewhere."""
         address, service = await self.peer()
         await self.kill(service)
         await self.unreachable(self.call(self.network(), address, REQUESTS["propose"]), sent=False)
 
     @contract_test
-    async def test_invalid_address(self) -> None:
+    async def test_invalid_address_fails_the_deferred(self) -> None:
         """An address that the transport cannot parse fails the Deferred; ``call`` does not raise."""
         network = self.network()
         for address in ("", "\N{SNOWMAN}", "no address: at all"):
             await self.unreachable(self.call(network, address, REQUESTS["vote"]), sent=False)
 
     @contract_test
-    async def test_peer_dies_with_the_request(self) -> None:
+    async def test_outcome_is_unknown_if_peer_dies_after_receiving(self) -> None:
         """If the peer dies after it has received a request, the outcome is unknown."""
         address, service = await self.peer()
         service.hold()
@@ -413,7 +413,7 @@ class NetworkContract(Base):
         await self.unreachable(call, sent=True)
 
     @contract_test
-    async def test_peer_comes_back(self) -> None:
+    async def test_restarted_peer_is_reached_again(self) -> None:
         """A peer that was restarted at its address is reached again, with the same network."""
         address, service = await self.peer()
         network = self.network()
@@ -432,7 +432,7 @@ class NetworkContract(Base):
     # Peers that hang
 
     @contract_test
-    async def test_timeout(self) -> None:
+    async def test_call_times_out_without_reply(self) -> None:
         """A call times out if the peer does not reply. ``sent`` is False only if the request never arrives."""
         address, service = await self.peer()
         service.hold()
@@ -442,7 +442,7 @@ class NetworkContract(Base):
         self.assertTrue(error.sent or not service.arrived, "an executed request was reported as not sent")
 
     @contract_test
-    async def test_silent_peer_delays_no_other(self) -> None:
+    async def test_unresponsive_peer_does_not_delay_other_peers(self) -> None:
         """Other peers are reached, however many calls to one peer are pending."""
         silent, holding = await self.peer()
         address, _ = await self.peer()
@@ -456,7 +456,7 @@ class NetworkContract(Base):
             self.assertEqual(await self.call(network, address, request), REPLIES[name])
 
     @contract_test
-    async def test_small_requests_pass_large_ones(self) -> None:
+    async def test_small_requests_overtake_large_ones(self) -> None:
         """Small requests such as heartbeats overtake stuck appends; appends overtake snapshots and forwarded work."""
         address, service = await self.peer()
         network = self.network()
@@ -472,7 +472,7 @@ class NetworkContract(Base):
     # Cancelling and stopping
 
     @contract_test
-    async def test_cancel(self) -> None:
+    async def test_cancellation_affects_only_the_cancelled_call(self) -> None:
         """Cancelling a call affects neither other calls nor the work of the service."""
         address, service = await self.peer()
         service.hold()
@@ -486,7 +486,7 @@ class NetworkContract(Base):
         self.assertEqual(await other, REPLIES["append"])
 
     @contract_test
-    async def test_work_outlives_its_caller(self) -> None:
+    async def test_service_continues_after_caller_disconnects(self) -> None:
         """The service's Deferred is not cancelled when the caller's connection ends."""
         address, service = await self.peer()
         cancelled: list[Any] = []
@@ -503,7 +503,7 @@ class NetworkContract(Base):
         held.callback(REPLIES["propose"])
 
     @contract_test
-    async def test_stop(self) -> None:
+    async def test_stop_fails_pending_and_later_calls(self) -> None:
         """``stop`` fails all pending calls, and later ones fail immediately. Stopping twice is allowed."""
         address, service = await self.peer()
         service.hold()
@@ -521,7 +521,7 @@ class NetworkContract(Base):
     # All together
 
     @contract_test
-    async def test_cluster(self) -> None:
+    async def test_three_nodes_form_a_cluster(self) -> None:
         """Three nodes become a cluster, and a follower's commands reach the leader."""
         services = {node_id: (await self.peer()) for node_id in (1, 2, 3)}
         members = [InitialMember(node_id, address) for node_id, (address, _) in services.items()]

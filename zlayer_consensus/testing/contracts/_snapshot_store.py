@@ -136,7 +136,7 @@ class StateMachineStoreContract(Base):
         self.assertRaises(LookupError, store.reader)
 
     @contract_test
-    async def test_publish(self) -> None:
+    async def test_published_snapshot_survives_restart(self) -> None:
         """A snapshot keeps its position, configuration with tombstones, and time, and survives a restart."""
         store = await self.opened()
         at = point(5, 2)
@@ -155,14 +155,14 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(store, point(5), _CHUNKS)
 
     @contract_test
-    async def test_empty_snapshot(self) -> None:
+    async def test_snapshot_can_be_empty(self) -> None:
         """A snapshot can be empty."""
         store = await self.opened()
         await save(store, point(5), ())
         await self.assert_newest(store, point(5), ())
 
     @contract_test
-    async def test_parts_are_what_the_manifest_says(self) -> None:
+    async def test_parts_match_the_manifest(self) -> None:
         """The parts have the sizes and digests in the manifest."""
         store = await self.opened()
         manifest = await save(store, point(5))
@@ -171,7 +171,7 @@ class StateMachineStoreContract(Base):
         self.assertEqual(sum(map(len, parts)), manifest.size)
 
     @contract_test
-    async def test_abort(self) -> None:
+    async def test_aborted_snapshot_is_discarded(self) -> None:
         """An aborted snapshot leaves no trace, aborting twice is allowed, and the next snapshot can begin."""
         store = await self.opened()
         await save(store, point(5))
@@ -185,7 +185,7 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(store, point(7), [b"whole"])
 
     @contract_test
-    async def test_abort_after_publish(self) -> None:
+    async def test_abort_after_publish_has_no_effect(self) -> None:
         """Aborting a published snapshot has no effect."""
         store = await self.opened()
         writer = store.writer(point(5))
@@ -195,7 +195,7 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(store, point(5), [b"state"])
 
     @contract_test
-    async def test_unpublished_is_gone_after_reopening(self) -> None:
+    async def test_unpublished_snapshot_is_discarded_on_restart(self) -> None:
         """An unpublished snapshot does not survive a restart."""
         store = await self.opened()
         await save(store, point(5))
@@ -205,7 +205,7 @@ class StateMachineStoreContract(Base):
         await save(store, point(6), [b"whole"])
 
     @contract_test
-    async def test_one_writer_at_a_time(self) -> None:
+    async def test_second_writer_is_refused(self) -> None:
         """A second writer is refused while the first one is open."""
         store = await self.opened()
         writer = store.writer(point(5))
@@ -214,7 +214,7 @@ class StateMachineStoreContract(Base):
         await save(store, point(6))
 
     @contract_test
-    async def test_older_is_refused(self) -> None:
+    async def test_older_snapshot_is_refused(self) -> None:
         """A snapshot older than the newest one is refused, and so is one with another term at the same index."""
         store = await self.opened()
         manifest = await save(store, point(5, 2))
@@ -224,7 +224,7 @@ class StateMachineStoreContract(Base):
         self.assertEqual(store.newest(), manifest)
 
     @contract_test
-    async def test_same_position_again(self) -> None:
+    async def test_second_snapshot_at_same_position_is_ignored(self) -> None:
         """A second snapshot of the same position, taken or received, changes nothing."""
         store, other = await self.opened(), await self.opened()
         await save(store, point(5), [b"state"])
@@ -235,7 +235,7 @@ class StateMachineStoreContract(Base):
             await self.assert_newest(await self.reopened(each) if self.durable else each, point(5), [b"state"])
 
     @contract_test
-    async def test_reader_outlives_its_snapshot(self) -> None:
+    async def test_superseded_snapshot_stays_readable_for_open_reader(self) -> None:
         """A snapshot stays readable while it is being read, even if newer ones are published."""
         store = await self.opened()
         await save(store, point(5))
@@ -252,7 +252,7 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(store, point(9), [b"newer"])
 
     @contract_test
-    async def test_closed_store(self) -> None:
+    async def test_closed_store_refuses_writers(self) -> None:
         """A store can be closed twice, and a closed store refuses writers."""
         store = await self.opened()
         await store.close()
@@ -275,7 +275,7 @@ class StateMachineStoreContract(Base):
         return await receiver.publish()
 
     @contract_test
-    async def test_transfer(self) -> None:
+    async def test_received_snapshot_equals_the_original(self) -> None:
         """A received snapshot equals that of the sender, and is marked as installed, also after a restart."""
         source, target = await self.opened(), await self.opened()
         sent = await save(source, point(5))
@@ -288,7 +288,7 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(target, point(5), _CHUNKS)
 
     @contract_test
-    async def test_receiver_refuses_other_bytes(self) -> None:
+    async def test_receiver_refuses_data_with_wrong_offset_or_length(self) -> None:
         """Data that overlaps, leaves a gap, or is too long is refused, and changes nothing."""
         target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
         receiver = target.receiver(manifest)
@@ -323,7 +323,7 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(target, point(5), _CHUNKS)
 
     @contract_test
-    async def test_receiver_resumes(self) -> None:
+    async def test_receiver_resumes_interrupted_transfer(self) -> None:
         """A second receiver for the same snapshot continues the interrupted transfer."""
         target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
         await target.receiver(manifest).write(0, 0, data[:1000])
@@ -334,7 +334,7 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(target, point(5), _CHUNKS)
 
     @contract_test
-    async def test_receiver_of_another_snapshot(self) -> None:
+    async def test_transfer_of_another_snapshot_starts_from_the_beginning(self) -> None:
         """The snapshot of another leader starts from the beginning, and the rest of the first one is refused."""
         target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
         _, other_manifest, other_data = await self.saved(point(6), [b"other"])
@@ -349,7 +349,7 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(target, point(6), [b"other"])
 
     @contract_test
-    async def test_receiver_aborts(self) -> None:
+    async def test_aborted_transfer_keeps_old_snapshot(self) -> None:
         """An aborted transfer does not change the old snapshot, and starts from the beginning next time."""
         target, (source, manifest, data) = await self.opened(), await self.saved(point(5))
         await save(target, point(2), [b"old"])
@@ -363,7 +363,7 @@ class StateMachineStoreContract(Base):
         await self.assert_newest(target, point(5), _CHUNKS)
 
     @contract_test
-    async def test_half_received_is_no_snapshot_after_reopening(self) -> None:
+    async def test_partial_transfer_is_discarded_on_restart(self) -> None:
         """After a restart, an interrupted transfer starts again, and the old snapshot stays."""
         target, (source, manifest, data) = await self.opened(), await self.saved(point(5))
         await save(target, point(2), [b"old"])

@@ -20,7 +20,7 @@ _CHUNK_BYTES = 1 << 20
 """The maximum size of a chunk that a state machine should yield."""
 
 
-def apply_as_nodes_do(machine: Any, command: Any, context: ApplyContext) -> Any:
+def apply_like_node(machine: Any, command: Any, context: ApplyContext) -> Any:
     """Apply a command. Exceptions become domain errors if the machine declares ``exceptions_are_results``."""
     around = sys.exception()
     try:
@@ -94,9 +94,7 @@ class StateMachineContract(Base):
         for index, command in enumerate(commands, first):
             try:
                 results.append(
-                    apply_as_nodes_do(
-                        machine, command, ApplyContext(index, 1_000_000 + index, 10 * index, self.version)
-                    )
+                    apply_like_node(machine, command, ApplyContext(index, 1_000_000 + index, 10 * index, self.version))
                 )
             except DomainError as error:
                 results.append((type(error), error.reason, error.message, error.details))
@@ -113,12 +111,12 @@ class StateMachineContract(Base):
     def halves(self) -> tuple[list[Any], list[Any]]:
         """Return the commands in two halves."""
         commands = self.commands()
-        self.assertGreaterEqual(len(commands), 4, "give at least four commands")
+        self.assertGreaterEqual(len(commands), 4, "provide at least four commands")
         return commands[: len(commands) // 2], commands[len(commands) // 2 :]
 
     # Tests
 
-    def test_provides_the_interface(self) -> None:
+    def test_machine_provides_the_interface(self) -> None:
         """The machine has the methods of the interface, with their arguments."""
         self.assertTrue(verifyObject(IStateMachine, self.make_machine()))
 
@@ -137,13 +135,13 @@ class StateMachineContract(Base):
         for index, command in enumerate(self.commands(), 1):
             before = self.state_of(machine)
             try:
-                apply_as_nodes_do(machine, command, ApplyContext(index, 1_000_000 + index, 10 * index, self.version))
+                apply_like_node(machine, command, ApplyContext(index, 1_000_000 + index, 10 * index, self.version))
             except DomainError as error:
                 refused += 1
                 self.assertEqual(self.state_of(machine), before, f"{command!r}: {error}")
-        self.assertTrue(refused, "give a command that makes the machine raise")
+        self.assertTrue(refused, "provide a command that makes the machine raise")
 
-    def test_machines_share_nothing(self) -> None:
+    def test_machines_share_no_state(self) -> None:
         """Commands for one replica do not change another replica in the same process."""
         first, second = self.make_machine(), self.make_machine()
         fresh = self.state_of(second)
@@ -159,18 +157,18 @@ class StateMachineContract(Base):
             self.assertIs(type(chunk), bytes)
             self.assertLessEqual(len(chunk), _CHUNK_BYTES)
 
-    def test_snapshot_is_of_its_moment(self) -> None:
+    def test_snapshot_excludes_later_commands(self) -> None:
         """A snapshot excludes commands that are applied after it has started, even while its chunks are read."""
         before, after = self.halves()
         machine, expected = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
         self.run_commands(expected, before)
-        pieces = machine.snapshot(self.version)
+        stream = machine.snapshot(self.version)
         chunks = []
         for index, command in enumerate(after, len(before) + 1):
             self.run_commands(machine, [command], index)
-            chunks += [chunk for chunk in (next(pieces, None),) if chunk is not None]
-        chunks += pieces
+            chunks += [chunk for chunk in (next(stream, None),) if chunk is not None]
+        chunks += stream
         restored = self.make_machine()
         self.restore_into(restored, chunks)
         self.assertEqual(self.state_of(restored), self.state_of(expected))
@@ -187,23 +185,23 @@ class StateMachineContract(Base):
             self.restore_into(restored, machine.snapshot(self.version))
             self.assertEqual(restored.next_timer(), machine.next_timer(), f"after {command!r}")
             timers.add(machine.next_timer())
-        self.assertTrue(timers - {None}, "give a command that sets a timer")
+        self.assertTrue(timers - {None}, "provide a command that sets a timer")
 
-    def test_snapshot_given_up(self) -> None:
+    def test_aborted_snapshot_leaves_machine_unchanged(self) -> None:
         """A snapshot that is closed halfway does not change the machine, and the next one is complete."""
         before, after = self.halves()
         machine, expected = self.make_machine(), self.make_machine()
         self.run_commands(expected, self.commands())
         self.run_commands(machine, before)
-        pieces = machine.snapshot(self.version)
-        next(pieces, None)
-        close = getattr(pieces, "close", None)
+        stream = machine.snapshot(self.version)
+        next(stream, None)
+        close = getattr(stream, "close", None)
         if close is not None:
             close()
         self.run_commands(machine, after, len(before) + 1)
         self.assertEqual(self.state_of(machine), self.state_of(expected))
 
-    def test_restored_machine_goes_on_alike(self) -> None:
+    def test_restored_machine_behaves_like_the_original(self) -> None:
         """A restored replica has the same state, and the same results for further commands."""
         before, after = self.halves()
         machine, restored = self.make_machine(), self.make_machine()
@@ -214,7 +212,7 @@ class StateMachineContract(Base):
         self.assertEqual(self.run_commands(restored, after, first), self.run_commands(machine, after, first))
         self.assertEqual(self.state_of(restored), self.state_of(machine))
 
-    def test_restore_replaces(self) -> None:
+    def test_restore_replaces_the_whole_state(self) -> None:
         """Restoring a snapshot removes the whole old state, and can be repeated."""
         before, _ = self.halves()
         machine, other = self.make_machine(), self.make_machine()
@@ -234,11 +232,11 @@ class StateMachineContract(Base):
         self.run_commands(other, self.commands())
         self.run_commands(machine, before)
         expected = self.state_of(machine)
-        pieces = other.snapshot(self.version)
+        stream = other.snapshot(self.version)
         rest: Deferred[None] = Deferred()
 
         async def unfinished() -> AsyncIterator[bytes]:
-            for chunk in pieces:
+            for chunk in stream:
                 yield chunk
             await rest
 
@@ -264,9 +262,9 @@ class StateMachineContract(Base):
                 if not getattr(machine, "restores_in_place", False):
                     self.assertEqual(self.state_of(machine), expected)
             else:
-                self.fail(f"{garbage!r} was taken for a snapshot")
+                self.fail(f"{garbage!r} was accepted as a snapshot")
 
-    def test_digest_is_of_the_state(self) -> None:
+    def test_digests_are_equal_only_for_equal_states(self) -> None:
         """If the machine has a digest, it is equal for equal states, even restored ones, and differs otherwise."""
         machine, replica = self.make_machine(), self.make_machine()
         if not IStateDigest.providedBy(machine):
@@ -279,7 +277,7 @@ class StateMachineContract(Base):
             digest, state = digest_of(machine), self.state_of(machine)
             self.assertTrue(1 <= len(digest) <= 64, digest)
             self.assertEqual(digest, digest_of(replica))
-            self.assertEqual(states.setdefault(digest, state), state, "two states have one digest")
+            self.assertEqual(states.setdefault(digest, state), state, "two different states have the same digest")
             restored = self.make_machine()
             self.restore_into(restored, list(machine.snapshot(self.version)))
             self.assertEqual(digest_of(restored), digest)

@@ -9,11 +9,11 @@ from ...raft import NO_RUN_ID, RunId
 from ...storage import IExecutor, ILogStore, IStateMachineStore
 from .._simfs import SimulatedFileSystem
 from ..contracts._log_store import Base
-from ._explore import CrashSubject, Explored, Story, explore_crashes, explore_failures
-from ._logs import GatedExecutor, LogSubject, log_story, outcome
-from ._nodes import NODE_SCRIPTS, NodeSubject, node_story
+from ._explore import CrashStatistics, CrashSubject, Workload, explore_crashes, explore_failures
+from ._logs import GatedExecutor, LogSubject, log_workload, outcome
+from ._nodes import NODE_SCRIPTS, NodeSubject, node_workload
 from ._scripts import SCRIPTS, random_script
-from ._snapshots import SNAPSHOT_STEPS, SnapshotSubject, snapshot_story
+from ._snapshots import SNAPSHOT_STEPS, SnapshotSubject, snapshot_workload
 from ._survivors import Depth, survivors
 
 
@@ -21,15 +21,19 @@ class _Crashes(Base):
     depth: ClassVar[Depth] = Depth()
     """How thoroughly each test explores the states after a crash."""
 
-    def crash(self, subject: CrashSubject, story: Story, files: SimulatedFileSystem, seed: object) -> Explored:
-        """Simulate a power failure at every operation of a story; check that some files were torn."""
-        seen = explore_crashes(subject, story, depth=self.depth, files=files, seed=seed)
+    def crash(
+        self, subject: CrashSubject, workload: Workload, files: SimulatedFileSystem, seed: object
+    ) -> CrashStatistics:
+        """Simulate a power failure at every operation of a workload; check that some files were torn."""
+        seen = explore_crashes(subject, workload, depth=self.depth, files=files, seed=seed)
         self.assertGreater(seen.torn, 0, f"{seed}: nothing was torn: does it write through the file system given?")
         return seen
 
-    def fail_each(self, subject: CrashSubject, story: Story, files: SimulatedFileSystem, seed: object) -> Explored:
-        """Let every operation of a story fail."""
-        return explore_failures(subject, story, files=lambda: files.crash("all"), seed=seed)
+    def fail_each(
+        self, subject: CrashSubject, workload: Workload, files: SimulatedFileSystem, seed: object
+    ) -> CrashStatistics:
+        """Let every operation of a workload fail."""
+        return explore_failures(subject, workload, files=lambda: files.crash("all"), seed=seed)
 
 
 class LogStoreCrashContract(_Crashes):
@@ -55,7 +59,7 @@ class LogStoreCrashContract(_Crashes):
         """Return the subject that opens the store and checks its content."""
         return LogSubject(self.make_log)
 
-    def begun(self) -> SimulatedFileSystem:
+    def initialized_disk(self) -> SimulatedFileSystem:
         """Return a disk on which a store was opened and closed."""
         files = SimulatedFileSystem()
         log = self.make_log(files, GatedExecutor())
@@ -65,47 +69,47 @@ class LogStoreCrashContract(_Crashes):
 
     def crash_script(self, name: str) -> None:
         """Let the power fail at every operation of a script."""
-        story = log_story(self.make_log, SCRIPTS[name]().steps)
-        self.crash(self.subject(), story, self.begun(), name)
+        workload = log_workload(self.make_log, SCRIPTS[name]().steps)
+        self.crash(self.subject(), workload, self.initialized_disk(), name)
 
-    def test_crashes_of_the_first_opening(self) -> None:
+    def test_recovers_from_crash_during_first_open(self) -> None:
         """The power fails while the store is created, and while the node joins its cluster."""
-        story = log_story(self.make_log, SCRIPTS["identity"]().steps)
-        self.crash(self.subject(), story, SimulatedFileSystem(), "identity")
+        workload = log_workload(self.make_log, SCRIPTS["identity"]().steps)
+        self.crash(self.subject(), workload, SimulatedFileSystem(), "identity")
 
-    def test_crashes_of_appends(self) -> None:
+    def test_recovers_from_crash_during_append(self) -> None:
         """The power fails while entries are appended, with and without term, vote and commit."""
         self.crash_script("append")
 
-    def test_crashes_of_conflicts(self) -> None:
+    def test_recovers_from_crash_during_truncation(self) -> None:
         """Truncated entries do not come back."""
         self.crash_script("conflict")
 
-    def test_crashes_of_large_writes(self) -> None:
+    def test_recovers_from_crash_during_large_write(self) -> None:
         """Any of the many sectors of a large write may be lost."""
         self.crash_script("large")
 
-    def test_crashes_of_groups(self) -> None:
+    def test_recovers_from_crash_during_group_commit(self) -> None:
         """The power fails while several writes are pending."""
         self.crash_script("groups")
 
-    def test_crashes_of_file_changes(self) -> None:
+    def test_recovers_from_crash_during_file_rotation(self) -> None:
         """The power fails while the log changes to another file, and while it is truncated across files."""
         self.crash_script("rotate")
 
-    def test_crashes_of_purges(self) -> None:
+    def test_recovers_from_crash_during_purge(self) -> None:
         """The power fails while the oldest entries are purged."""
         self.crash_script("purge")
 
-    def test_crashes_of_resets(self) -> None:
+    def test_recovers_from_crash_during_reset(self) -> None:
         """The power fails while the log is reset to begin after a snapshot."""
         self.crash_script("reset")
 
-    def test_crashes_of_clean_stops(self) -> None:
+    def test_recovers_from_crash_during_close_and_reopen(self) -> None:
         """The power fails while the log is closed and opened again."""
         self.crash_script("stops")
 
-    def test_crashes_of_run_ids(self) -> None:
+    def test_run_ids_stay_consistent_after_crash(self) -> None:
         """Each run has a higher start count than all before, and the saved run ids are the old or the new ones."""
         files = SimulatedFileSystem()
         run_id, heard = NO_RUN_ID, [dict[bytes, RunId]()]
@@ -131,17 +135,17 @@ class LogStoreCrashContract(_Crashes):
                 self.assertIn(dict(log.known_run_ids), heard)
         self.assertGreater(torn, 0)
 
-    def test_crashes_of_anything(self) -> None:
+    def test_recovers_from_crash_during_random_operations(self) -> None:
         """The power fails during random scripts."""
         for seed in range(2):
-            story = log_story(self.make_log, random_script(seed, 12).steps)
-            self.crash(self.subject(), story, self.begun(), f"random script {seed}")
+            workload = log_workload(self.make_log, random_script(seed, 12).steps)
+            self.crash(self.subject(), workload, self.initialized_disk(), f"random script {seed}")
 
-    def test_failing_operations(self) -> None:
+    def test_recovers_from_failure_of_any_file_operation(self) -> None:
         """Acknowledged writes survive the failure of any operation."""
         for name in ("conflict", "groups", "rotate", "purge", "reset"):
-            story = log_story(self.make_log, SCRIPTS[name]().steps)
-            self.fail_each(self.subject(), story, self.begun(), name)
+            workload = log_workload(self.make_log, SCRIPTS[name]().steps)
+            self.fail_each(self.subject(), workload, self.initialized_disk(), name)
 
 
 class StateMachineStoreCrashContract(_Crashes):
@@ -160,38 +164,38 @@ class StateMachineStoreCrashContract(_Crashes):
 
     def crash_steps(self, name: str) -> None:
         """Let the power fail at every operation of a script."""
-        story = snapshot_story(self.make_machine_store, SNAPSHOT_STEPS[name])
-        self.crash(self.subject(), story, SimulatedFileSystem(), name)
+        workload = snapshot_workload(self.make_machine_store, SNAPSHOT_STEPS[name])
+        self.crash(self.subject(), workload, SimulatedFileSystem(), name)
 
-    def test_crashes_of_own_snapshots(self) -> None:
+    def test_recovers_from_crash_while_taking_snapshot(self) -> None:
         """After a power failure, the old or the new snapshot is there, and complete."""
         self.crash_steps("take")
 
-    def test_crashes_of_received_snapshots(self) -> None:
-        """The same holds while the store receives a snapshot from a leader."""
+    def test_recovers_from_crash_while_receiving_snapshot(self) -> None:
+        """The old or the new snapshot survives a power failure while the store receives one from a leader."""
         self.crash_steps("receive")
 
-    def test_crashes_of_interrupted_transfers(self) -> None:
+    def test_recovers_from_crash_during_interrupted_transfer(self) -> None:
         """The store is closed and opened again in the middle of a transfer."""
         self.crash_steps("restart")
 
-    def test_crashes_of_snapshots_of_one_position(self) -> None:
+    def test_recovers_from_crash_during_second_snapshot_at_same_position(self) -> None:
         """A second snapshot of the same position does not replace the first one."""
         self.crash_steps("twice")
 
-    def test_crashes_of_snapshots_that_are_given_up(self) -> None:
+    def test_recovers_from_crash_while_aborting_snapshot(self) -> None:
         """Aborted snapshots and transfers leave no trace."""
         self.crash_steps("give up")
 
-    def test_crashes_of_clean_stops(self) -> None:
+    def test_recovers_from_crash_during_close_and_reopen(self) -> None:
         """The power fails while the store is closed and opened again."""
         self.crash_steps("stops")
 
-    def test_failing_operations(self) -> None:
+    def test_recovers_from_failure_of_any_file_operation(self) -> None:
         """A published snapshot survives the failure of any operation."""
         for name in ("take", "restart", "give up"):
-            story = snapshot_story(self.make_machine_store, SNAPSHOT_STEPS[name])
-            self.fail_each(self.subject(), story, SimulatedFileSystem(), name)
+            workload = snapshot_workload(self.make_machine_store, SNAPSHOT_STEPS[name])
+            self.fail_each(self.subject(), workload, SimulatedFileSystem(), name)
 
 
 class NodeCrashContract(_Crashes):
@@ -208,7 +212,7 @@ class NodeCrashContract(_Crashes):
         """See :meth:`StateMachineStoreCrashContract.make_machine_store`."""
         raise NotImplementedError
 
-    def begun(self) -> SimulatedFileSystem:
+    def initialized_disk(self) -> SimulatedFileSystem:
         """Return a disk on which both stores were opened and closed."""
         files = SimulatedFileSystem()
         log, store = self.make_log(files, GatedExecutor()), self.make_machine_store(files, GatedExecutor())
@@ -222,22 +226,22 @@ class NodeCrashContract(_Crashes):
         """Return the subject that opens both stores and checks their content."""
         return NodeSubject(self.make_log, self.make_machine_store)
 
-    def node_script(self, name: str) -> tuple[CrashSubject, Story]:
-        """Return the subject and the story of a script."""
-        return self.subject(), node_story(self.make_log, self.make_machine_store, NODE_SCRIPTS[name]())
+    def node_script(self, name: str) -> tuple[CrashSubject, Workload]:
+        """Return the subject and the workload of a script."""
+        return self.subject(), node_workload(self.make_log, self.make_machine_store, NODE_SCRIPTS[name]())
 
-    def test_crashes_of_snapshots_and_purges(self) -> None:
+    def test_recovers_from_crash_during_snapshot_and_purge(self) -> None:
         """The log never begins after the end of the newest snapshot."""
-        self.crash(*self.node_script("snapshots"), self.begun(), "snapshots")
+        self.crash(*self.node_script("snapshots"), self.initialized_disk(), "snapshots")
 
-    def test_crashes_of_installations(self) -> None:
+    def test_recovers_from_crash_during_snapshot_installation(self) -> None:
         """If the power fails before the log is reset to a received snapshot, the next start resets it."""
-        self.crash(*self.node_script("install"), self.begun(), "install")
+        self.crash(*self.node_script("install"), self.initialized_disk(), "install")
 
-    def test_crashes_of_both(self) -> None:
+    def test_recovers_from_crash_while_taking_and_installing_snapshots(self) -> None:
         """The power fails while the node takes and receives snapshots in turn, with restarts in between."""
-        self.crash(*self.node_script("both"), self.begun(), "both")
+        self.crash(*self.node_script("both"), self.initialized_disk(), "both")
 
-    def test_failing_operations(self) -> None:
+    def test_recovers_from_failure_of_any_file_operation(self) -> None:
         """Log and snapshot are consistent after the failure of any operation."""
-        self.fail_each(*self.node_script("short"), self.begun(), "short")
+        self.fail_each(*self.node_script("short"), self.initialized_disk(), "short")

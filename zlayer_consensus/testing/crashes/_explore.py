@@ -1,4 +1,4 @@
-"""Simulates a power failure at every file operation of a story (a workload), and of the recovery that follows."""
+"""Simulates a power failure at every file operation of a workload, and of the recovery that follows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ...errors import StorageError
 from .._simfs import SimulatedFileSystem
 from ._survivors import Depth, survivors
 
-Story = Callable[[SimulatedFileSystem], Iterator[Sequence[Any]]]
+Workload = Callable[[SimulatedFileSystem], Iterator[Sequence[Any]]]
 """A workload on a disk. At its start, and whenever they change, it yields the states that are allowed after a power
 failure from then on: a single one when no operation is pending.
 """
@@ -34,11 +34,11 @@ class CrashSubject:
         """
         raise NotImplementedError
 
-    def admits(self, expected: Any, found: Any) -> bool:
-        """Return whether a state is acceptable where the story expects another one; by default, if they are equal."""
+    def accepts(self, expected: Any, found: Any) -> bool:
+        """Return whether the state found is acceptable for the expected one; by default, if they are equal."""
         return bool(expected == found)
 
-    def go_on(self, files: SimulatedFileSystem) -> Any:
+    def write_after_recovery(self, files: SimulatedFileSystem) -> Any:
         """Open the disk, make a durable change, and return the state that must be found from now on."""
         raise NotImplementedError
 
@@ -48,8 +48,8 @@ class CrashViolation(AssertionError):
 
 
 @dataclass
-class Explored:
-    """The extent of an exploration.
+class CrashStatistics:
+    """How many crashes were simulated.
 
     :param moments: at how many moments the power failed, also during a recovery.
     :param openings: how often a disk was opened. Each distinct disk is opened once, and once more if the power also
@@ -61,9 +61,9 @@ class Explored:
     openings: int = 0
     torn: int = 0
 
-    def __add__(self, other: Explored) -> Explored:
-        """Add up two explorations."""
-        return Explored(
+    def __add__(self, other: CrashStatistics) -> CrashStatistics:
+        """Return the sum of both statistics."""
+        return CrashStatistics(
             self.moments + other.moments,
             self.openings + other.openings,
             self.torn + other.torn,
@@ -142,7 +142,7 @@ class _Explorer:
     """Opens each distinct disk once, however many crashes lead to it: only the allowed states differ between them."""
 
     def __init__(self, subject: CrashSubject, depth: Depth, seed: object) -> None:
-        self.seen = Explored()
+        self.seen = CrashStatistics()
         self._subject = subject
         self._depth = depth
         self._seed = seed
@@ -153,9 +153,9 @@ class _Explorer:
         self._cut_off: dict[tuple[Hashable, int], list[_Outcome]] = {}
         """The states that were found after power failures during a recovery, by disk image and levels."""
 
-    def explore(self, files: SimulatedFileSystem, story: Story) -> None:
+    def explore(self, files: SimulatedFileSystem, workload: Workload) -> None:
         watch = _Recorder(files)
-        for step, expected in enumerate(story(files)):
+        for step, expected in enumerate(workload(files)):
             self._check_all(watch.taken())
             watch.expect(expected)
             watch.what = f"step {step}, "
@@ -172,7 +172,7 @@ class _Explorer:
     def check(self, moment: _Moment) -> None:
         """Check every state that is found if the power fails, or the process dies, at a moment."""
         for outcome in self._fail_power(moment.files, moment.when, self._depth):
-            if not any(self._subject.admits(each, outcome.state) for each in moment.expected):
+            if not any(self._subject.accepts(each, outcome.state) for each in moment.expected):
                 raise CrashViolation(f"{moment.when}: {outcome.how}: {_found(outcome.state, moment.expected)}")
 
     def _fail_power(self, files: SimulatedFileSystem, when: str, depth: Depth) -> Iterator[_Outcome]:
@@ -184,7 +184,7 @@ class _Explorer:
             left = files.crash(kept)
             ways.setdefault(left.image(), (name, left))
         left = files.crash(process_only=True)
-        ways.setdefault(left.image(), ("the process alone dies", left))
+        ways.setdefault(left.image(), ("only the process dies", left))
         further = depth.further if depth.levels else 0
         for image, (how, left) in ways.items():
             if image not in self._opened:
@@ -193,7 +193,7 @@ class _Explorer:
             yield _Outcome(how, opening.state)
             if not opening.lasting:
                 # The state that a recovery reports must survive the next power failure, even if nothing was closed.
-                self._is(opening.after, opening.state, f"{when}: {how}; then the power fails after the opening")
+                self._is(opening.after, opening.state, f"{when}: {how}; then the power fails after recovery")
                 opening.lasting = True
             if further and (opening.work, depth.levels) not in self._explored:
                 further -= 1
@@ -218,10 +218,10 @@ class _Explorer:
         self._recover(files, when)
         files.before = None
         after = files.crash(process_only=True)
-        wanted = self._subject.go_on(after)
-        self._is(after.crash("none"), wanted, f"{when}; then the work goes on, and the power fails")
+        wanted = self._subject.write_after_recovery(after)
+        self._is(after.crash("none"), wanted, f"{when}; then the workload continues, and the power fails")
         for moment in watch.taken():
-            again = f"; then, in the opening, {moment.when}: "
+            again = f"; then, during recovery, {moment.when}: "
             for outcome in self._fail_power(moment.files, f"{when}{again}", depth):
                 yield _Outcome(f"{again}{outcome.how}", outcome.state)
 
@@ -235,12 +235,12 @@ class _Explorer:
         try:
             return self._subject.recover(files)
         except Exception as error:
-            raise CrashViolation(f"{when}: it does not open: {type(error).__name__}: {error}") from error
+            raise CrashViolation(f"{when}: recovery failed: {type(error).__name__}: {error}") from error
 
 
 def _found(found: Any, expected: Sequence[Any]) -> str:
     wanted = "\n    or ".join(_shown(each) for each in expected)
-    return f"what is found is not what was left\n  found\n       {_shown(found)}\n  expected\n       {wanted}"
+    return f"the recovered state is not an expected one\n  found\n       {_shown(found)}\n  expected\n       {wanted}"
 
 
 def _shown(state: Any) -> str:
@@ -250,37 +250,37 @@ def _shown(state: Any) -> str:
 
 def explore_crashes(
     subject: CrashSubject,
-    story: Story,
+    workload: Workload,
     *,
     depth: Depth | None = None,
     files: SimulatedFileSystem | None = None,
     seed: object = 1,
-) -> Explored:
-    """Run a story once, and simulate a power failure before each of its file operations, with all kinds of losses.
+) -> CrashStatistics:
+    """Run a workload once, and simulate a power failure before each of its file operations, with all kinds of losses.
 
     The disk is then opened. The power fails during this recovery, too, and once more after it: the reported state must
     still be there. Moments are skipped only if neither the disk nor the allowed states have changed.
 
     :param depth: how thorough the exploration is.
-    :param files: the disk at the beginning of the story; by default an empty one.
+    :param files: the disk at the beginning of the workload; by default an empty one.
     :param seed: decides which losses are tried if there are too many; any value with a ``str``.
     :raises CrashViolation: at the first state that cannot be opened, or is not allowed.
     """
     explorer = _Explorer(subject, depth or Depth(), seed)
-    explorer.explore(files or SimulatedFileSystem(), story)
+    explorer.explore(files or SimulatedFileSystem(), workload)
     return explorer.seen
 
 
 def explore_failures(
     subject: CrashSubject,
-    story: Story,
+    workload: Workload,
     *,
     files: Callable[[], SimulatedFileSystem] = SimulatedFileSystem,
     seed: object = 1,
-) -> Explored:
-    """Run a story repeatedly, with another file operation failing each time, followed by a crash or a power failure.
+) -> CrashStatistics:
+    """Run a workload repeatedly, with another file operation failing each time, followed by a crash or a power failure.
 
-    After the failure, the story must either raise a ``StorageError`` or continue correctly.
+    After the failure, the workload must either raise a ``StorageError`` or continue correctly.
 
     :param files: makes the disk for each repetition.
     :raises CrashViolation: as for :func:`explore_crashes`.
@@ -291,15 +291,17 @@ def explore_failures(
         failed = True
         while failed:
             nth += 1
-            failed = _play_with_failure(explorer, story, files(), operation, nth)
+            failed = _play_with_failure(explorer, workload, files(), operation, nth)
     return explorer.seen
 
 
-def _play_with_failure(explorer: _Explorer, story: Story, files: SimulatedFileSystem, operation: str, nth: int) -> bool:
+def _play_with_failure(
+    explorer: _Explorer, workload: Workload, files: SimulatedFileSystem, operation: str, nth: int
+) -> bool:
     expected: Sequence[Any] = ()
     files.fail(operation, nth)
     try:
-        for now in story(files):
+        for now in workload(files):
             expected = now
     except StorageError:
         pass

@@ -14,7 +14,7 @@ from ...errors import StorageError
 from ...raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, RecoveredState
 from ...storage import Identity, IExecutor, ILogStore
 from .._simfs import SimulatedFileSystem
-from ._explore import CrashSubject, Story
+from ._explore import CrashSubject, Workload
 
 _T = TypeVar("_T")
 
@@ -205,7 +205,7 @@ class LogSubject(CrashSubject):
             identity.origin,
         )
 
-    def admits(self, expected: LogContent, found: LogContent) -> bool:
+    def accepts(self, expected: LogContent, found: LogContent) -> bool:
         """Compare two contents. Purged entries may come back after a crash, since a purge need not be durable."""
         same = (expected.hard_state, expected.cluster_id, expected.origin, expected.last) == (
             found.hard_state,
@@ -219,7 +219,7 @@ class LogSubject(CrashSubject):
             return False
         return found.entries == {i: e for i, e in expected.entries.items() if i > found.purged.index}
 
-    def go_on(self, files: SimulatedFileSystem) -> LogContent:
+    def write_after_recovery(self, files: SimulatedFileSystem) -> LogContent:
         """Append an entry of the next term, with that term."""
         log, start = self.opened(files)
         content = self.read(log, start)
@@ -246,8 +246,8 @@ def _check_report(start: RecoveredState, entries: Sequence[Entry]) -> None:
         raise AssertionError("the tail that the opening reports is not the log's")
 
 
-def log_story(make: MakeLog, steps: Iterable[LogStep]) -> Story:
-    """Return a story in which a log store is opened, executes these steps, and is closed."""
+def log_workload(make: MakeLog, steps: Iterable[LogStep]) -> Workload:
+    """Return a workload in which a log store is opened, executes these steps, and is closed."""
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[LogContent]]:
         content = LogContent()

@@ -13,7 +13,7 @@ from ...node.state._recovery import recover
 from ...raft import Entry, LogId, LogWrite
 from ...storage import ILogStore, IStateMachineStore
 from .._simfs import SimulatedFileSystem
-from ._explore import CrashSubject, Story
+from ._explore import CrashSubject, Workload
 from ._logs import GatedExecutor, LogContent, LogStep, LogSubject, MakeLog, foresee, outcome, parts_of, work
 from ._scripts import Script
 from ._snapshots import MakeMachineStore, SnapshotContent, content, read_newest, receive, write
@@ -103,7 +103,7 @@ class NodeSubject(CrashSubject):
             digests[at] = _applied(digests[at - 1], held.entries[at])
         return log, store, NodeContent(held, snapshot, digests)
 
-    def admits(self, expected: NodeContent, found: NodeContent) -> bool:
+    def accepts(self, expected: NodeContent, found: NodeContent) -> bool:
         """Compare both stores, and the state after the last entry."""
         last = expected.log.last.index
         log = expected.log
@@ -113,11 +113,11 @@ class NodeSubject(CrashSubject):
             log = replace(log, hard_state=log.hard_state._replace(commit=commit))
         return (
             found.snapshot == expected.snapshot
-            and self._logs.admits(log, found.log)
+            and self._logs.accepts(log, found.log)
             and found.digests[last] == expected.digests[last]
         )
 
-    def go_on(self, files: SimulatedFileSystem) -> NodeContent:
+    def write_after_recovery(self, files: SimulatedFileSystem) -> NodeContent:
         """Append an entry, and take a snapshot that includes it."""
         log, store, node = self._start(files)
         step = node.log.next_write()
@@ -226,8 +226,8 @@ NODE_SCRIPTS: dict[str, Callable[[], NodeScript]] = {
 """Scripts by name, with snapshots, purges and resets between the writes."""
 
 
-def node_story(make_log: MakeLog, make_machine: MakeMachineStore, script: NodeScript) -> Story:
-    """Return a story in which the stores of a node are opened, execute a script, and are closed."""
+def node_workload(make_log: MakeLog, make_machine: MakeMachineStore, script: NodeScript) -> Workload:
+    """Return a workload in which the stores of a node are opened, execute a script, and are closed."""
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[NodeContent]]:
         node = NodeContent(LogContent(), None, {0: _NOTHING})

@@ -17,7 +17,7 @@ from ...storage import (
     Manifest,
 )
 from .._simfs import SimulatedFileSystem
-from ._explore import CrashSubject, Story
+from ._explore import CrashSubject, Workload
 from ._logs import GatedExecutor, outcome
 
 MakeMachineStore = Callable[[SimulatedFileSystem, IExecutor], IStateMachineStore]
@@ -42,7 +42,7 @@ class SnapshotContent:
         return f"snapshot at {self.point.last}, {len(self.chunks)} chunks, {digest}{came}"
 
 
-Kind = Literal["take", "receive", "restart", "abort", "break off"]
+Kind = Literal["take", "receive", "restart", "abort", "interrupt"]
 
 
 @dataclass(frozen=True)
@@ -75,9 +75,9 @@ def _steps(*kinds: tuple[Kind, int]) -> tuple[SnapshotStep, ...]:
 SNAPSHOT_STEPS: dict[str, tuple[SnapshotStep | Literal["reopen"], ...]] = {
     "take": _steps(("take", 1), ("take", 5), ("take", 9), ("take", 12)),
     "receive": _steps(("receive", 2), ("receive", 7), ("take", 8), ("receive", 15)),
-    "restart": _steps(("take", 3), ("restart", 8), ("break off", 10), ("restart", 12), ("take", 14)),
+    "restart": _steps(("take", 3), ("restart", 8), ("interrupt", 10), ("restart", 12), ("take", 14)),
     "twice": _steps(("take", 3), ("take", 3), ("receive", 3)),
-    "give up": _steps(("abort", 1), ("take", 2), ("abort", 6), ("break off", 7), ("break off", 9), ("receive", 11)),
+    "give up": _steps(("abort", 1), ("take", 2), ("abort", 6), ("interrupt", 7), ("interrupt", 9), ("receive", 11)),
     "stops": (
         "reopen",
         *_steps(("take", 2)),
@@ -106,7 +106,7 @@ class SnapshotSubject(CrashSubject):
         outcome(store.open())
         return read_newest(store)
 
-    def go_on(self, files: SimulatedFileSystem) -> SnapshotContent:
+    def write_after_recovery(self, files: SimulatedFileSystem) -> SnapshotContent:
         """Take another snapshot."""
         store = self._make(files, GatedExecutor())
         newest = outcome(store.open())
@@ -173,8 +173,8 @@ def _source(made: SnapshotContent) -> tuple[Manifest, list[bytes]]:
     ]
 
 
-def snapshot_story(make: MakeMachineStore, steps: Iterable[SnapshotStep | Literal["reopen"]]) -> Story:
-    """Return a story in which a store is opened, executes these steps, and is closed."""
+def snapshot_workload(make: MakeMachineStore, steps: Iterable[SnapshotStep | Literal["reopen"]]) -> Workload:
+    """Return a workload in which a store is opened, executes these steps, and is closed."""
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[SnapshotContent | None]]:
         newest: SnapshotContent | None = None
@@ -191,7 +191,7 @@ def snapshot_story(make: MakeMachineStore, steps: Iterable[SnapshotStep | Litera
             yield [newest] if after == newest else [newest, after]
             if step.kind in ("take", "abort"):
                 write(store, step.content, step.kind == "take")
-            elif step.kind == "break off":
+            elif step.kind == "interrupt":
                 receive(store, step.content, "abort")
             else:
                 if step.kind == "restart":
@@ -208,7 +208,7 @@ def snapshot_story(make: MakeMachineStore, steps: Iterable[SnapshotStep | Litera
 
 
 def _after(newest: SnapshotContent | None, step: SnapshotStep) -> SnapshotContent | None:
-    if step.kind in ("abort", "break off"):
+    if step.kind in ("abort", "interrupt"):
         return newest
     if newest is not None and newest.point.last == step.content.point.last:
         return newest

@@ -54,7 +54,9 @@ class Counterexample:
         if self.start is None:
             return f"at first: {state}"
         shown = f"{self.model.describe(self.start)}, process {self.start.process}"
-        return f"at first: {state} ({shown}, {in_words(self.start.call_time)} to {in_words(self.start.return_time)})"
+        return (
+            f"at first: {state} ({shown}, {format_time(self.start.call_time)} to {format_time(self.start.return_time)})"
+        )
 
     def rows(self) -> list[tuple[Operation, int, bool]]:
         """Return the operations with their position in :attr:`order` (0: none), and whether they are stuck."""
@@ -72,8 +74,8 @@ class Counterexample:
                 (
                     str(place or ""),
                     str(each.process),
-                    in_words(each.call_time),
-                    in_words(each.return_time),
+                    format_time(each.call_time),
+                    format_time(each.return_time),
                     f"{each.key!r}: {what}" if self.reason else what,
                     "(contradiction)" if self.reason else "(cannot be placed)" if stuck else "",
                 )
@@ -85,6 +87,6 @@ class Counterexample:
         return "\n".join([*head, *(f"  {line}".rstrip() for line in lines)])
 
 
-def in_words(time: float) -> str:
+def format_time(time: float) -> str:
     """Return a time as text, without the last digits, which only keep events apart."""
     return "never" if time == math.inf else f"{round(time, 9):g}"

@@ -52,7 +52,7 @@ class History:
                 f"process {process!r} had an operation of unknown outcome; what it does next needs another process"
             )
         if process in self._open:
-            raise HistoryError(f"process {process!r} calls {function!r} while another operation of it is under way")
+            raise HistoryError(f"process {process!r} calls {function!r} while another operation of it is in progress")
         handle = self._next
         self._operations[handle] = Operation(process, self._tick(time), math.inf, function, key, argument)
         self._open[process] = handle
@@ -100,7 +100,7 @@ class History:
     def _pending(self, handle: int) -> Operation:
         operation = self._operations.get(handle)
         if operation is None or self._open.get(operation.process) != handle:
-            raise HistoryError(f"operation {handle} is not under way")
+            raise HistoryError(f"operation {handle} is not in progress")
         return operation
 
     def _tick(self, time: float) -> float:

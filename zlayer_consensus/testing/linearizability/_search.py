@@ -31,7 +31,7 @@ class _Part(NamedTuple):
     whose: list[int]
     returns: list[int]
     twins: list[int]
-    answers: list[dict[int, int]]
+    transitions: list[dict[int, int]]
     left: int
 
 
@@ -70,7 +70,7 @@ class Search:
         self._returns = [(bounds or {}).get(i, each.return_time) for i, each in enumerate(operations)]
         self._states: list[Any] = [initial]
         self._numbers: dict[Any, int] = {initial: 0}
-        self._answers = self._make_answers()
+        self._answers = self._make_transitions()
 
     def run(self) -> list[int] | None:
         """Return an order that explains all results, as positions in ``operations``; None if there is none.
@@ -104,19 +104,19 @@ class Search:
         left = sum(self._returns[i] < math.inf for i in part)
         return _Part(part, after, before, whose, returns, self._twins(part), [self._answers[i] for i in part], left)
 
-    def _make_answers(self) -> list[dict[int, int]]:
+    def _make_transitions(self) -> list[dict[int, int]]:
         """Return a cache for the results of the model for each operation. Equal operations share one."""
         kinds: dict[Hashable, dict[int, int]] = {}
-        answers: list[dict[int, int]] = []
+        transitions: list[dict[int, int]] = []
         for each in self.operations:
             result = None if each.unknown else each.result
             kind = (each.function, each.unknown, type(each.argument), each.argument, type(result), result)
             try:
-                answers.append(kinds.setdefault(kind, {}))
+                transitions.append(kinds.setdefault(kind, {}))
             except TypeError:
                 # An operation with an unhashable argument or result has a cache of its own.
-                answers.append({})
-        return answers
+                transitions.append({})
+        return transitions
 
     def _parts(self) -> Iterator[list[int]]:
         """Yield the parts of the history between moments at which no operation is in progress."""
@@ -180,7 +180,7 @@ class Search:
         ``seen`` is kept for further searches of this part, which begin with other states.
         This is one long function with local variables, since the loop runs a million times a second.
         """
-        part, after, before, whose, returns, twins, answers, left = prepared
+        part, after, before, whose, returns, twins, transitions, left = prepared
         stack: list[tuple[int, int]] = []
         taken = 0
         steps, max_steps = self.steps, self.max_steps
@@ -197,7 +197,7 @@ class Search:
                 if twins[position] & ~taken:
                     node = after[node]
                     continue
-                following = answers[position].get(state)
+                following = transitions[position].get(state)
                 if following is None:
                     following = self._ask(part[position], state)
                 if following >= 0:

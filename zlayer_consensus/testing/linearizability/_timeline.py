@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 from html import escape
 
-from ._counterexample import Counterexample, in_words
+from ._counterexample import Counterexample, format_time
 from ._model import Operation
 
 # Pixels: between two events, height of a row and of a bar, width of the column with the names of the processes.
@@ -154,7 +154,7 @@ def _bar(
     what = counterexample.model.describe(operation)
     if counterexample.reason:
         what = f"{operation.key!r}: {what}"
-    span = f"called {in_words(operation.call_time)}, returned {in_words(operation.return_time)}"
+    span = f"called {format_time(operation.call_time)}, returned {format_time(operation.return_time)}"
     tip = f"process {operation.process}: {what}\n{span}"
     if point is not None:
         tip += f"\nplace {point[0]} in the longest order"
@@ -182,7 +182,7 @@ def _table(counterexample: Counterexample) -> str:
             what = f"{each.key!r}: {what}"
         cells = "".join(
             f"<td>{escape(cell)}</td>"
-            for cell in (str(each.process), in_words(each.call_time), in_words(each.return_time), what)
+            for cell in (str(each.process), format_time(each.call_time), format_time(each.return_time), what)
         )
         lines.append(f'<tr class="{"bad" if stuck else ""}"><td class="number">{place or ""}</td>{cells}</tr>')
     return "\n".join([*lines, "</table>"])

@@ -529,7 +529,7 @@ class Calm:
         # An idle stream that has died, or whose peer has restarted, is closed only when it is used. That costs a write.
         may_be_stale = self._context.knobs.streams
 
-        def answered(result: Any) -> None:
+        def on_response(result: Any) -> None:
             nonlocal may_be_stale
             early = isinstance(result, Failure) and bool(result.check(Overloaded, NotLeader))
             if may_be_stale and isinstance(result, Failure) and result.check(OutcomeUnknown):
@@ -540,7 +540,7 @@ class Calm:
                 done.append(result)
 
         def enter() -> None:
-            _ = call().addBoth(answered)
+            _ = call().addBoth(on_response)
 
         process.clock.enter(enter)
         timeline.run(end + self._limit(), lambda: bool(done), 0.01)

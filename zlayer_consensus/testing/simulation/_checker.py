@@ -233,9 +233,9 @@ class Checker:
         elif isinstance(message, AppendRequest) and self.mirrors[sender].durable.state.term < message.term:
             raise self.violated("persist before send", f"node {sender} leads term {message.term}, which is not durable")
         elif isinstance(message, HeartbeatRequest):
-            self.evidence.asked(message.term, sender, message.round)
+            self.evidence.heartbeat_sent(message.term, sender, message.round)
         elif isinstance(message, ReadIndexRequest):
-            self.evidence.followed(message.term, sender)
+            self.evidence.read_index_requested(message.term, sender)
         elif isinstance(message, SnapshotChunk):
             self.offered = True
 
@@ -253,7 +253,7 @@ class Checker:
             if message.last_index > durable.last:
                 wrong = f"reports last index {message.last_index}, durable is {durable.last}"
             if message.term == request.term:
-                self.evidence.answered(message.term, sender, message.round, target)
+                self.evidence.heartbeat_acknowledged(message.term, sender, message.round, target)
             self._reported[target] = max(message.levels, self._reported.get(target, message.levels))
         elif isinstance(message, SnapshotChunkReply) and message.status == "installed":
             last = request.last
@@ -296,7 +296,7 @@ class Checker:
         :param since: the value of :attr:`Evidence.moment` when the read started.
         """
         if not self.evidence.confirms(since):
-            raise self.violated("read by a quorum", f"node {node_id} answered {what}, and no quorum followed a leader")
+            raise self.violated("read by a quorum", f"node {node_id} served {what}, but no quorum confirmed a leader")
 
     # Events of state machines
 
@@ -340,7 +340,7 @@ class Checker:
         term, commit, applied, role = core.term, core.commit_index, internals.applied, core.role
         if term < observed.term or commit < observed.commit or applied < observed.applied:
             before = (observed.term, observed.commit, observed.applied)
-            raise self.violated("monotone", f"node {node_id} fell from {before} to {(term, commit, applied)}")
+            raise self.violated("monotonicity", f"node {node_id} fell from {before} to {(term, commit, applied)}")
         if commit > observed.commit:
             if role is Role.LEADER and core.term_at(commit) not in (term, None):
                 text = (

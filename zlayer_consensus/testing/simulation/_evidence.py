@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from ...raft import Membership
 
 
-def quorum(membership: Membership, having: set[int]) -> bool:
+def quorum(membership: Membership, nodes: set[int]) -> bool:
     """Return whether these nodes are a majority, in both halves of a joint configuration."""
     halves = [half for half in (membership.voters, membership.outgoing) if half]
-    return bool(halves) and all(2 * len(half & having) > len(half) for half in halves)
+    return bool(halves) and all(2 * len(half & nodes) > len(half) for half in halves)
 
 
 class _Leadership:
@@ -21,7 +21,7 @@ class _Leadership:
         self.rounds: list[int] = []
         self.moments: list[int] = []
         """The moment at which each of these rounds started."""
-        self.answered: dict[int, int] = {}
+        self.acknowledged: dict[int, int] = {}
         """The latest round that each node has replied to."""
         self.configurations: list[tuple[int, Membership]] = []
         """The configurations that the leader used, each with the moment at which it took effect."""
@@ -40,7 +40,7 @@ class Evidence:
         """The voters of each candidate, by (term, candidate)."""
         self._leaderships: dict[tuple[int, int], _Leadership] = {}
         """By (term, leader)."""
-        self._followed: dict[int, dict[int, int]] = {}
+        self._read_requests: dict[int, dict[int, int]] = {}
         """By term: when each node last asked for a read index. Where it sent the request does not matter: a term has
         one leader, which may respond at another node's address."""
 
@@ -59,7 +59,7 @@ class Evidence:
         """Record that a leader uses a configuration from now on."""
         self._leaderships.setdefault((term, leader), _Leadership()).configurations.append((self.moment, configuration))
 
-    def asked(self, term: int, leader: int, number: int) -> None:
+    def heartbeat_sent(self, term: int, leader: int, number: int) -> None:
         """Record that a leader sends a heartbeat.
 
         :param number: the number of its round.
@@ -70,25 +70,25 @@ class Evidence:
             found.rounds.append(number)
             found.moments.append(self.moment)
 
-    def answered(self, term: int, leader: int, number: int, voter: int) -> None:
+    def heartbeat_acknowledged(self, term: int, leader: int, number: int, voter: int) -> None:
         """Record that a follower replies to a heartbeat, in the leader's term."""
         found = self._leaderships.setdefault((term, leader), _Leadership())
-        found.answered[voter] = max(number, found.answered.get(voter, 0))
+        found.acknowledged[voter] = max(number, found.acknowledged.get(voter, 0))
 
-    def followed(self, term: int, voter: int) -> None:
+    def read_index_requested(self, term: int, voter: int) -> None:
         """Record that a follower sends a read index request."""
         self.moment += 1
-        self._followed.setdefault(term, {})[voter] = self.moment
+        self._read_requests.setdefault(term, {})[voter] = self.moment
 
     def confirms(self, since: int) -> bool:
         """Return whether a quorum has confirmed any leader after ``since``, as a read started then requires."""
         for (term, leader), found in reversed(self._leaderships.items()):
             at = bisect_left(found.moments, since + 1)
-            having = {leader, *(voter for voter, moment in self._followed.get(term, {}).items() if moment > since)}
+            nodes = {leader, *(voter for voter, moment in self._read_requests.get(term, {}).items() if moment > since)}
             if at < len(found.rounds):
-                having |= {voter for voter, number in found.answered.items() if number >= found.rounds[at]}
+                nodes |= {voter for voter, number in found.acknowledged.items() if number >= found.rounds[at]}
             began = [moment for moment, _ in found.configurations]
             first = max(0, bisect_left(began, since) - 1)
-            if any(quorum(configuration, having) for _, configuration in found.configurations[first:]):
+            if any(quorum(configuration, nodes) for _, configuration in found.configurations[first:]):
                 return True
         return False

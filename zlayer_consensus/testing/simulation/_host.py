@@ -133,7 +133,7 @@ class Host:
         self.slowdown = 1.0
         """How many times slower than usual its disk is."""
         self.snapshot_delay = 0.0
-        """How many seconds longer each piece of work on snapshots takes, until the calm phase."""
+        """How many seconds longer each snapshot operation takes, until the calm phase."""
         self.slow_until = 0.0
         """When the disk will have finished the work that it began while it was slow."""
         self._context = context

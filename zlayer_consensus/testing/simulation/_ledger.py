@@ -17,7 +17,7 @@ from ..._encoding._plain import PlainCodec
 from ...errors import ConversionError, DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IWorkingDirectory, MemStateMachine
 from .._in_place import RULE, InPlaceCheck
-from ..contracts._state_machine import apply_as_nodes_do, restore_snapshot, result_now
+from ..contracts._state_machine import apply_like_node, restore_snapshot, result_now
 from ._actions import Action, Propose, ask
 from ._checker import Checker
 from ._scenario import Scenario, Version
@@ -222,13 +222,13 @@ class Ledger:
         except ConversionError as error:
             text = f"apply has returned {short(result)}, which cannot be sent: {error}"
             is_state = isinstance(machine, FunctionStateMachine) and type(result) is type(machine.state)
-            raise self._checker.violated("answers", f"{text}; {RULE}" if is_state else text) from error
+            raise self._checker.violated("responses", f"{text}; {RULE}" if is_state else text) from error
 
     def _too_often(self, raw: bytes, done: list[int]) -> Exception:
         allowed = self._allowed.get(raw)
         where = f"{self.show(raw)} was applied at {', '.join(map(str, done))}"
         if allowed is None:
-            return self._checker.violated("nothing from nowhere", f"{where}, and no client has proposed it")
+            return self._checker.violated("validity", f"{where}, and no client has proposed it")
         if not allowed:
             return self._checker.violated("definite failures", f"{where}, and the client was told that it was not done")
         return self._checker.violated("exactly once", f"{where}, and was proposed {allowed} times")
@@ -245,7 +245,7 @@ class Ledger:
             return _REFUSAL.encode(refusal)
         except Exception as problem:  # an object of the application may raise anything when it is converted
             text = f"a command was refused with {short(refusal)}, which cannot be sent: {problem}"
-            raise self._checker.violated("answers", text) from problem
+            raise self._checker.violated("responses", text) from problem
 
     def show(self, raw: bytes | None) -> str:
         """Return a command, or None for a timer, as text."""
@@ -283,7 +283,7 @@ class Ledger:
         if not places:
             text = f"a client was told that {self.show(raw)} had the result {self.show_outcome(outcome)}"
             text += "" if index is None else f" at {index}, where {self._show_entry(index)} was applied"
-            raise self._checker.violated("answers", text)
+            raise self._checker.violated("responses", text)
         later = [place for place in places if place > floor]
         if not later:
             text = f"{self.show(raw)} was applied at {places[-1]}, though {floor} was known when it was proposed"
@@ -296,7 +296,7 @@ class Ledger:
         entry = self.entries.get(index)
         if entry is None or entry.raw != raw or attempts < 2:
             text = f"a client was told that the result of {self.show(raw)} at {index} is no longer kept, where"
-            raise self._checker.violated("answers", f"{text} {self._show_entry(index)} was applied")
+            raise self._checker.violated("responses", f"{text} {self._show_entry(index)} was applied")
 
     def _show_entry(self, index: int) -> str:
         entry = self.entries.get(index)
@@ -398,17 +398,17 @@ class Ledger:
 
         def saved(each: Any) -> bytes:
             try:
-                pieces = _snapshot(each, version)
+                stream = _snapshot(each, version)
                 if other.version is not source.version:  # the later version may write what the earlier one ignores
                     restored = self._replica(other.version)
-                    result_now(restore_snapshot(restored, pieces))
-                    pieces = _snapshot(restored, version)
+                    result_now(restore_snapshot(restored, stream))
+                    stream = _snapshot(restored, version)
             except Exception as error:  # the application may raise anything
                 if other.version is source.version:
                     raise self._unsaved(source, entry.raw, entry.context, error) from error
                 text = f"version {other.version.number} cannot restore what snapshot({version}) has written: {error!r}"
                 raise self._checker.violated("upgrade", f"entry {entry.context.index}: {text}") from error
-            return b"".join(pieces)
+            return b"".join(stream)
 
         mine, theirs = saved(machine), saved(twin)
         # A snapshot may contain the time at which it was taken, so that even two snapshots of one machine differ.
@@ -419,7 +419,7 @@ class Ledger:
         held = getattr(machine, "exceptions_are_results", False)
         before = b"".join(_snapshot(machine, context.version)) if held else b""
         try:
-            result = apply_as_nodes_do(machine, source.version.types.decode_request(raw), context)
+            result = apply_like_node(machine, source.version.types.decode_request(raw), context)
         except DomainError as error:
             if held and b"".join(_snapshot(machine, context.version)) != before:
                 text = f"{self.show(raw)} was refused with {short(error)}, but has changed the state"
@@ -456,14 +456,14 @@ class Ledger:
         last = self.entries[self._indexes[-1]].context if self.entries else ApplyContext(0, 0, 0, 0)
         if hasattr(machine, "on_version") and last.version < self._scenario.new.number:
             result_now(maybeDeferred(machine.on_version, last._replace(version=self._scenario.new.number)))
-        pieces = iter(machine.snapshot(self._scenario.new.number))
+        stream = iter(machine.snapshot(self._scenario.new.number))
         new = Source("a new machine", self._scenario.new)
         steps: list[tuple[Any, bytes, ApplyContext, bytes]] = []
         taken: list[bytes] = []
         for raw, context in self._further(actions):
             steps.append((self._read(machine), raw, context, self._apply(new, machine, raw, context)))
-            taken += islice(pieces, 1)
-        taken += pieces
+            taken += islice(stream, 1)
+        taken += stream
         result_now(restore_snapshot(other, taken))
         for expected, raw, context, outcome in steps:
             self._compare_restored(expected, self._read(other), "from the restored machine")
@@ -520,9 +520,9 @@ def _seen(read: Callable[[Any], Any], machine: IStateMachine) -> Any:
     return _by_value(ask(read, machine.state if isinstance(machine, FunctionStateMachine) else machine))
 
 
-def _by_value(answer: Any) -> Any:
+def _by_value(outcome: Any) -> Any:
     """Return a result in a form in which equal domain errors compare equal."""
-    return (answer.reason, answer.message, answer.details) if isinstance(answer, DomainError) else answer
+    return (outcome.reason, outcome.message, outcome.details) if isinstance(outcome, DomainError) else outcome
 
 
 def _differ(expected: Any, found: Any) -> bool:
@@ -539,7 +539,7 @@ def _differ(expected: Any, found: Any) -> bool:
 
 
 def _snapshot(machine: IStateMachine, version: int) -> list[bytes]:
-    return [piece for piece in machine.snapshot(version) if not isinstance(piece, Deferred)]
+    return [chunk for chunk in machine.snapshot(version) if not isinstance(chunk, Deferred)]
 
 
 def _excerpts(one: bytes, other: bytes) -> tuple[str, str]:

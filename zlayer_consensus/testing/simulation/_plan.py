@@ -354,8 +354,8 @@ SEPARATE_KINDS = {
     "copied disk": 0.06,
     "outdated disk": 0.06,
     "suspend": 0.15,
-    "stranger": 0.1,
-    "rude stranger": 0.1,
+    "non-member": 0.1,
+    "hostile non-member": 0.1,
     "last terms": 0.06,
     "replay": 0.06,
     "upgrade": 0.2,
@@ -375,6 +375,8 @@ SEPARATE_KINDS = {
 
 Add new kinds here: adding one to :data:`KINDS` would change the plan of every seed.
 """
+_SEED_LABELS = {"non-member": "stranger", "hostile non-member": "rude stranger"}
+"""The labels that seed these faults instead of their names. Another label would change the plans of known seeds."""
 TRIALS = {
     "failover": 0.25,
     "narrow links": 0.2,
@@ -419,7 +421,7 @@ class Plan:
         times = _times(random, knobs.duration, random.randint(3, most))
         faults = [Fault(at, random.choices(names, weights)[0], random.getrandbits(32)) for at in times]
         for name, share in SEPARATE_KINDS.items():
-            apart = Random(f"{seed} {name}")
+            apart = Random(f"{seed} {_SEED_LABELS.get(name, name)}")
             if apart.random() < share or (upgrade and name == "upgrade"):
                 latest = 0.3 if name == "upgrade" else 0.9  # the new commands need time afterwards
                 faults.append(Fault(apart.uniform(0.1, latest) * knobs.duration, name, apart.getrandbits(32)))

@@ -9,7 +9,7 @@ from twisted.internet.defer import maybeDeferred
 
 from ...errors import DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateTimers
-from ..contracts._state_machine import apply_as_nodes_do, result_now
+from ..contracts._state_machine import apply_like_node, result_now
 from ._checker import Checker
 from ._ledger import Ledger, Source
 from ._scenario import Version
@@ -66,7 +66,7 @@ class Replica:
             raise ApplyBroken("the application ran out of memory")
         raw = self._ledger.understood(self._source, command, context.index)
         try:
-            result = apply_as_nodes_do(self.machine, command, context)
+            result = apply_like_node(self.machine, command, context)
         except DomainError as error:
             self._done(raw, context, error)
             raise
@@ -94,10 +94,10 @@ class Replica:
 
     def _snapshot(self, version: int) -> Iterator[bytes]:
         try:
-            pieces: Iterator[bytes] = self.machine.snapshot(version)
+            stream: Iterator[bytes] = self.machine.snapshot(version)
         except Exception as error:  # a node would go on without a snapshot, and nobody would notice
             raise self._checker.violated("snapshot", f"the state cannot be saved: {error}") from error
-        return pieces
+        return stream
 
     def restored(self, index: int) -> None:
         """Record that the node has restored a snapshot of the state after entry ``index``."""

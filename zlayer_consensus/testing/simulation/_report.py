@@ -11,7 +11,7 @@ from ...errors import ExitCode
 from ._run import VERDICTS, Outcome
 
 VACUOUS_SHARE = 0.25
-"""The share of vacuous runs above which a set of runs is inconclusive: see ``Report.proves_little``."""
+"""The share of vacuous runs above which a set of runs is inconclusive: see ``Report.inconclusive``."""
 
 _EXIT_CODES = {"safety": ExitCode.UNSAFE, "crash": ExitCode.CRASHED, "liveness": ExitCode.STUCK}
 _LISTED = 12
@@ -71,10 +71,10 @@ class Report:
         for verdict, code in _EXIT_CODES.items():
             if self.verdicts[verdict]:
                 return code
-        return ExitCode.INCONCLUSIVE if self.proves_little else ExitCode.OK
+        return ExitCode.INCONCLUSIVE if self.inconclusive else ExitCode.OK
 
     @property
-    def proves_little(self) -> bool:
+    def inconclusive(self) -> bool:
         """Whether too many runs were vacuous: all, or significantly more than ``VACUOUS_SHARE``.
 
         The number of runs may be small, since it depends on the machine if the time is limited. Two standard

@@ -107,15 +107,15 @@ class _Search:
         """Zeller's ddmin: leave out halves, quarters, …, single faults."""
         if self.plan.faults and self._try(self.plan.evolve(faults=())):
             return
-        pieces = 2
+        slices = 2
         while len(self.plan.faults) >= 2:
             count = len(self.plan.faults)
-            if any(self._try(self.plan.evolve(faults=rest)) for rest in _without_each(self.plan.faults, pieces)):
-                pieces = max(2, pieces - 1)
-            elif pieces >= count:
+            if any(self._try(self.plan.evolve(faults=rest)) for rest in _without_each(self.plan.faults, slices)):
+                slices = max(2, slices - 1)
+            elif slices >= count:
                 return
             else:
-                pieces = min(count, 2 * pieces)
+                slices = min(count, 2 * slices)
 
     def _knobs(self) -> None:
         for name, value in _CALMER:
@@ -140,9 +140,9 @@ class _Search:
         return changed is not None and self._try(changed)
 
 
-def _without_each(faults: Sequence[Fault], pieces: int) -> Iterator[tuple[Fault, ...]]:
-    """Split the faults into ``pieces`` slices, and yield the faults without each slice in turn."""
-    bounds = [round(piece * len(faults) / pieces) for piece in range(pieces + 1)]
+def _without_each(faults: Sequence[Fault], slices: int) -> Iterator[tuple[Fault, ...]]:
+    """Split the faults into this many slices, and yield the faults without each slice in turn."""
+    bounds = [round(number * len(faults) / slices) for number in range(slices + 1)]
     for start, end in pairwise(bounds):
         if start < end:
             yield (*faults[:start], *faults[end:])

@@ -83,7 +83,7 @@ def simulate(
     if not report.runs:
         raise ValueError("seeds: at least one is needed")
     vacuous = len(report.vacuous)
-    if vacuous > 1 and report.proves_little:
+    if vacuous > 1 and report.inconclusive:
         text = f"too little happened in {vacuous} of {report.runs} runs: seeds {', '.join(map(str, report.vacuous))}"
         raise SimulationFailed(f"{text}\nMost often: {report.vacuous_reason}")
     return report

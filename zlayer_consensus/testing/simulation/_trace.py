@@ -142,8 +142,8 @@ def brief(value: Any) -> str:
         found = f"match={value.match}" if value.success else f"refused conflict={brief(value.conflict)}"
         return f"AppendReply term={value.term} seq={value.seq} {found} last={value.last_index}"
     if isinstance(value, VoteReply):
-        answer = "granted" if value.granted else "refused"
-        return f"VoteReply term={value.term}{' pre-vote' if value.pre_vote else ''} {answer}"
+        decision = "granted" if value.granted else "refused"
+        return f"VoteReply term={value.term}{' pre-vote' if value.pre_vote else ''} {decision}"
     if isinstance(value, SnapshotChunk):
         what = f"manifest={len(value.manifest)}b" if value.manifest else f"part={value.part}+{value.offset}"
         done = " done" if value.done else ""

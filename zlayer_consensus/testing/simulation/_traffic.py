@@ -68,7 +68,7 @@ class Traffic:
             request = self._network.request
             self._checker.message(kind, sender, receiver, message, request)
             if isinstance(message, HeartbeatReply) and message.term == request.term:
-                self._working.answered(self._hosts[sender], receiver, message)
+                self._working.heartbeat_acknowledged(self._hosts[sender], receiver, message)
             elif kind == "request" and isinstance(message, AppendRequest):  # the leader may die before it writes them
                 term = message.prev.term
                 for entry in message.entries:
@@ -86,7 +86,7 @@ class Traffic:
     def _check_address(self, address: str, message: Any) -> None:
         """Check that a node that is reached at another node's address does nothing but identify itself."""
         if not isinstance(message, IdentifyReply):
-            raise self._checker.violated("addresses", f"another node answers at {address}: {message}")
+            raise self._checker.violated("addresses", f"another node responds at {address}: {message}")
 
     def _amnesia(self, sender: Host, receiver: Host, message: Any) -> None:
         """Check that a node with a wiped or copied disk neither sends nor receives a vote or an ack (H-29).
@@ -95,7 +95,7 @@ class Traffic:
         """
         counts = getattr(message, "granted", False) or getattr(message, "success", False)
         if counts and (receiver.own_disk is not None or sender.is_copy):
-            text = f"node {receiver.node_id} answers node {sender.node_id}, one of which has lost its disk: {message}"
+            text = f"node {receiver.node_id} replies to node {sender.node_id}, and one has lost its disk: {message}"
             raise self._checker.violated("amnesia", text)
 
     def _fire(self, node_id: int, *, left: bool) -> None:

@@ -51,7 +51,7 @@ class WorkingTime:
         since = min(self._timeline.now - self._seen, self._limit)
         return (self._seconds + since + 3 * self._limit) * self._rate
 
-    def answered(self, host: Host, voter: int, reply: HeartbeatReply) -> None:
+    def heartbeat_acknowledged(self, host: Host, voter: int, reply: HeartbeatReply) -> None:
         """Record that a member replies to a heartbeat of the leader on ``host``, in the leader's term."""
         leader = host.node_id
         core = host.process.internals.core if host.process is not None else None
@@ -60,8 +60,8 @@ class WorkingTime:
         if (reply.term, leader) != self._leads:
             self._leads, self._rounds = (reply.term, leader), {}
         self._rounds[voter] = max(reply.round, self._rounds.get(voter, 0))
-        having = {leader, *(each for each, answered in self._rounds.items() if answered >= reply.round)}
-        if quorum(core.membership, having):
+        nodes = {leader, *(each for each, latest in self._rounds.items() if latest >= reply.round)}
+        if quorum(core.membership, nodes):
             self._works()
 
     def _works(self) -> None:

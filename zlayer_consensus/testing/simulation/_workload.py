@@ -231,13 +231,13 @@ class Workload:
             return "refused", error.code  # the data is damaged, or the disk has failed
         # Clients get the same errors at every node, so all errors but NodeStopped must be forwardable between nodes.
         if isinstance(error, _UNEXPECTED) or not (error.travels or isinstance(error, NodeStopped)):
-            raise self._checker.violated("answers", f"{task.name} failed with {type(error).__name__}: {error}")
+            raise self._checker.violated("responses", f"{task.name} failed with {type(error).__name__}: {error}")
         if isinstance(error, ResultUnavailable):
             self._ledger.forgotten(task.raw, error.index, task.sent if task.session else 1)
         # A stale sequence number was used by an earlier attempt, whose outcome this error does not reveal.
         if error.may_have_happened or isinstance(error, SessionSequenceStale):
             if not task.effect and task.name != "register":
-                raise self._checker.violated("answers", f"a {task.name} has the outcome {error!r}")
+                raise self._checker.violated("responses", f"a {task.name} has the outcome {error!r}")
             return "unknown", error.code
         if isinstance(error, SessionSequenceReused) and task.name != "misuse":
             raise self._checker.violated("sessions", f"{task.name} of a session of its own: {error}")
@@ -333,8 +333,8 @@ class Workload:
                 names = ", ".join(task.name for task in attempt.tasks)
                 node_id = attempt.process.host.node_id
                 late = clock.seconds() - attempt.deadline
-                text = f"node {node_id} has not answered {names}, {late:.3f} s after the timeout"
-                raise self._checker.violated("every operation ends", text)
+                text = f"node {node_id} has not responded to {names}, {late:.3f} s after the timeout"
+                raise self._checker.violated("termination", text)
         self._context.timeline.later(self._usual_timeout, self._sweep)
 
     def stopped(self, process: Process) -> None:
@@ -342,8 +342,8 @@ class Workload:
         attempts = [attempt for attempt in self._waiting if attempt.process is process]
         if any(attempt.open for attempt in attempts):
             names = ", ".join(task.name for attempt in attempts for task in attempt.tasks)
-            text = f"node {process.host.node_id} has stopped without an answer to {names}"
-            raise self._checker.violated("every operation ends", text)
+            text = f"node {process.host.node_id} has stopped without a response to {names}"
+            raise self._checker.violated("termination", text)
 
     def check(self) -> None:
         """Check all responses together, at the end of the run.

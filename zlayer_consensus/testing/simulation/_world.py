@@ -183,7 +183,7 @@ class World:
         """Return why the run is vacuous, or an empty string."""
         harmed = self.context.harmed or self._network.disturbed
         return self.workload.vacuous_reason() or (
-            "" if harmed else "nothing went wrong: no process, disk, clock, link or message came to harm"
+            "" if harmed else "nothing went wrong: no fault hit a process, disk, clock, link or message"
         )
 
     def finish(self) -> None:

@@ -93,7 +93,7 @@ class DiskFaults:
 
         def must_have_stopped(operation: str, path: str) -> None:
             if host.process is process and process is not None and not process.stopped and host.awake:
-                text = f"node {host.node_id} goes on after {operation} of {path} failed"
+                text = f"node {host.node_id} continues after {operation} of {path} failed"
                 raise self._checker.violated("stop", text)
 
         host.arm((operation,), random.choice((1, 1, random.randint(1, 8))), fire)

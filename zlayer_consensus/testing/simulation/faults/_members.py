@@ -274,15 +274,15 @@ class MemberFaults:
 
     def trigger_election(self, random: Random) -> None:
         """Let a node campaign."""
-        self._ask(random, "election by hand", lambda node: node.trigger("elect"))
+        self._ask(random, "manual election", lambda node: node.trigger("elect"))
 
     def snapshot(self, random: Random) -> None:
         """Let a node take a snapshot."""
-        self._ask(random, "snapshot by hand", lambda node: node.trigger("snapshot"))
+        self._ask(random, "manual snapshot", lambda node: node.trigger("snapshot"))
 
     def purge(self, random: Random) -> None:
         """Let a node purge its log."""
-        self._ask(random, "purge by hand", lambda node: node.trigger("purge"))
+        self._ask(random, "manual purge", lambda node: node.trigger("purge"))
 
 
 def _adding(node_id: int) -> Change:

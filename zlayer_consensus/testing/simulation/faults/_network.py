@@ -197,7 +197,7 @@ class NetworkFaults:
         host.kill()
         assert other.process is not None
         self._context.harm("taken address")
-        self._context.trace("taken address", f"node {other.node_id} answers at {host.address}")
+        self._context.trace("taken address", f"node {other.node_id} responds at {host.address}")
         self._network.attach(host.address, other.process.node, other.process.clock.enter)
         host.restart(self._context.long_span(random))
 

@@ -44,7 +44,7 @@ class NonMemberFaults:
 
     def non_member(self, random: Random) -> None:
         """Let a non-member request votes or claim leadership, like a new member that some nodes do not know yet."""
-        self._context.harm("stranger")
+        self._context.harm("non-member")
         for process in self._processes():
             if random.random() < 0.7:
                 self._context.later(self._context.span(random), process.clock.enter, self._ask, process, random)
@@ -69,7 +69,7 @@ class NonMemberFaults:
 
     def hostile_non_member(self, random: Random) -> None:
         """Let a non-member send messages that must have no effect."""
-        self._context.harm("rude stranger")
+        self._context.harm("hostile non-member")
         for process in self._processes():
             for _ in range(10):
                 self._context.later(self._context.long_span(random), process.clock.enter, self._offend, process, random)
@@ -84,7 +84,7 @@ class NonMemberFaults:
         self._send(process, replace(envelope, **changes), request)
         if _state(core) != before:
             text = f"node {process.host.node_id} went from {before} to {_state(core)} after {request}"
-            raise self._checker.violated("strangers", text)
+            raise self._checker.violated("non-members", text)
 
     def last_terms(self, random: Random) -> None:
         """Let a member announce a term near the maximum. All nodes adopt it, and the cluster must keep working."""

@@ -92,7 +92,7 @@ class SnapshotFaults:
         def fire(host: Host) -> None:
             self._context.harm(f"{way} while receiving")
             self._context.trace("interrupted", f"snapshot for node {host.node_id}: {way}")
-            if way == "crash":  # so briefly that the leader goes on with the next chunk
+            if way == "crash":  # so briefly that the leader continues with the next chunk
                 host.kill()
                 host.restart(0.0)
             elif way == "shutdown":
@@ -143,7 +143,7 @@ class SnapshotFaults:
         self._depose(random, random.choice((30, 400, 400)), overtaken)
 
     def _slow_down(self, random: Random, host: Host) -> float:
-        """Let each piece of work on snapshots take about as long as a client's pause; return for how many seconds."""
+        """Let each snapshot operation take about as long as a client's pause; return for how many seconds."""
         seconds = self._context.config.election_timeout_max * random.uniform(1.0, 3.0)
         host.snapshot_delay = self._context.knobs.think_time * random.choice((0.5, 2.0))
         self._context.trace("slow snapshots", f"node {host.node_id} for {seconds:.3f} s")
@@ -209,7 +209,7 @@ class SnapshotFaults:
                 await process.node.trigger("purge")
             done.callback(None)
 
-        process.clock.enter(lambda: self._cluster.ask(process, "snapshot by hand", Deferred.fromCoroutine(ask())))
+        process.clock.enter(lambda: self._cluster.ask(process, "manual snapshot", Deferred.fromCoroutine(ask())))
         return done
 
 
