@@ -75,7 +75,7 @@ NO_QUORUM: Final = ProblemKind(
     ExitCode.UNAVAILABLE,
     LogLevel.error,
     "",
-    "start the missing members, or repair the network; if none is missing, see the logs of the others",
+    "start the missing members, or repair the network; if none is missing, see the others' logs, and check for overload",
     ended="has a quorum again",
 )
 NO_COMMITS: Final = ProblemKind(
