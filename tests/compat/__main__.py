@@ -64,8 +64,6 @@ ALONE: dict[str, Part] = {
 }
 PARTS = [*SUITES, *TOGETHER, *ALONE]
 WITH_KUBERNETES = {"kubernetes", "kubernetes-restart", "kubernetes-large", "etcd-page"}
-WITH_RETRY = {*SUITES, *GRPC_SUITES}
-"""Some of their tests assume an idle machine."""
 NEEDS = {
     _patroni.missing: {"patroni", "postgresql-page"},
     _patroni.sandbox_missing: {"patroni", "postgresql-page", "etcd-page"},
@@ -76,21 +74,19 @@ NEEDS = {
 """Functions that return what this machine lacks, and the parts that need it."""
 
 
-def report(name: str, part: Part, directory: Path, etcd: bool, attempts: int = 1) -> bool:
-    """Run a part until it succeeds, print its result, and return whether it has succeeded."""
-    for attempt in range(1, attempts + 1):
-        home = directory / f"{name}-{attempt}"
-        home.mkdir()
-        try:
-            print(f"{name}: ok: {part(home, etcd)}{' (at the second attempt)' if attempt > 1 else ''}", flush=True)
-        except (Failed, OSError, HTTPException, subprocess.TimeoutExpired) as error:
-            print(f"{name}: {'FAILED' if attempt == attempts else 'will run again after'}: {error}", flush=True)
-        else:
-            return True
-    return False
+def report(name: str, part: Part, directory: Path, etcd: bool) -> bool:
+    """Run a part, print its result, and return whether it has succeeded."""
+    home = directory / name
+    home.mkdir()
+    try:
+        print(f"{name}: ok: {part(home, etcd)}", flush=True)
+    except (Failed, OSError, HTTPException, subprocess.TimeoutExpired) as error:
+        print(f"{name}: FAILED: {error}", flush=True)
+        return False
+    return True
 
 
-def run_together(names: list[str], directory: Path, etcd: bool, attempts: int) -> bool:
+def run_together(names: list[str], directory: Path, etcd: bool) -> bool:
     """Run parts at the same time, and return whether all have succeeded."""
     parts = {name: TOGETHER[name] for name in names if name in TOGETHER}
     with ExitStack() as stack:
@@ -102,10 +98,7 @@ def run_together(names: list[str], directory: Path, etcd: bool, attempts: int) -
                 parts[name] = partial(run_suite, name, store.address(number % store.nodes)[1])
         patroni = parts.pop("patroni", None)
         threads = stack.enter_context(ThreadPoolExecutor(len(PARTS)))
-        running = [
-            threads.submit(report, name, part, directory, etcd, attempts if name in WITH_RETRY else 1)
-            for name, part in parts.items()
-        ]
+        running = [threads.submit(report, name, part, directory, etcd) for name, part in parts.items()]
         # In this thread, so that Ctrl-C ends its processes.
         succeeded = patroni is None or report("patroni", patroni, directory, etcd)
         return all(future.result() for future in running) and succeeded
@@ -133,23 +126,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.compat", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; by default all")
     parser.add_argument("--etcd", action="store_true", help="use etcd instead, to reproduce the recorded results")
-    parser.add_argument(
-        "--busy",
-        action="store_true",
-        help="leave out the parts that need a quiet machine, and run a suite again if it fails",
-    )
+    parser.add_argument("--quick", action="store_true", help="leave out the parts that run one by one")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
     if options.etcd and Etcd.missing():
         parser.error(Etcd.missing())
-    wanted = [name for name in PARTS if name in (options.parts or PARTS) and not (options.busy and name in ALONE)]
+    wanted = [name for name in PARTS if name in (options.parts or PARTS) and not (options.quick and name in ALONE)]
     if options.etcd:
         wanted = [name for name in wanted if not name.endswith("-page")]  # they start our nodes
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no node or server is left behind
     names = prepare(wanted)
     directory = Path(tempfile.mkdtemp(prefix="compat-"))
-    results = [run_together(names, directory, options.etcd, 2 if options.busy else 1)]
+    results = [run_together(names, directory, options.etcd)]
     results += [report(name, ALONE[name], directory, options.etcd) for name in names if name in ALONE]
     if not all(results):
         print(f"The logs and data are in {directory}")
