@@ -75,7 +75,7 @@ NO_QUORUM: Final = ProblemKind(
     ExitCode.UNAVAILABLE,
     LogLevel.error,
     "",
-    "start the missing members, or repair the network; if none is missing, see the others' logs, and check for overload",
+    "start the missing members, or repair the network; if none is missing, check the others' logs and their load",
     ended="has a quorum again",
 )
 NO_COMMITS: Final = ProblemKind(
