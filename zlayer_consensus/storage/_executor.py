@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from queue import SimpleQueue
-from threading import Thread
+from threading import Thread, main_thread
 from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
@@ -67,7 +67,12 @@ class ThreadExecutor:
         if not self._started:
             # Not created earlier: twistd forks after it has made the service, and since Python 3.13 a Thread object
             # from before a fork cannot be started. It is a daemon thread, so that a hanging disk cannot block the exit.
-            Thread(target=self._work, name=self._name, daemon=True).start()
+            try:
+                Thread(target=self._work, name=self._name, daemon=True).start()
+            except RuntimeError:
+                if main_thread().is_alive():
+                    raise
+                return maybeDeferred(call, *args)  # early releases of Python 3.12 start no thread while a program ends
             self._started = True
         done: Deferred[_T] = Deferred()
         self._calls.put((call, args, done))
