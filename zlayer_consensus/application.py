@@ -44,7 +44,7 @@ class Application(Generic[Request, Response, State]):
         cancelled at the caller's timeout.
     :param check_client: ``check_client(client, command)`` is called with a client's name and its command, at the node
         that receives it. To keep the command from being proposed, it raises a ``DomainError``, which the client gets
-        as ``CommandRefused``.
+        as ``CommandRefused``. Otherwise it must return None.
     :param frees_space: ``frees_space(command)`` returns whether a client's command makes the state smaller. Such a
         command of up to 16 KiB is accepted even while disks are full.
     :param state_type: the initial state's type for conversion, for example ``dict[str, Job]``.

@@ -47,11 +47,14 @@ def write(notes: list[Write], command: Write) -> int:
     return len(notes)
 
 
-def check(client: str, command: Write) -> None:
+def check(client: str, command: Write) -> Any:
+    if command.author == "false":
+        return False
     if command.author == "bug":
         raise KeyError("bug")
     if client not in (command.author, ANYBODY.name):
         raise zc.DomainError("not_yours", f"{client} is not {command.author}")
+    return None
 
 
 class Board:
@@ -120,6 +123,8 @@ def test_command_is_refused_if_its_check_refuses_or_fails(board: Board) -> None:
         board.propose(BERT, BY_ANNA)
     with pytest.raises(RequestRefused, match="the check of Write has failed with KeyError"):
         board.propose(BERT, {"Write": {"author": "bug"}})
+    with pytest.raises(RequestRefused, match="but returned False"):
+        board.propose(BERT, {"Write": {"author": "false"}})
     assert board.cluster.read(len) == 0
 
 

@@ -66,8 +66,8 @@ class ApplicationCalls:
         """Have the application check a command; return whether it frees space."""
         check_client, frees_space = self._application.check_client, self._application.frees_space
         try:
-            if check_client is not None:
-                check_client(client.name, command)
+            if check_client is not None and (returned := check_client(client.name, command)) is not None:
+                raise TypeError(f"check_client must return None or raise a DomainError, but returned {returned!r}")
             return frees_space is not None and bool(frees_space(command))
         except DomainError as error:
             raise CommandRefused(error.reason, error.message, error.details) from error
