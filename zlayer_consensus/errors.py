@@ -49,6 +49,7 @@ class ExitCode(IntEnum):
     LOST = 16, "a lock or a lease was lost"
     LOCKED = 17, "a lock was not acquired in time"
     COMPACTED = 18, "the history no longer has the changes that a watch needs"
+    REFUSED = 19, "the application or the store refused the command"
     CANCELLED = 130, "interrupted, or the answer to a question was no"
     BROKEN_PIPE = 141, "the reader of the output stopped reading, as with | head"
 
@@ -348,7 +349,7 @@ class DomainError(ConsensusError):
     http_status = 409
     may_have_happened = True
     travels = True
-    exit_code = ExitCode.UNAVAILABLE
+    exit_code = ExitCode.REFUSED
 
     def __init__(self, reason: str, message: str = "", details: dict[str, Any] | None = None) -> None:
         super().__init__(message or reason)

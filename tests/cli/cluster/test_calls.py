@@ -51,7 +51,7 @@ class CallTests(CliTestCase):
         expected = {"Pay": {"amount": "9.90", "days": ["2030-01-02"], "receipt": {"hex": "ff"}}}
         self.assertEqual(json.loads(found.stdout), {"kind": "result", "result": expected})
         for name, call, exit_code, text in (
-            ("propose", '{"Pay": {"amount": {"$Decimal": "-1"}}}', 14, "the amount is negative"),
+            ("propose", '{"Pay": {"amount": {"$Decimal": "-1"}}}', 19, "the amount is negative"),
             ("propose", '{"Pay": {"amount": 1}}', 2, "command.amount: expected Decimal, got int"),
             ("query", '{"Payment": {"position": 1}}', 14, "IndexError"),
             ("query", '{"Total": {}}', 2, "expected Payment, got 'Total'"),
