@@ -50,4 +50,4 @@ async def count():
 
 @app.exception_handler(zc.ConsensusError)
 async def refuse(request, error):
-    return PlainTextResponse(str(error), error.http_status)
+    return PlainTextResponse(str(error), 504 if error.may_have_happened else 503)

@@ -3,7 +3,7 @@
 from flask import Flask
 from seats import Buy, Customer, Hold, seats
 
-from zlayer_consensus import ConsensusError, blocking
+from zlayer_consensus import ConsensusError, DomainError, blocking
 
 app = Flask(__name__)
 client = blocking.ApplicationClient(None, "seats", seats.types)
@@ -21,4 +21,7 @@ def read(seat):
 
 @app.errorhandler(ConsensusError)
 def refuse(error):
-    return {"error": str(error)}, error.http_status
+    if isinstance(error, DomainError):
+        return {"error": str(error)}, 409
+    app.logger.error("%s", error)
+    return {"error": "the seats are unavailable"}, 504 if error.may_have_happened else 503

@@ -91,5 +91,5 @@ def _check_function(name: str, function: Any, *parameters: str) -> None:
         raise TypeError(f"{wanted}, not a coroutine function")
     try:
         inspect.signature(function).bind(*parameters)
-    except TypeError as error:
-        raise TypeError(f"{wanted}: {error}") from None
+    except TypeError:
+        raise TypeError(f"{wanted}, not {function!r}") from None

@@ -223,6 +223,7 @@ _ADVICE = {
     "forbidden": "a client's rights are in the table [clients.NAME] of every node's configuration file",
     "in_progress": "try again in a moment",
     "not_found": "the cluster runs another application than the key-value store, or this is another server",
+    "other_application": "keys, leases and locks need a cluster that runs the key-value store",
     "not_ready": "try again in a moment",
     "recovering": "wait until it has read its data; its log shows when",
     "not_caught_up": "it is a learner now, and zconsensus member promote gives it a vote later",
