@@ -122,7 +122,7 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertIn("would fill the disk of the data directory", backups.problem)
         self.assertEqual(self.names(), [])
 
-    def test_stop_does_not_wait_for_a_hanging_directory(self) -> None:
+    def test_stop_does_not_wait_for_a_hanging_backup_directory(self) -> None:
         backups = self.schedule(self.leader)
         self.patch(InlineExecutor, "run", lambda *_: Deferred())
         self.cluster.run(11.0)
@@ -143,7 +143,7 @@ class ScheduledBackupTests(NodeTestCase):
         self.cluster.run(25.0, step=0.05)
         self.assertEqual((backups.problem, backups.last and backups.last.file), ("", self.names()[-1]))
 
-    def test_hanging_directory_is_reported(self) -> None:
+    def test_hanging_backup_directory_is_reported(self) -> None:
         self.assert_hang_is_reported("its directory", InlineExecutor, "run")
 
     def test_hanging_snapshot_is_reported(self) -> None:

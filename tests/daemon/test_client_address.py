@@ -40,10 +40,10 @@ class ClientAddressCheckTests(SynchronousTestCase):
         agent.flush()
         return self.successResultOf(checking)
 
-    def test_own_status_is_not_a_problem(self) -> None:
+    def test_no_problem_is_reported_if_the_address_reaches_this_node(self) -> None:
         self.assertEqual(self.check(200, json.dumps({"id": 1, "incarnation": "aa"}).encode()), "")
 
-    def test_check_works_when_clients_need_tokens(self) -> None:
+    def test_address_check_works_when_clients_need_tokens(self) -> None:
         """The node issues itself a token that can only read the status."""
         node, clients = FakeNode(), Clients()
         clients.add(Client("somebody", {}), certificate="somebody")

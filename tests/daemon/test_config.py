@@ -97,7 +97,7 @@ class AcceptedTests(SynchronousTestCase):
         config = first_start(BOOTSTRAP, cluster__join=["d:1"])
         self.assertEqual((config.join, len(config.members)), (("d:1",), 3))
 
-    def test_existing_cluster_joins_through_the_other_members(self) -> None:
+    def test_existing_option_makes_node_join_instead_of_bootstrap(self) -> None:
         """A node without data must not bootstrap a cluster, even if it is the only listed member."""
         config = first_start(BOOTSTRAP, cluster__existing=True)
         self.assertEqual((config.existing, config.join), (True, ("b:7001", "c:7001")))
@@ -133,11 +133,11 @@ class AcceptedTests(SynchronousTestCase):
         for endpoint in ("tcp:7001", "tcp6:7001:interface=\\:\\:1", "unix:/run/z/peer.sock", "haproxy:tcp:7001"):
             self.assertEqual(parse(BOOTSTRAP, listen__peer=endpoint).peer_endpoint, endpoint)
 
-    def test_sample_is_valid_as_printed(self) -> None:
+    def test_sample_configuration_is_valid_as_printed(self) -> None:
         config = parse(sample_config())
         self.assertEqual(config.consensus, ConsensusConfig())
 
-    def test_sample_shows_the_defaults(self) -> None:
+    def test_sample_configuration_shows_the_defaults(self) -> None:
         """Uncommenting every key does not change the configuration."""
         lines = sample_config().splitlines()
         begin = lines.index("[raft]")
@@ -382,7 +382,7 @@ class ListenerTests(SynchronousTestCase):
         self.assertIn("listens at 10.0.0.1 only", self.warning("tcp:7001:interface=10.0.0.1", "10.0.0.2:7001"))
         self.assertIn("listens at port 7001, and others are told d:7002", self.warning("tcp:7001", "d:7002"))
 
-    def test_client_listener_is_checked_too(self) -> None:
+    def test_ipv4_client_listener_with_ipv6_address_is_refused(self) -> None:
         error = self.assertRaises(
             ConfigFileError, parse, JOIN, listen__client="tcp:8001", advertise__client="[::1]:8001"
         )
@@ -590,7 +590,7 @@ class EnvironmentTests(DirectoryTestCase):
         self.assertTrue(str(error).startswith(f"{variable}: "), str(error))
         self.assertIn(rule, str(error))
 
-    def test_values_are_toml_and_text_needs_no_quotes(self) -> None:
+    def test_environment_values_are_parsed_as_toml_or_plain_text(self) -> None:
         config = self.load(
             ZCONSENSUS_NODE__DATA_DIR="elsewhere",
             ZCONSENSUS_NODE__CLUSTER_NAME='"2026"',
@@ -606,7 +606,7 @@ class EnvironmentTests(DirectoryTestCase):
         self.assertIn("node.data_dir by ZCONSENSUS_NODE__DATA_DIR", config.sources.overrides())
         self.assertIn("clients.web-1.token by ZCONSENSUS_CLIENTS__WEB_1__TOKEN", config.sources.overrides())
 
-    def test_errors_name_the_variable(self) -> None:
+    def test_errors_name_the_environment_variable(self) -> None:
         self.assert_refused("ZCONSENSUS_NODE__ID", "two", "must be an integer")
         self.assert_refused("ZCONSENSUS_NODE__IDD", "2", 'did you mean "id"?')
         self.assert_refused("ZCONSENSUS_NODE__NAME", "1\n[raft]", "control characters")
@@ -638,7 +638,7 @@ class FuzzTests(DirectoryTestCase):
         ),
         _VALUES,
     )
-    def test_arbitrary_value_is_accepted_or_refused_in_one_line(self, table: str, key: str, value: Any) -> None:
+    def test_any_setting_value_is_accepted_or_gives_a_one_line_error(self, table: str, key: str, value: Any) -> None:
         document = tomllib.loads(BOOTSTRAP)
         document.setdefault(table, {})[key] = value
         try:
@@ -659,7 +659,7 @@ class DocumentationTests(SynchronousTestCase):
                 row = f"   * - ``{field.name}``\n     - ``{json.dumps(field.default)}``\n"
                 self.assertIn(row, text, f"{field.name} or its default differs from the code")
 
-    def test_other_keys_are_documented(self) -> None:
+    def test_settings_outside_the_raft_table_are_documented(self) -> None:
         text = (DOCS / "configuration.rst").read_text(encoding="utf-8")
         keys = ["id", "data_dir", "cluster_name", "application", "peer", "client", "members", "join", "level"]
         keys += StorageConfig.__struct_fields__

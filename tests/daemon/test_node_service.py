@@ -296,7 +296,7 @@ class StopTests(NodeServiceTestCase):
             await self.assertFailure(ready, zc.NodeStopped)
             self.assert_released(cluster[0])
 
-    async def test_stop_cancels_main(self) -> None:
+    async def test_stop_cancels_the_main_function(self) -> None:
         started, work = Deferred[None](), Deferred[None]()
         ended: list[type] = []
 
@@ -314,7 +314,7 @@ class StopTests(NodeServiceTestCase):
         await service.stopService()
         self.assertEqual((ended, service.error), ([CancelledError], None))
 
-    async def test_main_can_use_the_node_while_it_cleans_up(self) -> None:
+    async def test_main_function_can_use_the_node_during_its_cleanup(self) -> None:
         started, results = Deferred[None](), list[int]()
 
         async def main(node: zc.ConsensusNode) -> None:
@@ -331,7 +331,7 @@ class StopTests(NodeServiceTestCase):
         await service.stopService()
         self.assertEqual((results, service.error), ([1], None))
 
-    async def test_stop_does_not_wait_forever_for_main(self) -> None:
+    async def test_stop_does_not_wait_forever_for_the_main_function(self) -> None:
         self.patch(_node_service, "_MAIN_SECONDS", 0.05)
         started, lines = Deferred[None](), log_lines(self)
 
@@ -349,7 +349,7 @@ class StopTests(NodeServiceTestCase):
         self.assertIsNone(service.error)
         self.assertIn("main has not ended within 0.05 s", "".join(lines))
 
-    async def test_main_can_stop_the_service(self) -> None:
+    async def test_main_function_can_stop_the_service(self) -> None:
         cluster = members(1, clients=False)
         application: zc.Application = zc.Application({}, increment, main=lambda _: service.stopService())
         service: zc.NodeService = self.service(cluster, application=application)
@@ -425,7 +425,7 @@ class FailureTests(NodeServiceTestCase):
         write_identity(RealFileSystem(), str(self.directory / "data1"), Identity(1, b"b" * 16, b"c" * 16))
         self.assertIn("a volume was mounted there after the start", str(await service.when_stopped()))
 
-    def test_wrong_arguments_raise_immediately(self) -> None:
+    def test_invalid_service_arguments_raise_at_construction(self) -> None:
         [member], [bare] = members(1), members(1, clients=False)
         cases: list[tuple[zc.InitialMember, dict[str, Any], str]] = [
             (member, {"listen": {"per": "tcp:1"}}, 'listen.per: unknown key; did you mean "peer"?'),

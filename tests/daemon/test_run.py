@@ -101,7 +101,7 @@ class FirstProgramTests(SynchronousTestCase):
         self.assertIn(f"```python\n{text}```", (ROOT / "README.md").read_text(encoding="utf-8"))
 
     @pytest.mark.slow
-    def test_example_counts_reports_errors_and_stops_cleanly(self) -> None:
+    def test_counter_example_counts_reports_errors_and_stops_cleanly(self) -> None:
         program = self.program()
         first, second, third = (program.start(number) for number in (1, 2, 3))
         self.assertEqual(program.request_until_ok(1, "POST"), "1")

@@ -93,12 +93,12 @@ class OptionsTests(SynchronousTestCase):
             self.assertEqual(options.settings.node_id, 1)
             self.assertTrue(os.path.isabs(options.settings.data_dir))
 
-    def test_check_creates_no_files(self) -> None:
+    def test_check_option_creates_no_files(self) -> None:
         path = self.write()
         self.run_options("--config", path, "--check")
         self.assertEqual(os.listdir(os.path.dirname(path)), ["node.toml"])
 
-    def test_check_accepts_a_valid_configuration(self) -> None:
+    def test_check_option_accepts_a_valid_configuration(self) -> None:
         path = self.write()
         code, out, err, _ = self.run_options("--config", path, "--check")
         self.assertEqual((code, err), (0, ""))
@@ -128,7 +128,7 @@ class OptionsTests(SynchronousTestCase):
         line = self.assert_refused("--config", self.write(application="no_such_module:app"), "--check")
         self.assertRegex(line, "Python has looked in .*/srv/elsewhere; .* PYTHONPATH")
 
-    def test_check_compares_the_application_with_the_data_directory(self) -> None:
+    def test_check_option_refuses_application_incompatible_with_stored_data(self) -> None:
         module = self.write_module(
             "def release(request=str, name='seats', version=2):\n"
             "    return zc.Application(machine, types=zc.declare_raft_types(request), name=name, version=version)\n"
@@ -254,11 +254,11 @@ class ExitCodeTests(SynchronousTestCase):
         for error, code in expected:
             self.assertEqual(explain(error)[0], code, repr(error))
 
-    def test_explanation_is_a_single_line(self) -> None:
+    def test_error_explanation_is_a_single_line(self) -> None:
         for error in (ValueError("two\nlines"), errors.StorageCorrupt("f", 1, "a\nb"), errors.NodeStopped()):
             self.assertNotIn("\n", explain(error)[1])
 
-    def test_explanation_says_what_to_do(self) -> None:
+    def test_error_explanation_says_what_to_do(self) -> None:
         self.assertIn("replace the member", explain(errors.IncarnationMismatch(1, "aa", "bb"))[1])
         self.assertIn("new id", explain(errors.NodeRemoved(1))[1])
         self.assertIn("never delete it", explain(errors.StorageCorrupt("f", 1, "x"))[1])
@@ -266,7 +266,7 @@ class ExitCodeTests(SynchronousTestCase):
 
 
 class ClockTests(SynchronousTestCase):
-    def test_source_does_not_follow_the_wall_clock(self) -> None:
+    def test_monotonic_clock_ignores_wall_clock_changes(self) -> None:
         """Timers must not be affected when the time of day is changed (H-14)."""
         source = monotonic_source()
         with mock.patch.object(time, "time", return_value=0.0):
@@ -274,7 +274,7 @@ class ClockTests(SynchronousTestCase):
         self.assertGreater(first, 0)
         self.assertGreaterEqual(second, first)
 
-    def test_source_falls_back_to_monotonic_without_boot_time_clock(self) -> None:
+    def test_clock_falls_back_to_time_monotonic_without_clock_boottime(self) -> None:
         with mock.patch.object(time, "clock_gettime", side_effect=OSError(22, "Invalid argument")):
             self.assertIs(monotonic_source(), time.monotonic)
 
@@ -295,7 +295,7 @@ class CollectorTests(SynchronousTestCase):
         self.addCleanup(gc.set_threshold, *thresholds)
         self.addCleanup(gc.callbacks.__setitem__, slice(None), callbacks)
 
-    def test_no_collection_examines_all_objects_of_a_large_state(self) -> None:
+    def test_garbage_collection_never_scans_all_objects_of_a_large_state(self) -> None:
         recovered = [[number] for number in range(1_000_000)]
         seconds = count()  # so that each collection is a long one
         tune_collector(CollectorStats(lambda: next(seconds)))
@@ -335,7 +335,7 @@ class CollectorTests(SynchronousTestCase):
         self.assertGreater(len(examined), 190)
         self.assertLess(max(examined[40:]), 50_000)
 
-    def test_idle_process_collects_less_often(self) -> None:
+    def test_idle_process_collects_garbage_less_often(self) -> None:
         """Each collection wakes the CPU. The normal frequency returns as soon as there is work."""
         clock = Clock()
         cpu_time = 0.0
@@ -364,7 +364,7 @@ class CollectorTests(SynchronousTestCase):
         gc.freeze()
         return weakref.ref(cycle)
 
-    def test_frozen_cycles_are_collected_when_any_measure_of_memory_has_grown_by_half(self) -> None:
+    def test_frozen_cycles_are_collected_when_memory_has_grown_by_half(self) -> None:
         clock, memory = Clock(), (100, 100)
         collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: memory)
         for too_little, enough in (((150, 150), (151, 100)), ((200, 150), (200, 151))):
@@ -396,7 +396,7 @@ class CollectorTests(SynchronousTestCase):
         clock.advance(2)
         self.assertIsNotNone(cycle())
 
-    def test_long_full_collection_freezes_what_survives(self) -> None:
+    def test_long_full_garbage_collection_freezes_surviving_objects(self) -> None:
         before = [[number] for number in range(1000)]
         times = iter([0.0, 0.001, 1.0, 2.0, 3.0, 3.5])
         collector_stats = CollectorStats(lambda: next(times))

@@ -473,14 +473,14 @@ class StrictTests(SynchronousTestCase):
                 self.assert_refuses("vote", f"vote_request.envelope.{field}", put(field, bad, "envelope"))
         self.assert_refuses("vote", "must not be the id of the target", put("sender_id", 2, "envelope"))
 
-    def test_identify_may_omit_only_the_cluster_and_the_target(self) -> None:
+    def test_identify_request_may_omit_only_the_cluster_and_the_target(self) -> None:
         plain = plain_body("identify")
         plain["envelope"].update(cluster_id=b"", target_id=0, target_incarnation=b"")
         self.assertEqual(decode_request("identify", encode_plain(plain)).envelope.target_id, 0)
         for field, value in (("sender_id", 0), ("sender_incarnation", b""), ("sender_run_id", [1, b""])):
             self.assert_refuses("identify", f".envelope.{field}", put(field, value, "envelope"))
 
-    def test_envelope_of_an_accepted_identify_is_still_refused_for_a_vote(self) -> None:
+    def test_envelope_without_cluster_id_is_valid_for_identify_but_not_for_vote(self) -> None:
         """Decoded envelopes are cached."""
         envelope = dataclasses.replace(ENVELOPE, cluster_id=b"")
         decode_request(*encode_request(envelope, REQUESTS["identify"]))
@@ -589,7 +589,7 @@ class EntriesTests(SynchronousTestCase):
         after = AppendRequest(5, 2, 4, LogId(0, 1), (Entry.make(2, 5, 0),), 2)
         self.assertEqual(decode_request(*encode_request(ENVELOPE, after, 1)).message, after)
 
-    def test_unknown_kind_and_too_large_index_are_refused(self) -> None:
+    def test_entry_with_unknown_kind_or_too_large_index_is_refused(self) -> None:
         unknown = max(EntryKind) + 1
         self.assert_invalid(self.pack(Entry.make(11, 5, unknown)), f"kind {unknown}")
         self.assert_invalid(self.pack(Entry.make(MAX_INDEX + 1, 5, 1)), "too large", LogId(4, MAX_INDEX))
@@ -607,7 +607,7 @@ class EntriesTests(SynchronousTestCase):
         self.assert_invalid(struct.pack("<I", 0xFFFFFFFF), "too many")
         self.assert_invalid(struct.pack("<I", 100_001) + b"\0" * 400_004, "too many")
 
-    def test_commit_may_be_ahead_of_the_entries(self) -> None:
+    def test_commit_index_may_be_ahead_of_the_entries_in_the_request(self) -> None:
         """A follower that is catching up gets only some of the committed entries in each request."""
         request = structs.replace(REQUESTS["append"], commit=MAX_INDEX)
         self.assertEqual(decode_request(*encode_request(ENVELOPE, request, 1)).message, request)
@@ -692,7 +692,7 @@ class ErrorTests(SynchronousTestCase):
 class ForwardedErrorTests(SynchronousTestCase):
     """Errors of forwarded operations, as the forwarding node receives them."""
 
-    def test_error_keeps_its_type_and_attributes(self) -> None:
+    def test_forwarded_error_keeps_its_type_and_attributes(self) -> None:
         for error in (
             NotLeader(3, "a:1", "a:2"),
             OutOfSpace((1, 2), 4096),
@@ -771,7 +771,7 @@ class DocumentationTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.page = (DOCS / "internals" / "wire-protocol.rst").read_text(encoding="utf-8")
 
-    def test_every_message_is_described(self) -> None:
+    def test_every_peer_message_is_documented(self) -> None:
         for endpoint in ENDPOINTS.values():
             self.assertIn(f"``POST /raft/{endpoint.name}``\n~~~", self.page)
             row = f"""   * - ``/raft/{endpoint.name}``

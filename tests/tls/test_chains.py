@@ -97,26 +97,26 @@ class ExpiryTests(ChainTestCase):
         self.signer = issue("signer", self.root, days=1)
         self.node = issue("node-1", self.signer)
 
-    def test_expiry_includes_intermediate_in_the_ca_file(self) -> None:
+    def test_reported_expiry_considers_intermediate_in_the_ca_file(self) -> None:
         for kind in (PeerTls, ListenerTls):
             tls = kind(*self.write(self.node, authorities=[self.root, self.signer]))
             self.assertEqual(self.days_left(tls), 1)
             self.assertIn('depends on the authority "CN=signer", which expires in 0 days', tls.warning)
 
-    def test_expiry_includes_intermediate_in_the_certificate_file(self) -> None:
+    def test_reported_expiry_considers_intermediate_in_the_certificate_file(self) -> None:
         files = self.write(self.node, self.signer)
         self.assertEqual([self.days_left(PeerTls(*files)), self.days_left(ListenerTls(*files[:2]))], [1, 1])
 
-    def test_expiry_uses_the_root_that_issued_the_certificate(self) -> None:
+    def test_reported_expiry_considers_the_root_that_issued_the_certificate(self) -> None:
         old = issue("old", None, days=5)
         self.assertEqual(self.days_left(PeerTls(*self.write(issue("node-1", old), authorities=[self.root, old]))), 5)
 
-    def test_expiry_ignores_certificates_outside_the_chain(self) -> None:
+    def test_reported_expiry_ignores_certificates_outside_the_chain(self) -> None:
         expired = issue("expired", self.root, days=-1)
         tls = PeerTls(*self.write(self.good, expired, authorities=[self.signer, expired, self.root]))
         self.assertEqual((self.days_left(tls), tls.warning), (365, ""))
 
-    def test_expiry_uses_the_renewed_intermediate(self) -> None:
+    def test_reported_expiry_uses_the_renewed_intermediate(self) -> None:
         """OpenSSL switches to it when the old one expires."""
         renewed = issue("signer", self.root, key=self.signer.key, days=100)
         for authorities in ([self.signer, renewed], [renewed, self.signer]):
@@ -129,7 +129,7 @@ class ExpiryTests(ChainTestCase):
         tls = PeerTls(*self.write(self.node, authorities=[self.root, expired]))
         self.assertEqual((self.days_left(tls), tls.valid), (-1, False))
 
-    def test_expiry_includes_every_unexpired_client_ca(self) -> None:
+    def test_reported_expiry_is_earliest_among_unexpired_client_cas(self) -> None:
         """Clients may be using any of them."""
         authorities = [self.root, self.signer, issue("expired", None, days=-1)]
         self.assertEqual(self.days_left(ListenerTls(*self.write(self.good, authorities=authorities))), 1)

@@ -20,18 +20,18 @@ DAY = 86400.0
 
 
 class SpeaksForTests(SynchronousTestCase):
-    def test_member_speaks_only_for_its_own_name(self) -> None:
+    def test_member_certificate_is_valid_only_for_its_own_name(self) -> None:
         self.assertTrue(speaks_for("node-2", "node-2"))
         self.assertFalse(speaks_for("node-2", "node-3"))
 
-    def test_any_member_speaks_for_an_unknown_name(self) -> None:
+    def test_any_member_certificate_is_valid_if_the_expected_name_is_unknown(self) -> None:
         self.assertTrue(speaks_for("node-2", ""))
 
-    def test_non_member_speaks_for_nobody(self) -> None:
+    def test_non_member_certificate_is_valid_for_no_member(self) -> None:
         self.assertFalse(speaks_for("", ""))
         self.assertFalse(speaks_for("", "node-2"))
 
-    def test_member_speaks_for_its_name_with_a_suffix_but_not_the_reverse(self) -> None:
+    def test_certificate_is_valid_for_its_name_with_a_suffix_but_not_the_reverse(self) -> None:
         self.assertTrue(speaks_for("db1", "db1~2"))
         self.assertFalse(speaks_for("db1~2", "db1"))
 
@@ -177,7 +177,7 @@ class FilesTests(SynchronousTestCase):
             file.write("")
         self.assert_refused("certificate", "has no certificate")
 
-    def test_names_matches_only_the_hosts_in_the_certificate(self) -> None:
+    def test_only_hosts_listed_in_the_certificate_match(self) -> None:
         """The result must agree with the host name check of Twisted's clients."""
         tls = self.load()
         for host, named in (("localhost", True), ("127.0.0.1", True), ("node-1", False), ("10.0.0.1", False)):
@@ -189,7 +189,7 @@ class FilesTests(SynchronousTestCase):
         shutil.copy(os.path.join(other, "authority", "certificate.pem"), self.path("authority.pem"))
         self.assert_refused("certificate", "is not valid for the authorities")
 
-    def test_new_files_are_reloaded(self) -> None:
+    def test_changed_certificate_files_are_reloaded(self) -> None:
         tls = self.load()
         self.assertEqual(self.refresh_and_log(tls), [])
         self.renew(days=200)

@@ -97,7 +97,7 @@ class HandshakeTests(TestCase):
             self.assertEqual(await self.call(name), REPLIES["vote"])
         self.assertEqual(self.service.callers, ["node-1"] * 3)
 
-    async def test_http2_is_chosen_only_if_nothing_else_is_offered(self) -> None:
+    async def test_alpn_selects_http2_only_if_http1_is_not_offered(self) -> None:
         certificate, key, authority = self.files("node-1")
 
         def choose(*offered: str) -> str | None:
@@ -264,7 +264,7 @@ class ListenerLimitTests(SynchronousTestCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
         self.assertEqual(self.listener.admission.kept, 0)
 
-    def test_one_byte_records_are_delivered_in_one_call(self) -> None:
+    def test_one_byte_tls_records_are_delivered_to_the_protocol_together(self) -> None:
         """A call for each record would cost about a hundred times as much."""
         caller = MemoryClient(self.listener)
         caller.finish()
@@ -330,7 +330,7 @@ class ListenerLimitTests(SynchronousTestCase):
         turn(self.clock)
         return float(longest)
 
-    def test_flood_of_small_records_is_spread_over_turns(self) -> None:
+    def test_flood_of_small_tls_records_is_spread_over_reactor_turns(self) -> None:
         """This applies from the first record, and also after a record of normal size."""
         received: list[bytes] = []
         callers = self.established(20, received)
@@ -407,7 +407,7 @@ class ListenerLimitTests(SynchronousTestCase):
             caller.connection.dataReceived(caller.hello)
         return callers
 
-    def test_many_handshakes_are_spread_over_turns(self) -> None:
+    def test_many_handshakes_are_spread_over_reactor_turns(self) -> None:
         callers = self.start_many_handshakes()
         for turns in range(1, 35):
             answered = [caller for caller in callers if caller.transport.value()]

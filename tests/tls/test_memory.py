@@ -78,8 +78,8 @@ class ClosedConnectionTests(TestCase):
         gc.collect()
         self.assertEqual(list(connections), [])
 
-    async def test_http_connection_is_freed_although_frozen(self) -> None:
+    async def test_closed_http_connection_is_freed_despite_gc_freeze(self) -> None:
         await self.assert_freed(HttpNetwork(reactor, tls=self.tls("node-1")), "http")
 
-    async def test_stream_is_freed_although_frozen(self) -> None:
+    async def test_closed_stream_is_freed_despite_gc_freeze(self) -> None:
         await self.assert_freed(StreamNetwork(reactor, tls=self.tls("node-1")), "stream")

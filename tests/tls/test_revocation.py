@@ -98,7 +98,7 @@ class RevocationTests(SynchronousTestCase):
         self.assertIn("from now on; it revokes 1 certificates", lines)
         self.assertIn('for members failed: the certificate of "node-2" is revoked', lines)
 
-    def test_many_connections_are_aborted_in_several_turns(self) -> None:
+    def test_connections_of_a_revoked_peer_are_aborted_in_batches(self) -> None:
         other, clock = self.peer(self.two), Clock()
         links = [Link(other, self.tls, clock) for _ in range(ABORTS_PER_TURN + 1)]
         self.revoke(self.two)
@@ -107,7 +107,7 @@ class RevocationTests(SynchronousTestCase):
         turn(clock)
         self.assertEqual(sum(link.open for link in links), 0)
 
-    def test_connection_that_waits_to_be_aborted_passes_no_data(self) -> None:
+    def test_revoked_connection_passes_no_data_before_it_is_aborted(self) -> None:
         other, clock = self.peer(self.two), Clock()
         links = [Link(other, self.tls, clock) for _ in range(ABORTS_PER_TURN + 1)]
         self.revoke(self.two)

@@ -503,7 +503,7 @@ class OverloadTests(SiteTestCase):
     def response_count(self) -> int:
         return len(self.echo.seen)
 
-    def test_connection_is_served_one_request_per_turn(self) -> None:
+    def test_connection_is_served_one_request_per_reactor_turn(self) -> None:
         self.get(self.channel, times=1000)
         for number in range(1, 1001):
             self.assertEqual(self.response_count(), number)
@@ -536,7 +536,7 @@ class OverloadTests(SiteTestCase):
         self.assertEqual(cut, sorted(cut, reverse=True))
         self.assertGreater(cut.count(False), 60)
 
-    def test_turn_ends_when_its_time_budget_is_used(self) -> None:
+    def test_requests_served_per_reactor_turn_are_limited_by_a_time_budget(self) -> None:
         channels = [self.connect()[1] for _ in range(300)]
         for channel in channels:
             self.get(channel)
@@ -613,7 +613,7 @@ class OverloadTests(SiteTestCase):
             self.turns(4)
             self.assertEqual(self.echo.seen, [b"x" * size, b"y" * 90])
 
-    def test_heads_are_parsed_within_a_budget(self) -> None:
+    def test_header_parsing_per_reactor_turn_is_limited_by_a_time_budget(self) -> None:
         """Each head takes 1 ms here. A probe waits for earlier requests to be parsed, but not to be served."""
         route, parsed = self.site.route, []
 
@@ -633,7 +633,7 @@ class OverloadTests(SiteTestCase):
             self.turns()
         self.assertLess(self.response_count(), 150)
 
-    def test_chunks_are_decoded_within_a_budget(self) -> None:
+    def test_chunk_decoding_per_reactor_turn_is_limited_by_a_time_budget(self) -> None:
         """Each clock reading takes 1 ms here. A body of line ends is the decoder's worst case."""
         seconds = self.clock.seconds
 
@@ -711,7 +711,7 @@ class TargetTests(SiteTestCase):
 class ConnectionHeaderTests(SiteTestCase):
     """A client that sends ``Connection: close`` waits for the server to close (RFC 9112, section 9.6)."""
 
-    def test_close_is_recognized_in_any_position_of_the_header(self) -> None:
+    def test_close_is_recognized_anywhere_in_the_connection_header(self) -> None:
         for headers in (
             [b"Connection: close"],
             [b"Connection: close, TE"],
@@ -724,7 +724,7 @@ class ConnectionHeaderTests(SiteTestCase):
             self.assertTrue(self.wire.disconnecting, headers)
             self.assertIn(b"Connection: close", self.wire.value())
 
-    def test_connection_stays_open_without_close(self) -> None:
+    def test_connection_stays_open_without_a_connection_close_header(self) -> None:
         for headers in ([], [b"Connection: keep-alive"], [b"Connection: closed, TE"]):
             self.setUp()
             self.send(b"GET / HTTP/1.1", b"Host: x", *headers)
@@ -752,7 +752,7 @@ class HalfCloseTestCase(SiteTestCase):
 
 
 class HalfCloseTests(HalfCloseTestCase):
-    def test_response_in_progress_is_delivered(self) -> None:
+    def test_response_in_progress_is_delivered_after_half_close(self) -> None:
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
         self.half_close()
         self.clock.advance(9.9)
@@ -761,7 +761,7 @@ class HalfCloseTests(HalfCloseTestCase):
         self.assertTrue(self.wire.value().endswith(b"late"))
         self.assert_closed()
 
-    def test_all_complete_pipelined_requests_are_answered(self) -> None:
+    def test_complete_pipelined_requests_are_answered_after_half_close(self) -> None:
         for _ in range(3):
             self.send(b"GET /wait HTTP/1.1", b"Host: x")
         self.post(b"Content-Length: 1", body=b"4")
@@ -1031,7 +1031,7 @@ class Socket(ClosingTransport):
 class AcknowledgementTests(SiteTestCase):
     """A client that sends head and body in two packets waits for the acknowledgement of the first."""
 
-    def test_only_incomplete_requests_are_acknowledged_immediately(self) -> None:
+    def test_tcp_quickack_is_set_only_for_incomplete_requests(self) -> None:
         self.patch(_server, "socket", SimpleNamespace(IPPROTO_TCP=6, TCP_QUICKACK=12))
         for with_tls in (False, True):
             tcp = Socket()

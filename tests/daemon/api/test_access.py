@@ -91,7 +91,7 @@ class EveryRouteTests(AccessTestCase):
         status = json.loads(self.request("GET", "/v1/status", "monitor").body)
         self.assertEqual((status["store"]["digest"], status["open"], status["rights"]), (None, False, None))
 
-    def test_store_routes_check_rights_before_404_with_another_application(self) -> None:
+    def test_store_routes_check_rights_before_404_on_a_node_without_the_store(self) -> None:
         self.add("writer", read=ALL, write=ALL)
         self.add("monitor")
         http: Any = StubTreq(client_resource(self.node, None, self.clock, clients=self.clients))

@@ -207,7 +207,7 @@ class OptionTests(ApiTestCase):
         for query in ("?", "?&", "?&&consistency=stale&"):
             self.assertEqual(self.request("GET", "/v1/kv" + query).status, 200)
 
-    def test_timeout_reaches_the_node(self) -> None:
+    def test_timeout_option_is_passed_to_the_node(self) -> None:
         self.request("PUT", "/v1/kv/key?timeout=0.5&forward=yes", b"")
         self.assertEqual(self.node.calls, [("propose", 0, 0, 0.5, True)])
 
@@ -246,7 +246,7 @@ class RangeTests(ApiTestCase):
         ):
             self.assertEqual(self.keys(query), [b64(key) for key in keys], query)
 
-    def test_next_key_pages_through_one_revision(self) -> None:
+    def test_paging_with_next_key_returns_all_keys_of_one_revision(self) -> None:
         found: list[str] = []
         start = ""
         while True:
@@ -514,7 +514,7 @@ class MemberTests(ApiTestCase):
         self.assertEqual(roles, {1: "voter", 2: "voter", 1003: "learner"})
         self.assert_error(self.request("POST", "/v1/members/3/replace"), 409, "membership_refused")
 
-    def test_removal_passes_retain_and_force_to_the_node(self) -> None:
+    def test_member_removal_passes_retain_and_force_to_the_node(self) -> None:
         roles = self.roles(self.request("DELETE", "/v1/members/3?retain=yes&force=yes"))
         self.assertEqual(roles, {1: "voter", 2: "voter", 3: "learner"})
         self.assertEqual(self.node.calls[-1], ("remove_voter", 3, True, True))
@@ -603,7 +603,7 @@ class MemberTests(ApiTestCase):
         self.assert_error(self.request("DELETE", "/v1/members/" + "9" * 30), 400, "invalid_path")
         self.assertEqual(len(self.node.membership.members), 3)
 
-    def test_transfer_returns_the_new_leader_or_an_error(self) -> None:
+    def test_leadership_transfer_returns_the_new_leader_or_an_error(self) -> None:
         self.assertEqual(self.request_json("POST", "/v1/transfer", {"target": 2}).json, {"leader_id": 2})
         self.assertEqual(self.request("POST", "/v1/transfer").json, {"leader_id": 1})
         self.assert_error(self.request_json("POST", "/v1/transfer", {"target": 3}), 409, "transfer_failed")
@@ -785,7 +785,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertNotIsInstance(results[0], Failure)
         return Response(results[0], self.successResultOf(results[0].content()))
 
-    def test_forwarded_replies_are_unchanged(self) -> None:
+    def test_follower_and_leader_give_the_same_responses(self) -> None:
         """A request through a follower gets the same response as one sent to the leader."""
         get = json.dumps({"success": [{"request_range": {"key": b64(b"key")}}]}).encode()
         for number, node_id in enumerate((self.leader, self.follower)):
@@ -905,7 +905,7 @@ class ClusterTests(SynchronousTestCase):
         again = self.request(self.follower, "DELETE", f"/v1/members/{other}")
         self.assertEqual((again.status, again.json["attributes"]["reason"]), (409, "unknown_member"))
 
-    def test_transfer_and_snapshot_work_on_real_nodes(self) -> None:
+    def test_leadership_transfer_and_snapshot_work_on_real_nodes(self) -> None:
         body = json.dumps({"target": self.follower}).encode()
         moved = self.request(self.follower, "POST", "/v1/transfer", body, JSON)
         self.assertEqual((moved.status, moved.json), (200, {"leader_id": self.follower}))
@@ -917,7 +917,7 @@ class ClusterTests(SynchronousTestCase):
 
 
 class FakeNodeTests(SynchronousTestCase):
-    def test_fake_has_the_signatures_of_the_node(self) -> None:
+    def test_fake_node_has_the_method_signatures_of_the_real_node(self) -> None:
         """The real node must accept every call that the API makes on the fake."""
         from zlayer_consensus.node import ConsensusNode
 

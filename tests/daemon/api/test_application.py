@@ -93,7 +93,7 @@ BY_ANNA = {"Write": {"author": "anna"}}
 FIRST = {"Author": {"position": 0}}
 
 
-def test_each_kind_of_call_needs_its_right_for_all_keys(board: Board) -> None:
+def test_commands_need_write_rights_and_queries_need_read_rights(board: Board) -> None:
     assert board.propose(ANNA, BY_ANNA) == 1
     assert board.query(READER, FIRST) == "anna"
     with pytest.raises(RequestRefused, match="reader may not propose"):
@@ -102,7 +102,7 @@ def test_each_kind_of_call_needs_its_right_for_all_keys(board: Board) -> None:
         board.query(ANNA, FIRST)
 
 
-def test_clients_may_send_nothing_by_default() -> None:
+def test_client_commands_and_queries_are_refused_by_default() -> None:
     board = Board()
     with board.cluster:
         with pytest.raises(zc.ConversionError, match="no client_commands"):
@@ -111,7 +111,7 @@ def test_clients_may_send_nothing_by_default() -> None:
             board.query(ANYBODY, FIRST)
 
 
-def test_types_that_are_not_named_for_clients_are_refused(board: Board) -> None:
+def test_types_not_declared_for_clients_are_refused(board: Board) -> None:
     with pytest.raises(zc.ConversionError, match="expected Write, got 'Clear'"):
         board.propose(ANYBODY, {"Clear": {}})
     with pytest.raises(zc.ConversionError, match="expected Author, got 'Secret'"):
@@ -142,7 +142,7 @@ def test_application_decides_whether_a_command_frees_space(board: Board) -> None
     assert flags == [True, False]
 
 
-def test_session_serves_only_its_owner(board: Board) -> None:
+def test_session_can_be_used_only_by_its_owner(board: Board) -> None:
     session = board.cluster.wait(board.cluster.node().register_session(owner="anna"))
     with pytest.raises(zc.SessionExpired):
         board.propose(BERT, {"Write": {"author": "bert"}}, session)
@@ -170,7 +170,7 @@ def test_malformed_command_does_not_reach_apply(board: Board, note: Any) -> None
     assert board.cluster.read(len) == 0
 
 
-def test_damaged_command_is_refused_or_leaves_a_state_that_can_be_saved(board: Board) -> None:
+def test_corrupt_command_is_refused_or_does_not_break_snapshots(board: Board) -> None:
     random, note = Random(0), [{b"t": [1, 2.5]}, {b"d": [1, {b"N": "1.5"}]}, {b"z": ["a"]}, {b"q": [3, None]}]
     intact = cbor2.dumps({"Write": {"author": "anna", "note": note}})
     applied = 0

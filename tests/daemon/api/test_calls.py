@@ -61,7 +61,7 @@ class CallsTests(EtcdCase):
         self.assertEqual(codes_of(wire), ["invalid_command", "invalid_command", "domain", ""])
         self.assertEqual(replies_of(wire)[3].log_index, last + 1)
 
-    def test_command_with_more_values_than_any_valid_one_is_not_converted(self) -> None:
+    def test_command_with_too_many_values_is_refused(self) -> None:
         largest = kv.Range(b"a", b"b", 1, 1, kv.Target.VERSION, True, True, True, 1, 1, 1, 1)
         valid = kv.Txn(success=(kv.Txn(success=(largest,) * 127),) * 4)
         too_many = b"\2" + cbor2.dumps({"Txn": {"success": {b"t": [{"Txn": {}}] * 6000}}})
@@ -74,7 +74,7 @@ class CallsTests(EtcdCase):
         self.patch(TimeBudget, "wait", lambda *_: Deferred())
         self.assertEqual(codes_of(self.batch(call(COMMAND, kv.KeepAlive(1)))), [""])
 
-    def test_each_call_takes_a_slot_and_is_counted(self) -> None:
+    def test_each_call_in_a_batch_takes_a_request_slot_and_is_counted(self) -> None:
         site = self.sites[self.node.node_id]
         free = site.admission.free_slots(Kind.DATA)
         wire = self.batch(*[call(COMMAND, kv.Put(b"a"))] * free, call(QUERY, kv.Range(b"a")))
@@ -84,7 +84,7 @@ class CallsTests(EtcdCase):
         self.send("/v1/calls", cbor2.dumps([call(QUERY, kv.Range(b"a"))] * 5), HEADERS).hang_up()
         self.assertEqual(site.admission.free_slots(Kind.DATA), free)
 
-    def test_queries_wait_for_a_client_that_does_not_read(self) -> None:
+    def test_batched_queries_pause_while_the_client_does_not_read(self) -> None:
         for key in "abc":
             self.put(key, bytes(600_000))
         calls = [call(QUERY, kv.Range(b"a", b"z")), *[call(QUERY, kv.Range(b"a"))] * 20]

@@ -204,7 +204,7 @@ class OrdinaryTests(DirectTestCase):
             self.assertIn(b"key_not_found", self.exchange(request(b"GET /v1/kv/none?consistency=stale")))
             self.exchange(request(b"PUT /v1/kv/key", body=b"x"))
 
-    def test_host_and_origin_checks_match_the_standard_path(self) -> None:
+    def test_host_and_origin_checks_are_the_same_on_fast_and_standard_paths(self) -> None:
         for headers in (
             [b"Host: evil.example"],
             [HOST, b"Origin: http://evil.example"],
@@ -257,7 +257,7 @@ class OrdinaryTests(DirectTestCase):
 class UnusualTests(DirectTestCase):
     """Rare and invalid requests."""
 
-    def test_unusual_requests_get_the_same_response_on_both_paths(self) -> None:
+    def test_unusual_requests_get_same_response_on_fast_and_standard_paths(self) -> None:
         put, get = request(b"PUT /v1/kv/key", body=b"x"), request(b"GET /v1/kv/key")
         chunks = request(b"PUT /v1/kv/key", HOST, b"Transfer-Encoding: chunked") + b"3\r\nabc\r\n0\r\n\r\n"
         for unusual in (
@@ -335,7 +335,7 @@ def _requests(draw: Any) -> bytes:
 class RandomTests(DirectTestCase):
     @settings(max_examples=60)
     @given(st.lists(_requests(), min_size=1, max_size=5), st.lists(st.integers(0, 400), max_size=4), st.booleans())
-    def test_random_requests_get_the_same_response_on_both_paths(
+    def test_random_requests_get_same_response_on_fast_and_standard_paths(
         self, requests: list[bytes], cuts: list[int], bodies_apart: bool
     ) -> None:
         self.listen()

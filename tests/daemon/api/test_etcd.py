@@ -318,7 +318,7 @@ class SeveralWatchesTests(EtcdCase):
         """Return the id and the last field of each message."""
         return [(int(each["result"].get("watch_id", 0)), list(each["result"])[-1]) for each in wire.messages]
 
-    def test_each_request_of_a_body_opens_a_watch(self) -> None:
+    def test_each_create_request_in_one_body_opens_a_watch(self) -> None:
         wire = self.open({"key": b64("a"), "watch_id": 1}, {"key": b64("b")}, {"key": b64("c")})
         for key in "cab":
             self.put(key)
@@ -337,7 +337,7 @@ class SeveralWatchesTests(EtcdCase):
         self.assertEqual(self.summary(wire)[2:], [(-1, "cancel_reason"), (0, "compact_revision"), (1, "events")])
         self.assertFalse(wire.is_complete)
 
-    def test_no_watch_takes_events_while_the_client_does_not_read(self) -> None:
+    def test_all_watches_of_a_response_pause_while_the_client_does_not_read(self) -> None:
         store, wire = self.stores[self.node.node_id], self.open(*[{"key": b64("a")}] * 3)
         wire.reads = False
         self.put("a")
@@ -352,7 +352,7 @@ class SeveralWatchesTests(EtcdCase):
         wire.hang_up()
         self.assertEqual(store.watches, 0)
 
-    def test_response_ends_when_the_node_stops(self) -> None:
+    def test_response_with_several_watches_ends_when_the_node_stops(self) -> None:
         wire = self.open({"key": b64("a")}, {"key": b64("b")})
         self.cluster.stop(self.node.node_id)
         self.cluster.until(lambda: wire.is_complete)
@@ -372,7 +372,7 @@ class SeveralWatchesTests(EtcdCase):
 
 
 class MemoryTests(EtcdCase):
-    def test_a_closed_watch_is_freed_although_it_was_frozen(self) -> None:
+    def test_closed_watch_is_freed_despite_gc_freeze(self) -> None:
         request = b'POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 21\r\n\r\n{"create_request":{}}'
         wire = Wire(self.sites[self.node.node_id], request)
         self.cluster.run(1)
@@ -398,7 +398,7 @@ class FastSocket(socket.socket):
 
 
 class HistoryTests(EtcdCase):
-    def test_watch_sends_a_large_message_in_one_turn(self) -> None:
+    def test_watch_sends_a_large_message_in_one_reactor_turn(self) -> None:
         """Otherwise, a few writers could outpace a fast reader until its events are compacted."""
         fast = FastSocket()
         self.addCleanup(fast.close)
@@ -530,7 +530,7 @@ class RightsTests(EtcdCase):
         self.clients.refresh()
         self.assertEqual([wire.aborted for wire in wires], [True, False])
 
-    def test_many_watches_of_a_revoked_token_end_in_several_turns_with_one_log_line(self) -> None:
+    def test_watches_of_a_revoked_token_are_aborted_in_batches_and_logged_once(self) -> None:
         wires = [self.watch("alice", self.alice) for _ in range(ABORTS_PER_TURN + 2)]
         other, lines = self.watch("bob", self.bob), log_lines(self)
         (self.directory / "alice").write_text("")
@@ -542,7 +542,7 @@ class RightsTests(EtcdCase):
         [line] = [line for line in lines if "Abort" in line]
         self.assertIn(f"{ABORTS_PER_TURN + 2} open requests of client alice", line)
 
-    def test_watch_that_waits_to_be_aborted_gets_no_more_events(self) -> None:
+    def test_watch_of_a_revoked_token_gets_no_events_before_it_is_aborted(self) -> None:
         self.patch(_access, "abort_all", lambda *_arguments: None)  # thousands of others are aborted first
         wire, writer = self.watch("alice", self.alice), self.add("alic")
         (self.directory / "alice").write_text("")
@@ -563,7 +563,7 @@ class RightsTests(EtcdCase):
 
 
 class ClusterTests(EtcdCase):
-    def test_version_ignores_a_body(self) -> None:
+    def test_version_endpoint_ignores_a_request_body(self) -> None:
         """Patroni sends one with its GET, and does not start without the version."""
         wire = Wire(
             self.sites[self.node.node_id], b"GET /version HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}"
@@ -572,7 +572,7 @@ class ClusterTests(EtcdCase):
         wire.hang_up()
         self.assertEqual((wire.status, wire.json), (200, self.call("/version", None)))
 
-    def test_version_members_and_status(self) -> None:
+    def test_version_member_list_and_status_respond_in_etcd_format(self) -> None:
         self.assertEqual(self.call("/version", None), {"etcdserver": "3.5.13", "etcdcluster": "3.5.0"})
         members = self.call("cluster/member/list", {})
         self.assertNotIn("revision", members["header"])

@@ -175,7 +175,7 @@ class LeaseTests(GrpcTestCase):
 
 
 class WatchTests(GrpcTestCase):
-    def test_requests_are_answered_in_order_with_the_next_free_id(self) -> None:
+    def test_watch_requests_are_answered_in_order_and_get_unused_ids(self) -> None:
         stream = self.open_stream()
         requests = create(b"a"), create(b"b", watch_id=1), create(b"c", watch_id=1), create(b"b", range_end=b"a")
         refused = {"revision": 1, "watch_id": -1, "created": True, "canceled": True}
@@ -267,7 +267,7 @@ class WatchTests(GrpcTestCase):
         self.assertEqual(code, 14)
         self.assertNotIn("etcdserver: no leader", text)
 
-    def test_a_node_that_stops_reports_progress_to_watches_that_would_resume_at_a_compacted_revision(self) -> None:
+    def test_stopping_node_sends_progress_so_watches_resume_after_compaction(self) -> None:
         stream = self.open_stream()
         self.exchange(stream, create(b"idle"), create(b"busy"))
         self.put("other")
@@ -280,7 +280,7 @@ class WatchTests(GrpcTestCase):
         self.assertEqual((message.pop("header")["revision"], message), (revision, {}))
         self.cluster.result(drained)
 
-    def test_a_watch_whose_client_does_not_read_is_ended_when_the_node_stops(self) -> None:
+    def test_stopping_node_ends_a_watch_whose_client_does_not_read(self) -> None:
         self.client.opens_windows = False
         stream = self.open_stream()
         self.exchange(stream, create(b"a", start_revision=self.put("a", b"x" * 100_000)))

@@ -114,7 +114,7 @@ class CallTests(Http2TestCase):
         self.assertGreater(min(self.site.received, self.site.sent), 256 * 6000)
         self.assert_nothing_is_held()
 
-    def test_messages_are_independent_of_frames(self) -> None:
+    def test_grpc_messages_are_parsed_regardless_of_frame_boundaries(self) -> None:
         call = self.client.call("/t/Chat", end=False)
         for byte in framed(b"a") + framed(b""):
             call.send_raw(bytes([byte]))
@@ -143,7 +143,7 @@ class CallTests(Http2TestCase):
         self.assertEqual(self.client.call("/t/Echo", headers={":method": "GET"}).headers[b":status"], b"415")
         self.assert_nothing_is_held()
 
-    def test_deadline_cancels_the_method(self) -> None:
+    def test_expired_deadline_cancels_the_grpc_method(self) -> None:
         call = self.client.call("/t/Wait", b"", headers={"grpc-timeout": "1500m"})
         self.run_for(1)
         self.assertAlmostEqual(self.served[0].timeout, 0.5, delta=0.11)
@@ -166,7 +166,7 @@ class CallTests(Http2TestCase):
             partial.send_raw(b"x")
         self.assertEqual((unary.status, partial.status, silent.status), (4, 4, None))
 
-    def test_frames_are_deferred_when_the_time_budget_is_used_up(self) -> None:
+    def test_frame_processing_is_deferred_when_the_time_budget_is_used_up(self) -> None:
         self.client.takes_turns = False
         self.assertFalse(self.site.admission.budget.over)
         self.cluster.clock.rightNow += 0.02
@@ -214,7 +214,7 @@ class FlowControlTests(Http2TestCase):
         self.assertEqual(call.messages, [b"".join(bytes([each]) * (1 << 16) for each in range(1, 65))])
         self.assert_nothing_is_held()
 
-    def test_endless_call_produces_nothing_behind_a_closed_window(self) -> None:
+    def test_streaming_call_pauses_while_the_flow_control_window_is_closed(self) -> None:
         self.client.opens_windows = False
         call = self.client.call("/t/Flow")
         self.run_for(100)
@@ -224,7 +224,7 @@ class FlowControlTests(Http2TestCase):
         self.client.pump()
         self.assertEqual(len(call.messages), 3)
 
-    def test_senders_wait_for_the_transport(self) -> None:
+    def test_response_is_held_back_while_the_transport_is_paused(self) -> None:
         self.client.transport.producer.pauseProducing()
         call = self.client.call("/t/Echo", b"waits")
         self.assertEqual(call.messages, [])
@@ -324,7 +324,7 @@ class RightsTests(Http2TestCase):
         self.assertEqual(self.client.call("/t/Chat", b"", headers=self.token).status, 0)
         self.assertEqual(self.served[0].client.name, "reader")
 
-    def test_revocation_ends_calls(self) -> None:
+    def test_revoking_a_token_ends_its_calls(self) -> None:
         call = self.client.call("/t/Chat", end=False, headers=self.token)
         self.file.write_text("")
         self.clients.refresh()
@@ -359,7 +359,7 @@ class GoAwayTests(Http2TestCase):
         self.run_for(2.1)
         self.assertFalse(self.client.is_connected)
 
-    def test_node_that_recovers_refuses_connections_without_a_response(self) -> None:
+    def test_recovering_node_closes_new_connections_without_a_response(self) -> None:
         self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 10, TimeBudget(self.cluster.clock))
         self.assertEqual((self.connect().is_connected, self.site.sent), (False, 0))
         self.assertEqual(self.logged("Refused the gRPC client 127.0.0.1: the node is recovering"), 1)

@@ -6,7 +6,7 @@ from tests.kits.api import ApiTestCase
 
 
 class PageTests(ApiTestCase):
-    def test_files_have_a_content_type_and_a_strict_security_policy(self) -> None:
+    def test_page_files_have_a_content_type_and_a_strict_security_policy(self) -> None:
         """The page must not be able to run any other script."""
         for path, kind in (
             ("", "text/html"),

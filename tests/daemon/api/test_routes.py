@@ -86,7 +86,7 @@ class BrowserHeaderTests(RouteTestCase):
 
 
 class MountTests(RouteTestCase):
-    def test_closing_aborts_many_requests_in_several_turns(self) -> None:
+    def test_closing_a_mounted_resource_aborts_its_requests_in_batches(self) -> None:
         unfinished = Resource()
         unfinished.isLeaf = True
         self.patch(unfinished, "render", lambda _request: NOT_DONE_YET)
@@ -102,7 +102,7 @@ class MountTests(RouteTestCase):
 
 
 class DeclarationTests(RouteTestCase):
-    def test_each_route_has_its_request_kind(self) -> None:
+    def test_routes_are_classified_by_request_kind(self) -> None:
         for start, kind in (
             (b"GET /health", Kind.PROBE),
             (b"GET /%68ealth", Kind.PROBE),
@@ -201,7 +201,7 @@ class AdmissionTests(RouteTestCase):
                 self.send(self.request_bytes(start) * 10)
             self.assert_operator_is_served()
 
-    def test_public_paths_take_no_slots_for_data(self) -> None:
+    def test_requests_to_public_paths_do_not_use_up_data_request_slots(self) -> None:
         for start in (b"POST /v3/auth/authenticate", b"GET /ui/missing"):
             for _ in range(self.site.limits.connections):
                 self.send(self.request_bytes(start) * 10)

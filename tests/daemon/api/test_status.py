@@ -40,7 +40,7 @@ def problems(role: str = "leader", machine: Any = None, **components: Any) -> li
 
 
 class ProblemTests(SynchronousTestCase):
-    def test_full_store_is_an_error_only_at_the_leader(self) -> None:
+    def test_full_store_is_an_error_on_the_leader_and_a_warning_on_followers(self) -> None:
         self.patch(KeyValueMachine, "memory_bytes", 900)
         node = FakeNode()
         for role, quota, expected in (
@@ -52,7 +52,7 @@ class ProblemTests(SynchronousTestCase):
             found = problems(role, node.machine, store=KeyValueService(node), quota_bytes=quota)
             self.assertEqual([(each.kind, each.severity) for each in found], expected)
 
-    def test_leases_near_their_limit_name_the_client_that_has_the_most(self) -> None:
+    def test_lease_limit_warning_names_the_client_with_the_most_leases(self) -> None:
         self.patch(_status, "MAX_LEASES", 5)
         replica, store = Replica(), KeyValueService(FakeNode())
         for lease, name in enumerate(("mail", "shop", "shop", "shop", "shop"), 1):
@@ -81,7 +81,7 @@ class ProblemTests(SynchronousTestCase):
             site = SimpleNamespace(connections=connections, limits=SimpleNamespace(connections=100))
             self.assertEqual([each.text for each in problems(site=site)], expected)
 
-    def test_documentation_lists_every_kind_with_its_exit_code(self) -> None:
+    def test_documentation_lists_every_problem_kind_with_its_exit_code(self) -> None:
         values = (value for module in (_problems, _status, _backups) for value in vars(module).values())
         kinds = {each.name: int(each.exit_code) for each in values if isinstance(each, _problems.ProblemKind)}
         rows = re.findall(r"   \* - ``(\w+)``\n     - (\d+)\n", TROUBLESHOOTING.read_text(encoding="utf-8"))
@@ -94,7 +94,7 @@ class SharedLimitTests(EtcdCase):
     def texts(self, **components: Any) -> dict[str, str]:
         return {each.kind: each.text for each in problems("follower", self.node.machine, **components)}
 
-    def test_watches_near_their_limit_name_the_client_that_has_the_most(self) -> None:
+    def test_watch_limit_warning_names_the_client_with_the_most_watches(self) -> None:
         site, store = self.sites[self.node.node_id], self.stores[self.node.node_id]
         for _ in range(7):
             self.watch("a")

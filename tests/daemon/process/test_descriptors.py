@@ -81,7 +81,7 @@ class FileTests(DescriptorTestCase):
             call()
         self.assertEqual(len(attempts), 2 * len(calls))
 
-    def test_file_operations_fail_by_default(self) -> None:
+    def test_file_operations_fail_by_default_when_no_descriptor_is_free(self) -> None:
         for call in self.calls(RealFileSystem()):
             self.forbid()
             try:
@@ -115,7 +115,7 @@ class LogTests(DescriptorTestCase, TestCase):
             globalLogPublisher.removeObserver(observe)
         return store
 
-    async def test_open_fails_instead_of_waiting(self) -> None:
+    async def test_opening_the_log_fails_when_no_descriptor_is_free(self) -> None:
         """At startup, the limit is simply too low, and the operator should be told."""
         store = FileLogStore(self.mktemp(), 1, reactor=reactor)
         await deferLater(cast(Any, reactor), 0)  # starts the reactor, which needs descriptors
@@ -127,7 +127,7 @@ class LogTests(DescriptorTestCase, TestCase):
             self.allow()
         await store.close()
 
-    async def test_write_waits_for_a_descriptor(self) -> None:
+    async def test_log_write_waits_for_a_free_file_descriptor(self) -> None:
         store = await self.write(lambda _: self.allow())
         self.assertEqual(len(await store.read(1, 9, 1 << 20)), 9)
 
@@ -143,7 +143,7 @@ class LogTests(DescriptorTestCase, TestCase):
 
 
 class PeerTests(DescriptorTestCase, TestCase):
-    async def test_call_fails_as_if_the_peer_were_unreachable(self) -> None:
+    async def test_peer_call_fails_as_unreachable_when_no_descriptor_is_free(self) -> None:
         network = HttpNetwork(reactor)
         self.addCleanup(network.stop)
         envelope = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RunId(1, b"l" * 8))
@@ -158,7 +158,7 @@ class PeerTests(DescriptorTestCase, TestCase):
 
 
 class BodyTests(SiteTestCase):
-    def test_large_body_needs_no_file(self) -> None:
+    def test_large_request_body_needs_no_file_descriptor(self) -> None:
         limits = resource.getrlimit(FILES)
         self.addCleanup(resource.setrlimit, FILES, limits)
         self.channel.dataReceived(b"POST /large HTTP/1.1\r\nHost: x\r\nContent-Length: 6000000\r\n\r\n")
@@ -170,13 +170,13 @@ class BodyTests(SiteTestCase):
 
 
 class LimitTests(DescriptorTestCase):
-    def test_soft_limit_is_raised(self) -> None:
+    def test_soft_descriptor_limit_is_raised(self) -> None:
         resource.setrlimit(FILES, (100, self.limits[1]))
         usable = raise_descriptor_limit(Clock())
         self.assertEqual(usable, min(self.limits[1], 65_536))
         self.assertEqual(resource.getrlimit(FILES), (usable, self.limits[1]))
 
-    def test_limit_is_1024_with_the_select_reactor(self) -> None:
+    def test_descriptor_limit_is_1024_with_the_select_reactor(self) -> None:
         select: Any = object.__new__(SelectReactor)
         resource.setrlimit(FILES, (500, self.limits[1]))
         self.assertEqual(raise_descriptor_limit(select), 1024)

@@ -41,7 +41,7 @@ class Echo(Protocol):
 
 
 class AcceptingTests(TestCase):
-    async def test_accepting_is_limited_by_time(self) -> None:
+    async def test_time_spent_accepting_connections_is_limited_per_reactor_turn(self) -> None:
         """Connections are accepted for 5 ms in each turn of the event loop, however long each one takes."""
         from twisted.internet import reactor
 

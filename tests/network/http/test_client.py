@@ -135,7 +135,7 @@ class CallTests(LoopbackCase):
 
 
 class DeadlineTests(LoopbackCase):
-    async def test_call_without_reply_times_out_as_sent(self) -> None:
+    async def test_timeout_without_a_reply_is_reported_as_sent(self) -> None:
         """The request may have been executed, and the connection is not reused."""
         self.node.hold(VoteRequest)
         call = self.call(VOTE, timeout=0.75)

@@ -78,7 +78,7 @@ class ProbeTests(TestCase):
         error: PeerUnreachable = await self.assertFailure(call, PeerUnreachable)
         return error.refused
 
-    async def test_closed_port_counts_as_refusal(self) -> None:
+    async def test_probe_of_a_closed_port_is_reported_as_refused(self) -> None:
         address = self.listen(Factory())
         await self.port.stopListening()
         for host in ("127.0.0.1", "localhost"):
@@ -87,7 +87,7 @@ class ProbeTests(TestCase):
             )
             self.assertTrue((await self.assertFailure(call, PeerUnreachable)).refused, host)
 
-    async def test_close_before_reply_counts_as_refusal(self) -> None:
+    async def test_probe_closed_before_the_reply_is_reported_as_refused(self) -> None:
         self.assertTrue(await self.refused(b""))
         self.assertTrue(await self.refused(b"", tls=True))
 

@@ -129,7 +129,7 @@ class ListenerTests(ListenerCase):
             self.assertEqual((site.admission.kept, self.node.asked), (0, []))
             channel.connectionLost(Failure(ConnectionDone()))
 
-    def test_streams_share_the_turns_of_the_site(self) -> None:
+    def test_streams_share_the_time_budget_of_the_site(self) -> None:
         site: Any = self.site
         streams = [self.ask() for _ in range(2)]
         for _, wire in streams:
@@ -173,7 +173,7 @@ class ClientTests(LoopbackCase):
                 link.attempt.addBoth(lambda _: None)
                 await ended
 
-    async def test_calls_use_a_stream_as_soon_as_there_is_one(self) -> None:
+    async def test_calls_switch_from_http_to_a_stream_once_it_is_open(self) -> None:
         self.assertEqual(self.network.transport(self.address), "http")
         await self.call(REQUESTS["vote"])
         await self.attempt()

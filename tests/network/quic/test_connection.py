@@ -82,7 +82,7 @@ class LossTests(SimulatedCase):
         self.timed(caller.call(REQUESTS["vote"]))
         self.assertEqual(caller.reason, "")
 
-    def test_keys_are_updated(self) -> None:
+    def test_encryption_keys_are_rotated_without_failing_calls(self) -> None:
         self.patch(_connection, "_KEY_DATAGRAMS", 100)
         caller = self.connect()
         self.network.lose(0.03)
@@ -109,7 +109,7 @@ class SilenceTests(SimulatedCase):
         self.assertEqual(caller.reason, "")
         self.assertLess(len(self.network.sent), 400)
 
-    def test_restart_is_noticed_within_three_seconds(self) -> None:
+    def test_peer_restart_is_noticed_within_three_seconds(self) -> None:
         """Both sides notice silence, whenever the last packet arrived."""
         for idle in (0.0, 0.3, 0.6):
             caller = self.connect()
@@ -139,7 +139,7 @@ class SilenceTests(SimulatedCase):
             self.network.run(0.001)
         self.assertLessEqual(caller.quic.open_streams, 257)
 
-    def test_paused_sender_resumes(self) -> None:
+    def test_sender_paused_by_unacknowledged_data_resumes(self) -> None:
         self.patch(_connection, "_MAX_UNACKNOWLEDGED", 10_000)
         caller = self.connect()
         first = caller.call(append(100_000))

@@ -132,7 +132,7 @@ class FallbackTests(SocketTestCase):
         await self.call("vote")
         await self.reaches("quic")
 
-    async def test_transport_is_not_quic_while_entries_use_tcp(self) -> None:
+    async def test_quic_is_not_reported_as_the_transport_while_entries_use_tcp(self) -> None:
         """Heartbeats have their own connection, which may be the only one that works."""
         await self.start()
         await self.call("heartbeat")
@@ -169,7 +169,7 @@ class FallbackTests(SocketTestCase):
             await self.call("append")
             self.clock.advance(0.1)
 
-    async def test_one_tcp_connection_stays_open(self) -> None:
+    async def test_one_tcp_connection_stays_open_while_calls_use_quic(self) -> None:
         """It outlasts its idle timeout, so that the peer notices when this process dies."""
         await self.start(idle_timeout=3.0)
         await self.call("heartbeat")

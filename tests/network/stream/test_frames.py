@@ -65,7 +65,7 @@ class ReaderTests(SynchronousTestCase):
         found += self.read(reader, b"")
         self.assertEqual(found, sent)
 
-    def test_large_bodies_are_refused_by_their_header(self) -> None:
+    def test_oversized_frame_is_refused_from_its_header_alone(self) -> None:
         reader = FrameReader(LIMITS, lambda *_: True)
         reader.feed(frame_header(REQUEST, VOTE, 0, 7, request_limits()["vote"] + 1))
         error = self.assertRaises(BadFrame, reader.next)

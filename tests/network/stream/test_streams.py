@@ -403,7 +403,7 @@ class ServerTests(StreamTestCase):
         self.clock.advance(1)
         self.assertFalse(self.there.open)
 
-    def test_requests_of_one_packet_are_divided_among_turns(self) -> None:
+    def test_requests_in_one_packet_are_spread_over_reactor_turns(self) -> None:
         """All streams of a listener share the time of a turn: here 10 ms, and 3 ms for a request."""
         reply = self.node.handler
 
@@ -423,7 +423,7 @@ class ServerTests(StreamTestCase):
         turn(self.clock)
         self.assertEqual((len(self.node.arrived), self.there.reads, others), (10, True, ["another stream"]))
 
-    def test_requests_of_lost_connection_are_dropped_before_their_turn(self) -> None:
+    def test_queued_requests_of_a_lost_connection_are_dropped(self) -> None:
         kept: list[int] = []
         self.server.report_memory = kept.append
         while not self.budget.over:
@@ -484,7 +484,7 @@ class ServerTests(StreamTestCase):
         self.pass_time(9.0)
         self.assertFalse(self.here.open)
 
-    def test_refusal_keeps_its_error_class(self) -> None:
+    def test_caller_gets_the_error_class_that_the_peer_raised(self) -> None:
         def fail(_envelope: Envelope, _request: RpcRequest) -> Deferred[RpcReply]:
             raise ClusterMismatch("aa", "bb")
 
