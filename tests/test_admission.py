@@ -34,7 +34,7 @@ class TimeBudgetTests(SynchronousTestCase):
         else:
             self.budget.later(work, urgent)
 
-    def test_each_turn_runs_work_only_until_its_budget_is_spent(self) -> None:
+    def test_each_reactor_turn_runs_work_only_until_its_time_budget_is_spent(self) -> None:
         for number in range(100):
             self.submit(str(number))
         self.assertEqual(len(self.done), 4)
@@ -45,7 +45,7 @@ class TimeBudgetTests(SynchronousTestCase):
             self.assertLess(self.clock.seconds() - started, 0.013)
         self.assertEqual(self.done, [str(number) for number in range(100)])
 
-    def test_timers_run_between_turns(self) -> None:
+    def test_timers_run_between_batches_of_queued_work(self) -> None:
         """A heartbeat that is due is delayed by at most one budget plus one work item."""
         for number in range(100):
             self.submit(str(number))
@@ -55,7 +55,7 @@ class TimeBudgetTests(SynchronousTestCase):
         self.assertEqual(len(heartbeats), 1)
         self.assertLess(heartbeats[0], 0.026)
 
-    def test_work_longer_than_the_budget_runs_alone_in_its_turn(self) -> None:
+    def test_work_exceeding_the_time_budget_gets_a_reactor_turn_of_its_own(self) -> None:
         for number in range(3):
             self.submit(str(number), 1.0)
         for done in (1, 2, 3):
@@ -125,7 +125,7 @@ class AdmissionTests(SynchronousTestCase):
         slots = {Kind.DATA: 3, Kind.ADMINISTRATION: 1}
         self.admission = Admission(TimeBudget(Clock()), slots, memory=100)
 
-    def test_each_kind_of_request_has_its_own_slots(self) -> None:
+    def test_each_kind_of_request_has_its_own_concurrency_limit(self) -> None:
         self.assertEqual([self.admission.enter(Kind.DATA) for _ in range(5)], [True] * 3 + [False] * 2)
         self.assertEqual([self.admission.enter(Kind.ADMINISTRATION) for _ in range(2)], [True, False])
         self.assertTrue(all(self.admission.enter(Kind.PROBE) for _ in range(1000)))
@@ -133,7 +133,7 @@ class AdmissionTests(SynchronousTestCase):
         self.admission.leave(Kind.DATA)
         self.assertTrue(self.admission.enter(Kind.DATA))
 
-    def test_oldest_holder_is_evicted_when_memory_runs_out(self) -> None:
+    def test_oldest_buffer_is_evicted_when_the_memory_limit_is_reached(self) -> None:
         callers = [Caller() for _ in range(15)]
         for caller in callers:
             self.admission.keep(caller, 10)

@@ -202,7 +202,7 @@ class SchedulerTests(SynchronousTestCase):
         self.assertEqual(names, sorted(set(names)), "a container runs twice at the same time")
         return names
 
-    def test_leader_crash_moves_only_the_containers_of_its_machine(self) -> None:
+    def test_leader_crash_reschedules_only_the_containers_on_its_machine(self) -> None:
         names = [f"c{n}" for n in range(6)]
         self.cluster.result(self.cluster.leader().wait_until(lambda state: len(state.leases) == 3))
         for name in names:

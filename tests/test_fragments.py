@@ -144,7 +144,7 @@ KNOWN = {
 
 
 class FragmentsTests(SynchronousTestCase):
-    def test_every_fragment_runs_against_the_public_signatures(self) -> None:
+    def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
         """A fragment may use what the ones before it on the same page have defined."""
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))
         for page, line, code in fragments():

@@ -26,7 +26,7 @@ class ProductTests(ProcessesTestCase):
             command, cwd=directory, env=WITHOUT_LINUX, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
         )
 
-    def test_environment_hides_linux_only_features(self) -> None:
+    def test_simulated_non_linux_environment_lacks_linux_only_features(self) -> None:
         for program in ("import os; os.fdatasync", "import select; select.epoll", "open('/proc/self/stat')"):
             self.assertRegex(self.python("-c", program).stderr, "AttributeError|FileNotFoundError")
 

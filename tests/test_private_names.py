@@ -10,7 +10,7 @@ class RuleTests(SynchronousTestCase):
     def found(self, source: str) -> list[str]:
         return [name for _, name in private_names(source, {"HTTPChannel": HTTPChannel})]
 
-    def test_every_kind_of_use_of_a_private_name_is_found(self) -> None:
+    def test_checker_finds_every_kind_of_use_of_a_private_name(self) -> None:
         for source, name in (
             ("transport._aggregator.flush()", "_aggregator"),
             ("getattr(transport, '_tempDataBuffer', True)", "_tempDataBuffer"),

@@ -204,7 +204,7 @@ class PlainTests(SynchronousTestCase):
             deep = [deep]
         self.assertEqual(types.decode_response(types.encode_response(deep)), deep)
 
-    def test_deepest_request_fits_into_a_state_that_is_24_deep(self) -> None:
+    def test_request_at_the_depth_limit_can_be_stored_in_a_nested_state(self) -> None:
         def nested(depth: int, value: Any) -> Any:
             return nested(depth - 1, [value]) if depth else value
 
@@ -434,7 +434,7 @@ class ExactTypeTests(SynchronousTestCase):
                     self.assertEqual(repr(types.decode_response(data).x), repr(value), kind)
 
     def test_set_or_dict_in_place_of_a_scalar_is_refused_without_being_built(self) -> None:
-        """A client can choose items with the same hash, which take quadratic time to add. These cannot be added."""
+        """Building a set from items with colliding hashes would take quadratic time."""
         for kind in (str, int | None, Right):
             cls = holder(kind)
             for marker, name in ((b"s", "set"), (b"d", "dict")):
@@ -518,7 +518,7 @@ class ConstructorTests(SynchronousTestCase):
         kind: Any = attrs.make_class("Doubled", {"x": attrs.field(type=int, default=0, converter=lambda x: 2 * x)})
         self.assert_checked(kind, kind(), kind(1))
 
-    def test_default_that_needs_conversion_round_trips(self) -> None:
+    def test_default_value_with_an_attrs_converter_round_trips(self) -> None:
         kind: Any = attrs.make_class("Count", {"x": attrs.field(type=int, default="3", converter=int)})
         self.assertEqual(round_trip(kind, kind()).x, 3)
 
@@ -613,7 +613,7 @@ class DefaultTests(SynchronousTestCase):
             self.assertEqual((self.written(cls, factory()), self.written(cls, other)), (False, True))
             self.assertIsNot(round_trip(cls, cls()).x, round_trip(cls, cls()).x)
 
-    def test_other_default_factories_are_never_used_to_fill_in_a_field(self) -> None:
+    def test_field_with_nonempty_default_factory_is_always_encoded_and_required(self) -> None:
         kind = holder(int, default_factory=mock.Mock(side_effect=AssertionError))
         self.assertTrue(self.written(kind, 0))
         missing = _cbor.dumps({"Holder": {}})

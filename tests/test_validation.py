@@ -34,14 +34,14 @@ class ValidateTests(SynchronousTestCase):
         error = self.error({"data": b"", "rows": [[1, ""], [True, ""]]})
         self.assertEqual(error, "header.rows[1][0]: expected `int`, got `bool`")
 
-    def test_rule_is_checked_in_every_item(self) -> None:
+    def test_validation_rule_is_applied_to_every_list_item(self) -> None:
         error = self.error({"data": b"", "rows": [[1, ""], [2, "a\nb"]]})
         self.assertEqual(error, "header.rows[...].text: must be at most 8 printable characters")
 
-    def test_unknown_key_is_escaped_and_shortened(self) -> None:
+    def test_unknown_key_is_escaped_and_shortened_in_the_error_message(self) -> None:
         error = self.error({"data": b"", "a\nb" + "c" * 5000: 1})
         self.assertIn("a\\nb", error)
         self.assertLess(len(error), 300)
 
-    def test_rule_in_an_unsupported_container_is_not_ignored(self) -> None:
+    def test_validation_rule_inside_an_unsupported_container_raises_type_error(self) -> None:
         self.assertRaises(TypeError, validate, {}, dict[str, Row])

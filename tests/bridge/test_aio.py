@@ -89,7 +89,7 @@ async def test_cancellation_leaves_no_lock_behind(client: aio.Client) -> None:
 
 
 @in_event_loop
-async def test_run_cancels_its_work_when_the_lock_is_lost(client: aio.Client) -> None:
+async def test_lock_run_cancels_its_coroutine_when_the_lock_is_lost(client: aio.Client) -> None:
     async def work(lock: aio.Lock) -> None:
         await client.delete(lock.key)
         await asyncio.Event().wait()
@@ -103,7 +103,7 @@ async def test_run_cancels_its_work_when_the_lock_is_lost(client: aio.Client) ->
 
 
 @in_event_loop
-async def test_cancelled_run_keeps_the_lock_until_its_work_has_ended(client: aio.Client) -> None:
+async def test_cancelled_lock_run_holds_the_lock_until_its_coroutine_has_ended(client: aio.Client) -> None:
     started, seen = asyncio.Event(), []
 
     async def work(lock: aio.Lock) -> None:

@@ -109,7 +109,7 @@ def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blockin
             limited.watch("key").start()
 
 
-def test_observer_sees_campaign_and_resignation(client: blocking.Client) -> None:
+def test_election_observer_sees_campaign_and_resignation(client: blocking.Client) -> None:
     election = client.election("leader")
     leaders = (each and each.value for each in client.election("leader").observe())
     assert next(leaders) is None
@@ -119,7 +119,7 @@ def test_observer_sees_campaign_and_resignation(client: blocking.Client) -> None
     assert next(leaders) is None
 
 
-def test_lock_of_a_generator_is_released_if_the_garbage_collector_runs_in_the_reactor(client: blocking.Client) -> None:
+def test_lock_held_by_a_generator_is_released_when_reactor_thread_closes_it(client: blocking.Client) -> None:
     def rows() -> Generator[blocking.Lock, None, None]:
         with client.lock("export") as lock:
             yield lock

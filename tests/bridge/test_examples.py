@@ -126,7 +126,7 @@ def deployment(tmp_path: Path) -> Iterator[Deployment]:
         yield Deployment(tmp_path, cleanup)
 
 
-def test_scripts_with_a_lock_use_each_number_once(deployment: Deployment) -> None:
+def test_invoice_scripts_issue_unique_numbers_despite_leader_failure(deployment: Deployment) -> None:
     deployment.nodes = [deployment.run("store.py", n) for n in (1, 2, 3)]
     scripts = [deployment.run("invoices.py", stdout=subprocess.PIPE) for _ in range(2)]
     deployment.wait_until_ready()

@@ -72,7 +72,7 @@ def node(tmp_path: Path) -> Iterator[blocking.Node]:
         yield started
 
 
-def test_node_keeps_its_data_and_starts_only_once(tmp_path: Path) -> None:
+def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path) -> None:
     cluster = members()
     for count in (1, 2):
         node = blocking.Node(1, cluster, tmp_path, ITEMS, config=CONFIG)
@@ -121,7 +121,7 @@ def test_blocking_call_from_a_function_that_the_node_runs_is_an_error(node: bloc
     assert node.query(Length()) == 0
 
 
-def test_slow_reader_of_changes_gets_snapshot_restored_for_the_gap(
+def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
     node: blocking.Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bridge, "_MAX_CHANGES", 2)
@@ -141,7 +141,7 @@ def test_slow_reader_of_changes_gets_snapshot_restored_for_the_gap(
     assert [each.command for each in rest] == ["e"]
 
 
-def test_iterator_that_is_dropped_is_unsubscribed(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_discarded_change_iterator_is_unsubscribed(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
     copied: list[object] = []
     monkeypatch.setattr(bridge, "_copy", copied.append)
     node.changes()
@@ -149,7 +149,7 @@ def test_iterator_that_is_dropped_is_unsubscribed(node: blocking.Node, monkeypat
     assert copied == []
 
 
-def test_node_that_stops_by_itself_reports_the_cause_everywhere(tmp_path: Path) -> None:
+def test_failed_node_reports_the_cause_in_every_later_call(tmp_path: Path) -> None:
     with pytest.raises(zc.ApplyFailed), blocking.Node(1, members(), tmp_path, ITEMS) as node:
         changes = node.changes()
         with pytest.raises(zc.OutcomeUnknown):
@@ -193,7 +193,7 @@ def test_leader_work_that_raises_is_reported_and_restarted(node: blocking.Node) 
     assert "faulty as the leader: KeyError" in str(node.metrics().problems)
 
 
-def test_aio_copies_a_command_at_the_call_and_a_cancelled_read_loses_no_change(tmp_path: Path) -> None:
+def test_aio_node_copies_commands_and_loses_no_change_on_cancelled_read(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.Node(1, members(), tmp_path, ITEMS) as node:
             changes, command = node.changes(), [1]

@@ -102,7 +102,7 @@ def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client
         assert [each.key for each in client.scan()] == [lock.key]
 
 
-def test_gevent_is_refused(address: str) -> None:
+def test_blocking_client_refuses_to_run_under_gevent(address: str) -> None:
     program = """
         import types
         sys.modules["gevent.monkey"] = types.SimpleNamespace(is_module_patched=lambda name: name == "threading")
@@ -114,7 +114,7 @@ def test_gevent_is_refused(address: str) -> None:
     assert output_of(program, address) == ["gevent has replaced threads by greenlets"]
 
 
-def test_forked_child_keeps_the_settings_that_the_client_has_found_in_the_environment(address: str) -> None:
+def test_forked_child_keeps_client_settings_read_from_the_environment(address: str) -> None:
     program = """
         os.environ["ZCONSENSUS_ENDPOINTS"] = sys.argv[1]
         client = blocking.Client(timeout=60)

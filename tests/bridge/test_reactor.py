@@ -19,7 +19,7 @@ class CallTests(TestCase):
             reactor.call(lambda: deferLater(reactor, 0.001, threading.get_ident)), threading.get_ident()
         )
 
-    def test_errors_reach_the_caller(self) -> None:
+    def test_exception_in_reactor_thread_is_raised_in_the_caller(self) -> None:
         self.assertRaises(ZeroDivisionError, private_reactor().call, lambda: 1 / 0)
         self.assertRaises(ZeroDivisionError, asyncio.run, private_reactor().acall(lambda: 1 / 0))
 

@@ -30,7 +30,7 @@ def parameters(function: Any, without: tuple[str, ...] = ()) -> list[tuple[objec
 
 @pytest.mark.parametrize("module", [blocking, aio])
 @pytest.mark.parametrize("name", CLASSES)
-def test_class_has_the_methods_and_parameters_of_the_twisted_class(module: Any, name: str) -> None:
+def test_wrapper_class_has_same_methods_and_parameters_as_twisted_class(module: Any, name: str) -> None:
     ours, (original, left_out) = getattr(module, name), CLASSES[name]
     if ours is blocking.Lock:
         left_out = {"run"}  # a thread cannot be cancelled

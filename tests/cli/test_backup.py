@@ -110,7 +110,7 @@ class BackupCommandTests(CliTestCase):
         arguments = ("restore", self.path, "--out", self.root / "new", "--member", "1=a:7001,a:8001", "--yes")
         self.assertIn("lost      any writes after entry 70", self.run_program(*arguments).stdout)
 
-    def test_dash_is_refused_where_standard_input_or_output_cannot_be_used(self) -> None:
+    def test_dash_as_path_is_refused_where_stdin_or_stdout_is_unsupported(self) -> None:
         self.path.write_bytes(self.good)
         for arguments in (
             ("restore", "-", "--out", "new", "--member", "1=a:7001,a:8001"),
@@ -196,7 +196,7 @@ class BackupCommandTests(CliTestCase):
             self.assertEqual(["state.backup"], os.listdir(self.root))
             self.path.unlink()
 
-    def test_existing_temporary_file_receives_no_data(self) -> None:
+    def test_backup_does_not_write_into_an_existing_temporary_file(self) -> None:
         """An attacker may have created the file with loose permissions, and may hold it open."""
         prepared = Path(f"{self.path}.tmp")
         with prepared.open("w+b") as spy:
@@ -260,7 +260,7 @@ class RestoreCommandTests(CliTestCase):
     def restore(self, *arguments: str, exit_code: int = 0) -> Result:
         return self.run_program("restore", self.path, "--out", self.out, "--yes", *arguments, exit_code=exit_code)
 
-    def test_each_member_gets_a_data_directory(self) -> None:
+    def test_restore_creates_a_data_directory_for_each_member(self) -> None:
         self.restore("--member", "1=a:7001,a:8001", "--member", "4=b:7001,b:8001")
         for node_id in (1, 4):
             directory = self.out / f"node-{node_id}"
@@ -270,7 +270,7 @@ class RestoreCommandTests(CliTestCase):
             self.assertEqual([1, 4], snapshot["membership"]["voters"])
         self.assertEqual(["node-1", "node-4"], sorted(os.listdir(self.out)))
 
-    def test_first_entry_has_the_time_of_the_restore(self) -> None:
+    def test_first_entry_of_restored_log_has_the_time_of_the_restore(self) -> None:
         with mock.patch("time.time", lambda: 1_800_000_000.5):
             self.assertNotIn("clock", self.restore("--member", "1=a:7001,a:8001").output)
         [entry] = self.of_kind("entry", "dump", self.out / "node-1")

@@ -60,13 +60,13 @@ class InitTests(CliTestCase):
         self.init("c", "--join", "127.0.0.1:7001")
         self.assertEqual({self.config(name).consensus.cluster_name for name in "abc"}, {'Zürich "1"'})
 
-    def test_local_application_that_is_not_found_gets_a_hint(self) -> None:
+    def test_init_prints_install_hint_if_application_cannot_be_imported(self) -> None:
         printed = self.init("db1", "--application", "no_such_package.seats:app")
         self.assertIn(
             "The nodes import no_such_package.seats: install it, or add its directory to PYTHONPATH.", printed
         )
 
-    def test_application_needs_a_module_and_a_name(self) -> None:
+    def test_application_option_must_have_the_form_module_colon_attribute(self) -> None:
         self.assertIn("package.module:attribute", self.init("db1", "--application", "seats.py", exit_code=2))
 
     def test_operator_token_is_created_unless_another_client_can_administer(self) -> None:
@@ -145,7 +145,7 @@ class InitTests(CliTestCase):
         self.assertIn("zconsensus member add 10 ", self.init("1", *join))  # "member add 1" would mean an id
         self.assertEqual([self.config(name).node_id for name in "efg1"], [5, 9, 7, 10])
 
-    def test_joining_needs_an_id_if_init_has_not_assigned_the_others(self) -> None:
+    def test_join_requires_first_id_option_if_last_assigned_id_is_unknown(self) -> None:
         self.run_program("certs", self.root / "cluster", "a=10.0.0.1")
         self.assertIn("give --first-id", self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", exit_code=2))
         (self.root / "cluster" / "last-id").write_text("many")

@@ -51,7 +51,7 @@ class BackupDirectoryTests(CliTestCase):
     def back_up(self, *options: object, exit_code: int = 0) -> Result:
         return self.run_program("backup", "--directory", self.data, self.file, *options, exit_code=exit_code)
 
-    def test_directory_is_not_changed(self) -> None:
+    def test_backup_does_not_modify_the_data_directory(self) -> None:
         damage(self.data, 21)
         before = fingerprint(self.data)
         self.back_up()
@@ -67,7 +67,7 @@ class BackupDirectoryTests(CliTestCase):
         found = json.loads(self.run_program("backup", "--verify", self.file, "--json").stdout)
         self.assertEqual((found["index"], found["commit_index"], found["directory"]["found_index"]), (20, 19, 30))
 
-    def test_standard_output_gets_the_same_backup(self) -> None:
+    def test_backup_to_standard_output_equals_backup_to_a_file(self) -> None:
         self.assertNotIn("left out", self.back_up().stdout)
         self.assertEqual(self.run_program("backup", "--directory", self.data, "-").stdout_bytes, self.file.read_bytes())
 
@@ -88,7 +88,7 @@ class BackupDirectoryTests(CliTestCase):
             self.back_up()
         self.assertTrue(refused)
 
-    def test_copy_without_the_lock_file_is_accepted(self) -> None:
+    def test_data_directory_without_a_lock_file_can_be_backed_up(self) -> None:
         (self.data / "LOCK").unlink()
         self.back_up()
 
@@ -105,7 +105,7 @@ class BackupDirectoryTests(CliTestCase):
         self.back_up(exit_code=5)
         self.assertEqual(os.listdir(self.root), ["node-1"])
 
-    def test_wrong_usage_is_refused(self) -> None:
+    def test_directory_backup_refuses_invalid_options_and_paths(self) -> None:
         self.back_up("--stale", exit_code=2)
         self.back_up("--verify", exit_code=2)
         self.run_program("backup", "--directory", self.data, self.data / "snap" / "x", exit_code=2)
@@ -133,7 +133,7 @@ class RestoreSurvivorsTests(CliTestCase):
     def restore(self, *options: object, exit_code: int = 0, **more: Any) -> Result:
         return self.run_program("restore", *self.files, "--out", self.out, *options, exit_code=exit_code, **more)
 
-    def test_output_shows_what_is_kept_and_what_may_be_lost(self) -> None:
+    def test_restore_shows_which_entries_are_kept_and_which_may_be_lost(self) -> None:
         self.files.append(self.survivor(3, 50, 3, damaged=33))
         found = self.restore("--node", "a", "--yes")
         self.assertRegex(found.stdout, r"1 +40 +3 +30 +\S+1.backup, chosen")
@@ -146,14 +146,14 @@ class RestoreSurvivorsTests(CliTestCase):
         self.assertIn("move its data directory away before a new node starts", found.stderr)
         self.assertNotIn("simply start", found.output)
 
-    def test_json_has_the_backups_the_plan_and_the_directories(self) -> None:
+    def test_restore_json_output_lists_backups_plan_and_new_directories(self) -> None:
         lines = [json.loads(line) for line in self.restore("--node", "a", "--yes", "--json").stdout.splitlines()]
         self.assertEqual([line["kind"] for line in lines], ["backup", "backup", "restore_plan", "restored"])
         self.assertEqual(lines[2]["chosen"], str(self.files[0]))
         self.assertEqual(lines[2]["dropped"], [{"file": str(self.files[1]), "first": 31, "last": 35}])
         self.assertEqual((lines[3]["directory"], lines[3]["cluster_name"]), (str(self.out / "a" / "data"), "new"))
 
-    def test_nothing_is_written_without_confirmation(self) -> None:
+    def test_restore_writes_nothing_without_confirmation(self) -> None:
         self.assertIn("--yes", self.restore("--node", "a", exit_code=2).output)
         with mock.patch.object(_output, "sys", mock.Mock(stdout=None, stderr=None)):  # standard input is a terminal
             self.restore("--node", "a", input="n\n", exit_code=130)
@@ -173,7 +173,7 @@ class RestoreSurvivorsTests(CliTestCase):
         self.assertIn("different clusters", self.restore("--node", "b", "--yes", exit_code=4).output)
         self.assertFalse((self.out / "b").exists())
 
-    def test_named_nodes_get_a_configuration_and_a_certificate_that_fit_their_data(self) -> None:
+    def test_restore_writes_matching_configuration_for_each_named_node(self) -> None:
         self.restore("--node", "alpha", "--node", "beta", "--peer-port", 7101, "--cluster-name", "shop", "--yes")
         found = [effective_config(load_config(str(self.out / name / "node.toml"))) for name in ("alpha", "beta")]
         self.assertEqual([(each.config.node_id, each.config.name) for each in found], [(1, "alpha"), (2, "beta")])
@@ -182,7 +182,7 @@ class RestoreSurvivorsTests(CliTestCase):
         config = self.of_kind("entry", "dump", self.out / "beta" / "data", "--type", "config")[-1]["config"]
         self.assertEqual([each["peer"] for each in config["members"]], ["127.0.0.1:7101", "127.0.0.1:7102"])
 
-    def test_existing_folder_is_refused_without_advice_on_certificates(self) -> None:
+    def test_restore_refuses_existing_folder_without_mentioning_certificates(self) -> None:
         """The folder may have the last copy of the data, and a new certificate would not help."""
         (self.out / "a").mkdir(parents=True)
         printed = self.restore("--node", "a", "--yes", exit_code=2).output
@@ -210,7 +210,7 @@ class RestoreSurvivorsTests(CliTestCase):
         self.assertEqual((self.out / "last-id").read_text(), "2\n")
         self.assertIn("audit", (self.out / "clients.toml").read_text())
 
-    def test_failure_after_the_data_is_written_leaves_no_folder(self) -> None:
+    def test_failed_restore_removes_the_node_folders_it_created(self) -> None:
         self.assertIn("too long", self.restore("--node", "a", "--node", "x" * 70, "--yes", exit_code=2).output)
         self.assertEqual(os.listdir(self.out), ["authority"])
 

@@ -56,7 +56,7 @@ def call(address: str, own: Any, value: Any, name: str = "app") -> Any:
     return reactor.call(send)
 
 
-def test_older_client_learns_that_a_command_with_an_unknown_result_was_applied() -> None:
+def test_older_client_gets_result_unavailable_if_it_cannot_decode_the_result() -> None:
     with served(NEW.application) as address:
         assert call(address, OLD, OLD.Add()).count == call(address, OLD, OLD.Get()).count == 1
         with pytest.raises(zc.ResultUnavailable, match="unknown field 'new'"):

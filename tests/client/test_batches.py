@@ -143,7 +143,7 @@ class BatchTests(StoreTestCase):
         self.cut()
         self.assertIn("a repetition ended with", str(self.error(OutcomeUnknown, writing)))
 
-    def test_no_session_has_more_writes_in_progress_than_its_window(self) -> None:
+    def test_concurrent_writes_per_session_never_exceed_the_session_window(self) -> None:
         held = self.hold(lambda command: command.key == b"slow")
         slow = self.client.put(b"slow", b"")
         results = self.result(gatherResults([self.client.put(b"a", b"") for _ in range(600)]), 2)

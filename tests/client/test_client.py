@@ -46,7 +46,7 @@ class ClusterTests(ClientTestCase):
         self.assertEqual(list(error.reasons), [f"http://{TWO}"])
         self.assertEqual(set(self.addresses()), {TWO})
 
-    def test_status_of_a_later_version_is_accepted(self) -> None:
+    def test_client_ignores_unknown_fields_in_status_response(self) -> None:
         later = {
             "id": 1,
             "cluster_id": self.node.cluster_id.hex(),
@@ -72,7 +72,7 @@ class ClusterTests(ClientTestCase):
         error = self.error(MembershipRefused, self.client.remove_member(9))
         self.assertEqual(error.reason, "unknown_member")
 
-    def test_transfer_returns_the_new_leader_or_raises_the_reason(self) -> None:
+    def test_leadership_transfer_returns_new_leader_or_raises_an_error(self) -> None:
         self.assertEqual(self.result(self.client.transfer(2)), 2)
         error = self.error(TransferFailed, self.client.transfer(3))
         self.assertEqual((error.target, error.reason), (3, "it lags behind"))
@@ -114,7 +114,7 @@ class FailOverTests(ClientTestCase):
         self.result(self.client.put(b"a", b"2"))
         self.assertEqual(self.addresses(), [ONE, ONE, TWO, TWO, TWO])
 
-    def test_client_leaves_a_leader_that_has_no_quorum(self) -> None:
+    def test_client_fails_over_from_a_leader_that_has_no_quorum(self) -> None:
         """The old leader still responds and calls itself the leader, but commits nothing."""
         self.result(self.client.put(b"a", b""))
         self.cluster.foreign = {ONE}
@@ -226,7 +226,7 @@ class OtherClusterTests(ClientTestCase):
         self.cluster.foreign = {ONE, TWO, THREE}
         self.client = self.make(TUNNEL)
 
-    def test_no_request_is_executed_by_the_other_cluster(self) -> None:
+    def test_node_of_another_cluster_executes_none_of_the_clients_requests(self) -> None:
         self.node.leader_id = 2  # where the other cluster's node also calls itself the leader
         for version in (1, 2, 3):
             self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
@@ -245,7 +245,7 @@ class OtherClusterTests(ClientTestCase):
         self.error(WrongCluster, self.client.at(TWO).snapshot())
         self.assertEqual((self.cluster.other.calls, self.cluster.other.applied), ([], 0))
 
-    def test_leader_hint_does_not_lead_to_a_write_in_the_other_cluster(self) -> None:
+    def test_leader_hint_does_not_redirect_a_write_to_another_cluster(self) -> None:
         self.node.failure, self.node.leader_id = NotLeader(2), 2
         self.error(NotLeader, self.client.put(b"a", b""), 10)
         self.assertIn(TWO, self.addresses())
@@ -322,16 +322,16 @@ class SlowClusterTests(ClientTestCase):
         self.assertEqual(self.result(self.client.put(b"a", b""), 10).version, 3)
         self.assertEqual(len(self.addresses()), count + 1, "the client keeps the longer timeout")
 
-    def test_call_with_long_timeout_leaves_an_unresponsive_member_early(self) -> None:
+    def test_call_with_long_timeout_fails_over_early_from_unresponsive_member(self) -> None:
         self.result(self.client.get(b"a"))
         self.cluster.silent = {ONE}
         self.assertEqual(self.result(self.client.transfer(2, timeout=300), 4), 2)
 
-    def test_transfer_that_hangs_fails_at_its_timeout(self) -> None:
+    def test_leadership_transfer_that_hangs_fails_at_its_timeout(self) -> None:
         self.node.hold = True
         self.error(OutcomeUnknown, self.client.transfer(2, timeout=2), 2.05)
 
-    def test_timeout_above_the_maximum_of_the_nodes_is_accepted(self) -> None:
+    def test_timeout_above_server_limit_is_accepted(self) -> None:
         self.assertEqual(self.result(self.client.transfer(2, timeout=3600)), 2)
 
 
@@ -369,7 +369,7 @@ class CloseTests(ClientTestCase):
 
 
 class SessionTests(ClientTestCase):
-    def test_many_writes_wait_for_the_first_session(self) -> None:
+    def test_writes_queued_during_session_registration_are_all_applied(self) -> None:
         self.node.hold = True
         writes = [self.client.put(b"k", b"%d" % each) for each in range(500)]
         self.node.hold = False

@@ -163,7 +163,7 @@ class DroppedConnectionTests(TestCase):
         self.assertEqual((await writing).version, 21)
 
     async def test_one_timeout_also_discards_idle_connections_to_other_members(self) -> None:
-        """Otherwise each would take twice as long to time out as the one before, and the call would fail."""
+        """Otherwise the call would wait on each dead connection in turn, with a doubled timeout, and fail."""
         node, clock = FakeNode(), Clock()
         relays = [self.relay_to(node), self.relay_to(node)]
         client = ConsensusClient(reactor, [each.address for each in relays], discover=False, clock=clock)

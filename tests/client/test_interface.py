@@ -126,7 +126,7 @@ class KeyTests(StoreTestCase):
         self.error(TypeError, self.client.put(mutable, b""))
         self.error(TypeError, self.client.range(mutable))
 
-    def test_str_is_encoded_in_utf_8(self) -> None:
+    def test_string_keys_and_values_are_encoded_as_utf_8(self) -> None:
         self.result(self.client.put("é/1", "ü"))
         operations = [Put("é/2", "ß")]
         txn = Txn([Compare("é/1", Target.VALUE, Comparison.EQUAL, "ü")], operations)
@@ -138,7 +138,7 @@ class KeyTests(StoreTestCase):
         leader = self.result(self.client.election("job").leader())
         self.assertEqual(leader and leader.value, b"me")
 
-    def test_deletions_need_no_new_session_on_full_disks(self) -> None:
+    def test_delete_succeeds_without_a_session_when_disks_are_full(self) -> None:
         for key in (b"a", b"b"):
             self.result(self.other.put(key, b""))
         for node in self.cluster.nodes.values():
@@ -154,8 +154,8 @@ class KeyTests(StoreTestCase):
         self.delay_results(Delete, None, count=1)
         self.error(OutcomeUnknown, self.client.delete(b"b"))
 
-    def test_refused_retry_has_unknown_outcome_but_refused_first_attempt_does_not(self) -> None:
-        """The first attempt is in the leader's log, but not applied yet, when the check refuses the second one."""
+    def test_refusal_of_a_write_means_unknown_outcome_only_on_a_retry(self) -> None:
+        """The first attempt is in the leader's log, but not yet applied, when the retry is refused."""
         client = self.make(self.leader, alone=True)
         self.result(client.put(b"a", b"old"))
         checks = itertools.count()
@@ -231,7 +231,7 @@ class WatchTests(StoreTestCase):
         self.assertEqual(watch.revision, 1, "the revision is not complete")
         self.assertEqual([each.kv.key for each in self.result(watch.read())], keys[3:])
 
-    def test_closing_does_not_count_dropped_events_as_delivered(self) -> None:
+    def test_closing_a_watch_does_not_advance_its_revision_past_unread_events(self) -> None:
         """A later watch that starts after ``revision`` would miss them."""
         for _ in range(3):
             self.result(self.other.put(b"k", b""))
@@ -251,7 +251,7 @@ class WatchTests(StoreTestCase):
         self.result(self.other.delete_prefix(b"k"))
         self.assertEqual([each.kv.key for each in self.result(watch.read())], [b"k%d" % each for each in range(7)])
 
-    def test_history_can_be_resized(self) -> None:
+    def test_key_history_limits_can_be_changed(self) -> None:
         result = self.result(self.client.execute(ResizeHistory(2000, 1 << 20)))
         self.assertEqual(result, HistoryResult(1, 2000, 1 << 20, 1))
 
@@ -306,7 +306,7 @@ class LeaseTests(StoreTestCase):
 
         self.assertIn("was revoked", str(self.error(LeaseLost, run(), 1.5)))
 
-    def test_remaining_time_counts_from_the_first_keepalive_attempt(self) -> None:
+    def test_remaining_lease_time_counts_from_the_first_keepalive_attempt(self) -> None:
         lease = self.result(self.client.lease(9).grant())
         self.delay_results(kv.KeepAlive, None, count=5)
         self.wait(2.5)
@@ -325,7 +325,7 @@ class LeaseTests(StoreTestCase):
         self.assertFalse(lease.alive)
         self.assertIsInstance(self.successResultOf(lease.when_ended()), LeaseLost)
 
-    def test_grant_that_took_most_of_the_ttl_is_not_used(self) -> None:
+    def test_lease_has_most_of_its_ttl_left_even_after_a_slow_grant(self) -> None:
         self.delay_results(kv.Grant, 1.9, count=1)
         self.assertGreater(self.result(self.client.lease(2).grant()).remaining, 1.5)
 
@@ -422,7 +422,7 @@ class LockTests(StoreTestCase):
         self.error(LockLost, block(1))
         self.error(LockLost, block(0))
 
-    def test_work_is_cancelled_before_another_holder_starts(self) -> None:
+    def test_work_under_a_lost_lock_is_cancelled_before_next_holder_acquires_it(self) -> None:
         work: Deferred[None] = Deferred()
         lock = self.acquire(self.make(alone=True), ttl=3)
         running = lock.run(lambda _: work)
@@ -451,7 +451,7 @@ class LockTests(StoreTestCase):
         self.result(lock.release())
         self.result(rival, 1)
 
-    def test_waiter_survives_a_compaction_between_its_read_and_its_watch(self) -> None:
+    def test_lock_waiter_survives_compaction_between_its_read_and_its_watch(self) -> None:
         holder = self.acquire(self.other)
         self.delay_results(Txn, 1, count=1)
         lock, acquiring = self.enqueue(self.client)
@@ -464,7 +464,7 @@ class LockTests(StoreTestCase):
         self.result(self.other.delete(lock.key))
         self.assertIsInstance(self.result(lock.when_ended(), 1), LockLost)
 
-    def test_waiter_notices_a_deletion_from_before_it_joined_the_shared_watch(self) -> None:
+    def test_lock_waiter_notices_key_deleted_before_it_joined_the_shared_watch(self) -> None:
         """The watch that the first waiter has opened reports the deletion before the second waits for it."""
         holder = self.acquire(self.other)
         _, first = self.enqueue(self.client)
@@ -493,7 +493,7 @@ class LockTests(StoreTestCase):
         self.wait(3)
         self.assertEqual(self.keys(), [])
 
-    def test_observer_sees_each_leader_and_proclaimed_value_in_order(self) -> None:
+    def test_election_observer_sees_each_leader_and_proclaimed_value_in_order(self) -> None:
         anna, bert = self.client.election(b"x"), self.other.election(b"x")
         seen, observing = collect(self.make().election(b"x").observe())
         self.wait(0.2)
@@ -596,7 +596,7 @@ class HttpWatchTests(WatchTests):
         self.result(self.other.put(b"a", b""))
         self.cluster.until(lambda: len(events) == 1, 1)
 
-    def test_watch_resumes_however_the_response_ends(self) -> None:
+    def test_watch_reconnects_after_error_or_malformed_or_ended_response(self) -> None:
         events, _ = collect(self.result(self.make(alone=True).watch(b"a").start()))
         ends = (b'{"error":{"code":"x","message":"y"}}\n', b'{"result":{"header"', b"<html>\n", b"")
         for number, data in enumerate(ends, 1):
@@ -608,7 +608,7 @@ class HttpWatchTests(WatchTests):
             self.wait(1)
             self.assertEqual(len(events), number)
 
-    def test_slow_consumer_pauses_the_connection(self) -> None:
+    def test_unread_watch_events_pause_the_connection(self) -> None:
         watch = self.result(self.client.watch(b"a").start())
         for _ in range(20):
             self.result(self.other.put(b"a", bytes(100_000)))
@@ -654,7 +654,7 @@ class ConnectionLimitTests(StoreTestCase):
         self.wait(0.1)
         self.assertEqual(self.open_watches(), 0)
 
-    def test_locks_beyond_the_limit_are_polled(self) -> None:
+    def test_locks_fall_back_to_polling_when_the_watch_limit_is_reached(self) -> None:
         self.client._backend.max_lock_watches = 1
         watched, polled = (self.result(self.client.lock(name, ttl=5).acquire()) for name in (b"a", b"b"))
         waiter = self.client.lock(b"b", ttl=5).acquire()
@@ -670,7 +670,7 @@ class ConnectionLimitTests(StoreTestCase):
         self.result(self.other.delete(successor.key))
         self.assertIsInstance(self.result(successor.when_ended(), 0.2), LockLost)
 
-    def test_watch_beyond_the_limit_is_refused(self) -> None:
+    def test_new_watch_is_refused_when_the_watch_limit_is_reached(self) -> None:
         self.client._backend.max_watches = 2
         watches = [self.result(self.client.watch(b"a").start()) for _ in range(2)]
         self.assertEqual(self.error(RequestRefused, self.client.watch(b"a").start()).reason, "too_many_watches")
@@ -692,7 +692,7 @@ class ConnectionLimitTests(StoreTestCase):
         self.assertEqual((lease.alive, len(self.connections)), (True, 3))
         self.assertEqual(self.keys(), [b"a"])
 
-    def test_keepalives_of_waiters_do_not_crowd_out_the_holder(self) -> None:
+    def test_keepalives_of_lock_waiters_do_not_starve_the_lock_holder(self) -> None:
         self.patch(_caller, "_KEEPALIVES", 2)
         self.patch(_backend, "_WAITER_KEEPALIVES", 1)
         client = self.make(alone=True)
@@ -703,7 +703,7 @@ class ConnectionLimitTests(StoreTestCase):
         self.wait(4)
         self.assertTrue(holder.held)
 
-    def test_keepalives_of_long_leases_at_a_silent_node_do_not_delay_a_short_one(self) -> None:
+    def test_hung_keepalives_of_long_leases_do_not_delay_renewal_of_a_short_lease(self) -> None:
         self.patch(_caller, "_KEEPALIVES", 2)
         client = self.make()
         leases = [self.result(client.lease(24).grant()) for _ in range(2)]

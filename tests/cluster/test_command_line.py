@@ -97,7 +97,7 @@ class CommandTests(ProcessesTestCase):
     def assert_dead(self) -> None:
         self.assertEqual(subprocess.call(["sh", "-c", CHECK_ALIVE], cwd=self.directory), 1)
 
-    async def test_lock_passes_input_environment_and_exit_code_through(self) -> None:
+    async def test_lock_passes_stdin_and_environment_to_command_and_returns_its_exit_code(self) -> None:
         script = 'echo >ready; read line; echo "$line $MINE $ZCONSENSUS_LOCK_KEY $ZCONSENSUS_FENCING_TOKEN"; exit 7'
         process = self.start_holder(script)
         [key] = await self.contenders(1)
@@ -163,7 +163,7 @@ class CommandTests(ProcessesTestCase):
         self.assertTrue((self.directory / "terminated").exists())
         self.assert_dead()
 
-    async def test_waiter_outlasts_an_outage_that_is_longer_than_its_ttl(self) -> None:
+    async def test_lock_waiter_rejoins_queue_after_outage_longer_than_its_ttl(self) -> None:
         holder = await self.client.lock(b"job", ttl=600).acquire()
         waiter = self.lock("echo ran", "--ttl", "3")
         await self.contenders(2)

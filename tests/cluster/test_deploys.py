@@ -90,7 +90,7 @@ class DeployTests(ProcessesTestCase):
             last_line = Path(self.cluster.nodes[node_id].log_path).read_text().splitlines()[-1]
             self.assertRegex(last_line, "computes another state from the log.*start the previous release")
 
-    async def test_rolling_deploy_with_sigterm_keeps_state_also_on_new_member(self) -> None:
+    async def test_rolling_deploy_keeps_state_and_replicates_it_to_a_new_member(self) -> None:
         await self.start_cluster(3)
         for node_id in (1, 2, 3):
             await self.stop_nodes(signal.SIGTERM, node_id)

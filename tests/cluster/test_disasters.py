@@ -111,7 +111,7 @@ class CopiedDirectoryTests(DisasterTestCase):
         self.assertEqual(4, process.returncode, cluster.nodes[number].last_log_line())
         return cluster.nodes[number].last_log_line()
 
-    async def test_copy_running_beside_original_is_refused_and_no_write_is_lost(self) -> None:
+    async def test_node_with_copied_data_directory_is_refused_and_no_write_is_lost(self) -> None:
         """The copy starts first, at another address, and then the leader is killed three times."""
         cluster = await self.start_cluster(3)
         keys = [f"first-{n}" for n in range(5)]
@@ -135,7 +135,7 @@ class CopiedDirectoryTests(DisasterTestCase):
         cluster.restart(number)  # a second start is refused too
         self.assertIn("is a copy, or was brought back from an earlier time", await self.wait_refused(cluster, number))
 
-    async def test_outdated_data_directory_is_refused(self) -> None:
+    async def test_node_with_outdated_copy_of_its_data_directory_is_refused(self) -> None:
         """The node still starts on its current directory afterwards."""
         cluster = await self.start_cluster(3)
         await self.put(cluster, 1, ["old"])
@@ -214,7 +214,7 @@ class DamagedNodeTests(DisasterTestCase):
         cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(20)]
         await self.replace_member(cluster, await self.damage_follower(cluster, keys, flip_bit), keys)
 
-    async def test_member_without_segments_is_replaced(self) -> None:
+    async def test_member_that_lost_its_log_files_can_be_replaced(self) -> None:
         """Only the node's identity is left in its data directory (S-08)."""
 
         def delete_segments(data: Path) -> None:
@@ -274,7 +274,7 @@ class ForgottenWritesTests(DisasterTestCase):
 
 
 class LostMajorityTests(DisasterTestCase):
-    async def test_two_survivors_of_five_continue_as_a_new_cluster(self) -> None:
+    async def test_two_surviving_nodes_of_five_can_be_restored_as_a_new_cluster(self) -> None:
         """Writes that only the lost members had are gone, and a lost member that returns is refused."""
         cluster = await self.start_cluster(5)
         known = [f"known-{n}" for n in range(10)]

@@ -13,7 +13,7 @@ from zlayer_consensus.kv import Put
 
 
 class FailoverTests(ProcessesTestCase):
-    async def test_followers_notice_a_killed_leader_and_the_client_follows(self) -> None:
+    async def test_followers_report_killed_leader_and_client_fails_over(self) -> None:
         cluster = self.new_cluster({"election_timeout_min_ms": 1500, "election_timeout_max_ms": 3000})
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)

@@ -57,7 +57,7 @@ class WorkerTests(SynchronousTestCase):
                 process.send_signal(end)
             return process.wait(60)
 
-    def test_forked_worker_blocks_restart_only_after_a_crash(self) -> None:
+    def test_forked_worker_blocks_node_restart_only_after_a_crash(self) -> None:
         """After a crash the worker still holds the ports, and the error names forking as the cause."""
         self.assertEqual(self.run_until("fork", signal.SIGTERM), 0)
         self.assertEqual(self.run_until("fork", signal.SIGKILL), -signal.SIGKILL)

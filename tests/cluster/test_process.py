@@ -88,7 +88,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual((process.wait(WAIT_TIMEOUT), node.errors.read_text()), (-signal.SIGHUP, ""))
         self.assertIn("node 1 has stopped", node.output.read_text())
 
-    def test_further_signals_do_not_disturb_shutdown(self) -> None:
+    def test_repeated_signals_do_not_interrupt_graceful_shutdown(self) -> None:
         """An idle client connection makes the shutdown last for a second."""
         node = self.node()
         with node.running() as process, socket.create_connection(("127.0.0.1", node.client)):
@@ -232,7 +232,7 @@ class ProcessTests(SynchronousTestCase):
         self.assert_refused(node.run(), 4, "another node", "db2", "db1")
         self.assertEqual(node.fingerprint(), before)
 
-    def test_data_directory_of_unlisted_node_exits_with_2(self) -> None:
+    def test_node_missing_from_configured_members_exits_with_2(self) -> None:
         """The configuration file has no address for the node that owns the data directory."""
         node = self.node()
         with node.running():
@@ -241,7 +241,7 @@ class ProcessTests(SynchronousTestCase):
         file.write_text(file.read_text().replace("id = 1", "id = 2"))
         self.assert_refused(node.run(), 2, "advertise.peer", "which is node 1 according to its data directory")
 
-    def test_name_configured_after_first_start_is_ignored_with_a_notice(self) -> None:
+    def test_node_name_set_after_first_start_is_ignored_with_a_notice(self) -> None:
         """The cluster was bootstrapped without names, so the node keeps the name derived from its id."""
         node = self.node()
         with node.running():

@@ -32,7 +32,7 @@ class RouterTests(SynchronousTestCase):
         self.assertEqual([len(router.arrived(now)) for now in range(5, 10)], [0, 2, 1, 1, 0])
         self.assertEqual(router.counters["overflowed"], 2)
 
-    def test_router_drops_share_of_packets_and_blocks_udp(self) -> None:
+    def test_router_simulates_packet_loss_and_blocks_udp(self) -> None:
         router = Router()
         router.link = Link(loss=0.1, block_udp=True)
         for now in range(2000):

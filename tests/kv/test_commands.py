@@ -155,7 +155,7 @@ class QuotaTests(SynchronousTestCase):
                 self.machine.check_quota(kv.encode(command), limit)
             self.assertRaises(QuotaExceeded, self.machine.check_quota, kv.encode(command), size - 1100)
 
-    def test_other_puts_are_refused_at_the_quota(self) -> None:
+    def test_puts_that_grow_the_store_are_refused_at_the_quota(self) -> None:
         size = self.machine.memory_bytes
         for command in (
             Put(b"new"),

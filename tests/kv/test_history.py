@@ -26,7 +26,7 @@ class SizeTests(SynchronousTestCase):
                 store.put(b"%d" % number, b"")
             store.commit()
 
-    def test_larger_history_keeps_a_revision_readable(self) -> None:
+    def test_raising_the_history_limit_keeps_old_revisions_readable(self) -> None:
         self.assertEqual(self.apply(ResizeHistory(size=32 << 20)), HistoryResult(1, 32_768, 32 << 20, 1))
         self.replica.reload()
         revision = self.apply(Put(b"read")).revision
@@ -36,7 +36,7 @@ class SizeTests(SynchronousTestCase):
         self.apply(ResizeHistory(size=16 << 20))
         self.assertEqual(self.apply(Range(b"read", revision=revision)), "compacted")
 
-    def test_limits_are_part_of_the_digest(self) -> None:
+    def test_history_limits_are_part_of_the_state_digest(self) -> None:
         digests = set()
         for command in (ResizeHistory(), ResizeHistory(changes=2000), ResizeHistory(size=1 << 20)):
             replica = Replica()
@@ -44,13 +44,13 @@ class SizeTests(SynchronousTestCase):
             digests.add(replica.machine.state_digest())
         self.assertEqual(len(digests), 3)
 
-    def test_limits_out_of_range_are_refused(self) -> None:
+    def test_history_limits_out_of_range_are_refused(self) -> None:
         kv.validate(ResizeHistory(kv.MAX_HISTORY_CHANGES, kv.MAX_HISTORY_BYTES))
         for changes, size in ((kv.MAX_HISTORY_CHANGES + 1, 0), (0, kv.MAX_HISTORY_BYTES + 1), (-1, 0), (0, 256)):
             error = self.assertRaises(DomainError, kv.validate, ResizeHistory(changes, size))
             self.assertEqual(error.reason, "invalid_limit")
 
-    def test_history_shrinks_in_steps(self) -> None:
+    def test_history_is_trimmed_gradually_after_its_limit_is_lowered(self) -> None:
         self.fill(120)
         lengths = []
         for command in (ResizeHistory(changes=1024), ResizeHistory(), Put(b"k"), Put(b"k")):
@@ -68,7 +68,7 @@ class SizeTests(SynchronousTestCase):
         self.assertEqual(self.replica.timer(), [1, 2, 3])
         self.assertEqual(before + 3 - self.length(), 4100)
 
-    def test_large_compaction_takes_effect_at_once_and_frees_in_steps(self) -> None:
+    def test_large_compaction_takes_effect_at_once_but_frees_memory_gradually(self) -> None:
         self.patch(_history, "_COMPACTED_EVENTS", 500)
         self.fill(30)
         self.assertEqual((self.apply(Compact(22)).compacted, self.length()), (22, 2500))

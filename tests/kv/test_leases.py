@@ -87,7 +87,7 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual([self.apply(each).ttl for each in (KeepAlive(2), TimeToLive(400), KeepAlive(400))], [-1, 0, 2])
         self.assertEqual([self.replica.timer(), self.replica.timer()], [list(range(258, 400)), []])
 
-    def test_snapshot_keeps_a_history_that_exceeds_its_window(self) -> None:
+    def test_snapshot_keeps_all_history_events_even_above_the_history_limit(self) -> None:
         """One timer entry keeps the events of all its revisions. A replica that dropped some would diverge."""
         for lease in (1, 2, 3):
             self.apply(Grant(2, lease))

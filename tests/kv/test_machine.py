@@ -230,7 +230,7 @@ class TxnTests(MachineTestCase):
         self.assertEqual((self.value(b"a"), self.value(b"b")), (b"1", None))
         self.assertEqual(self.apply(Put(b"c", b"")), PutResult(self.machine.revision, self.machine.revision, 1))
 
-    def test_single_delete_has_a_higher_key_limit(self) -> None:
+    def test_transaction_with_only_one_delete_has_a_higher_key_limit(self) -> None:
         for number in range(MAX_DELETED_KEYS + 1):
             self.apply(Put(b"%05d" % number, b""))
         self.assertEqual(self.refusal(Delete(b"0", TO_THE_END)), "too_many_keys")
@@ -239,7 +239,7 @@ class TxnTests(MachineTestCase):
         self.apply(Txn((), (most,)))
         self.assertEqual(len(self.machine), 1)
 
-    def test_single_delete_of_longest_keys_has_the_normal_key_limit(self) -> None:
+    def test_range_delete_of_maximum_length_keys_has_the_normal_key_limit(self) -> None:
         for number in range(MAX_VISITED_KEYS + 1):
             self.apply(Put((b"%05d" % number).ljust(MAX_KEY_BYTES), b""))
         self.assertEqual(self.refusal(Delete(b"0", TO_THE_END)), "too_many_keys")
@@ -310,7 +310,7 @@ class RefusedCommandTests(MachineTestCase):
                 "invalid_limit",
             )
 
-    def test_two_deletions_may_overlap(self) -> None:
+    def test_transaction_may_delete_overlapping_ranges(self) -> None:
         self.apply(Put(b"k", b""))
         result = self.apply(Txn((), (Delete(b"k"), Delete(b"a", TO_THE_END))))
         self.assertEqual(result, TxnResult(3, True, (DeleteResult(3, 1), DeleteResult(3, 0))))
@@ -397,7 +397,7 @@ class RestoreTests(MachineTestCase):
     def test_machine_provides_the_state_machine_interface(self) -> None:
         self.assertTrue(verifyObject(IStateMachine, self.machine))
 
-    def test_old_state_is_released_in_steps(self) -> None:
+    def test_state_replaced_by_a_snapshot_is_freed_gradually(self) -> None:
         """Freeing a large state at once would block the reactor, so each command frees a part."""
         for number in range(5000):
             self.apply(Put(b"%d" % number, b""))
@@ -445,7 +445,7 @@ class ReplacedStateTests(SynchronousTestCase):
         """Return the number of steps in which old states are freed."""
         return sum(1 for _ in cleanup)
 
-    def test_second_restore_does_not_free_the_first_old_state_at_once(self) -> None:
+    def test_old_state_is_still_freed_gradually_after_a_second_restore(self) -> None:
         """Freeing a million keys in one step would block the reactor for 0.1 s."""
         machine, nothing = self.filled(b"old"), list(KeyValueMachine().snapshot())
         expected = self.steps(self.filled(b"old")._store.free_in_steps())

@@ -76,7 +76,7 @@ class NewClusterTests(SynchronousTestCase):
         self.start(1)
         self.assertTrue(NOW_US < self.put() < (1 << 53) - 10**14)
 
-    def test_leases_continue_with_their_remaining_time(self) -> None:
+    def test_restored_leases_keep_their_remaining_time(self) -> None:
         leader = self.cluster.bootstrap(1)
         self.execute(Put(b"lock", b"", lease=self.execute(Grant(20)).lease))
         self.cluster.run(10, step=0.1)

@@ -95,7 +95,7 @@ class RightsTests(ServiceTestCase):
         self.assertEqual(self.execute(Revoke(lease), READER), "forbidden")
         self.assertEqual(self.execute(Revoke(lease), BOB).deleted, 0)
 
-    def test_session_deduplicates_grants_but_not_keepalives(self) -> None:
+    def test_session_deduplicates_lease_grants_but_not_keepalives(self) -> None:
         session = self.cluster.wait(self.cluster.node().register_session(owner="alice"))
         first, again = (self.execute(Grant(60), ALICE, session=session, sequence=1) for _ in range(2))
         self.assertEqual((again, self.cluster.node().machine.leases), (first, 1))
@@ -123,7 +123,7 @@ class ReadTests(ServiceTestCase):
         self.start()
         self.execute(Txn((), tuple(Put(key, key) for key in KEYS)))
 
-    def test_sliced_read_is_consistent_despite_concurrent_writes(self) -> None:
+    def test_range_read_in_several_steps_is_consistent_despite_concurrent_writes(self) -> None:
         """A read returns the model's keys as of the revision at which it started."""
         self.small_slices()
         self.start()
@@ -156,7 +156,7 @@ class ReadTests(ServiceTestCase):
         if not isinstance(command, Compact):
             self.assertEqual(self.execute(command), model.apply(command))
 
-    def test_page_is_cut_by_size_only_for_limited_reads_in_key_order(self) -> None:
+    def test_page_size_limit_applies_only_to_ascending_reads_with_a_key_limit(self) -> None:
         self.fill()
         self.patch(_reads, "_PAGE_BYTES", 150)
 

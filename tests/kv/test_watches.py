@@ -216,7 +216,7 @@ class WatchTests(ServiceTestCase):
             self.assertRaises(NodeStopped, self.cluster.wait, reading)
         self.assertEqual((self.service.watches, self.cluster.clock.getDelayedCalls()), (0, []))
 
-    def test_progress_is_known_only_while_nothing_is_left_to_report(self) -> None:
+    def test_watch_reports_progress_only_when_it_has_no_pending_events(self) -> None:
         self.start()
         watcher, ahead = self.watch(Watch(b"k")), self.watch(Watch(b"k", start_revision=4))
         reading, _ = watcher.read(), ahead.read().addErrback(lambda _: None)
@@ -232,7 +232,7 @@ class WatchTests(ServiceTestCase):
         self.assertIsNone(watcher.progress)
         self.assertEqual((self.revisions(watcher.read()), watcher.progress), ([4], 5))
 
-    def test_no_other_watch_comes_between_the_fragments_of_a_revision(self) -> None:
+    def test_fragments_of_a_revision_are_not_interleaved_with_other_watches(self) -> None:
         self.patch(_watches, "_FRAGMENT_BYTES", 1)
         self.start()
         self.execute(Txn((), (Put(b"a"), Put(b"b"), Put(b"c"))))
@@ -269,7 +269,7 @@ class WatchTests(ServiceTestCase):
         self.watch(Watch(b"k")).close()
         self.assert_nothing_left()
 
-    def test_close_does_not_cancel_the_handling_of_events(self) -> None:
+    def test_closing_a_watch_does_not_cancel_a_running_event_callback(self) -> None:
         self.start()
         self.execute(Put(b"k"))
         watcher = self.watch(Watch(b"k", start_revision=2))
@@ -279,7 +279,7 @@ class WatchTests(ServiceTestCase):
         self.assertNoResult(handling)
         self.assert_nothing_left()
 
-    def test_one_write_resumes_a_bounded_number_of_reads(self) -> None:
+    def test_write_wakes_waiting_watches_in_bounded_batches(self) -> None:
         self.patch(_watches, "_WOKEN_PER_STEP", 2)
         self.start()
         readings = [self.idle(Watch(b"k")) for _ in range(20)]

@@ -68,7 +68,7 @@ class FileTests(SynchronousTestCase):
         self.read(Parts(b"".join(map(frame, SessionTable().snapshot()))).file())
         self.assertRaises(BackupDamage, self.read, Parts().file())
 
-    def test_header_with_too_many_items_is_not_decoded(self) -> None:
+    def test_backup_header_with_too_many_items_is_refused(self) -> None:
         """An empty list takes one byte in the file, and 56 in memory."""
         error = self.assertRaises(BackupDamage, self.read, self.sealed(_cbor.dumps([[]] * 100_000)))
         self.assertRegex(str(error), r"more than \d+ items")
@@ -136,7 +136,7 @@ class RestoreTests(SynchronousTestCase):
         while self.opened:
             result(self.opened.pop().close())
 
-    def test_each_directory_opens_with_the_state_and_the_new_members(self) -> None:
+    def test_restored_directories_contain_the_state_and_the_new_members(self) -> None:
         cluster = self.restore(self.disk)
         memberships = []
         for each in self.members:
@@ -174,7 +174,7 @@ class RestoreTests(SynchronousTestCase):
             self.assertIn(name, str(self.assertRaises(StorageFailed, self.restore, disk)))
             self.assertEqual([name], disk.list("/new"))
 
-    def test_directory_with_its_final_name_is_complete_after_a_power_failure(self) -> None:
+    def test_power_failure_during_restore_leaves_no_incomplete_data_directory(self) -> None:
         """An incomplete directory has the suffix ``.tmp``."""
         del self.members[2:]
         for what, left in power_failures(self.disk, lambda: self.restore(self.disk)):
@@ -323,7 +323,7 @@ class OutflowTests(SynchronousTestCase):
     def write(self, data: bytes) -> Deferred[None]:
         return Deferred.fromCoroutine(self.outflow.write(data))
 
-    def test_nothing_is_written_while_the_buffer_is_full(self) -> None:
+    def test_backup_stream_pauses_while_the_send_buffer_is_full(self) -> None:
         self.successResultOf(self.write(b"1"))
         waiting = self.write(b"2")
         self.clock.advance(59)

@@ -46,20 +46,20 @@ class IntactDirectoryTests(SynchronousTestCase):
         self.assertEqual((backup.header.snapshot.last, backup.commit_index), (LogId(1, 60), 60))
         self.assertEqual((commands_of(backup), summary_of(backup).damage), (list(entries(61, 90)), ()))
 
-    def test_truncated_entries_are_left_out(self) -> None:
+    def test_backup_omits_truncated_entries(self) -> None:
         directory = Directory(1, (1, 60), commit=10)
         directory.append(21, 30, 2)
         directory.write(LogWrite(truncate_after=25))
         self.assertEqual(commands_of(directory.backup()), [*entries(2, 20), *entries(21, 25, 2)])
 
-    def test_entries_that_were_replaced_and_came_back_are_kept_once(self) -> None:
+    def test_entries_truncated_and_appended_again_are_backed_up_once(self) -> None:
         """This is the situation in figure 8 of the Raft paper."""
         directory = Directory(1, (1, 10), (2, 15), commit=10)
         directory.append(11, 12, 3)
         directory.write(LogWrite(truncate_after=10, entries=entries(11, 13, 2), hard_state=HardState(4, 0, 10)))
         self.assertEqual(commands_of(directory.backup()), [*entries(2, 10), *entries(11, 13, 2)])
 
-    def test_log_that_a_received_snapshot_replaces_is_left_out(self) -> None:
+    def test_backup_omits_log_superseded_by_a_received_snapshot(self) -> None:
         """The node has crashed before it reset its log."""
         for last in (20, 30, 40):
             directory = Directory(1, (1, 10), (3, last), commit=10)
@@ -107,7 +107,7 @@ class IntactDirectoryTests(SynchronousTestCase):
 
 
 class DamagedDirectoryTests(SynchronousTestCase):
-    def test_log_ends_before_the_first_damaged_record(self) -> None:
+    def test_backed_up_log_ends_before_the_first_damaged_record(self) -> None:
         for header in (False, True):
             directory = Directory(1, (1, 90), commit=80)
             directory.damage(41, header=header)
@@ -133,7 +133,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
             directory.damage(index, header=header)
             self.assertEqual(directory.backup().end.last.index, last)
 
-    def test_commit_index_after_the_damage_is_ignored(self) -> None:
+    def test_backup_ignores_commit_index_recorded_after_a_damaged_record(self) -> None:
         """The damaged record has replaced entry 21, and the later commit index is about its replacement."""
         directory = Directory(1, (1, 40), commit=10)
         directory.append(21, 25, 2, commit=25)
@@ -154,7 +154,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
             self.assertEqual((backup.end.last, backup.commit_index), (LogId(2, 70), 70))
             self.assertTrue(summary_of(backup).damage)
 
-    def test_log_ends_before_a_missing_or_unreadable_segment(self) -> None:
+    def test_backed_up_log_ends_before_a_missing_or_unreadable_segment(self) -> None:
         intact = Directory(1, (1, 90), commit=90)
         for path in segments(intact.disk)[1:]:
             last = records(intact.disk, path)[0].first - 1
@@ -166,7 +166,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
                 self.assertEqual(commands_of(backup), list(entries(2, last)))
                 self.assertTrue(summary_of(backup).damage)
 
-    def test_log_ends_where_a_segment_file_is_cut_off(self) -> None:
+    def test_backed_up_log_ends_where_a_segment_file_is_cut_off(self) -> None:
         directory = Directory(1, (1, 60))
         path = segments(directory.disk)[1]
         record = records(directory.disk, path)[5]
@@ -186,7 +186,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
             self.assertIn(f"snap/80-1/{file}", summary_of(backup).damage[0])
             self.assertEqual(summary_of(backup).found_index, 90)
 
-    def test_snapshot_is_saved_if_the_whole_log_is_lost(self) -> None:
+    def test_snapshot_is_backed_up_even_if_the_whole_log_is_lost(self) -> None:
         directory = Directory(1, (1, 40))
         directory.save_snapshot(LogId(1, 30))
         for path in segments(directory.disk):
@@ -195,7 +195,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
         self.assertEqual(backup.end.last, LogId(1, 30))
         self.assertIn("all segments of the log are missing", summary_of(backup).damage[0])
 
-    def test_snapshot_is_saved_if_the_identity_is_lost_with_the_log(self) -> None:
+    def test_snapshot_is_backed_up_even_if_log_and_identity_file_are_lost(self) -> None:
         directory = Directory(1, (1, 40))
         directory.save_snapshot(LogId(1, 30))
         for path in segments(directory.disk):

@@ -57,12 +57,12 @@ class ChoiceTests(SynchronousTestCase):
         self.assertEqual(chosen(Directory(1, (1, 10), (2, 15), commit=11), later), 1)
         self.assertEqual(chosen(Directory(1, (1, 10), (2, 15), commit=10), later), 2)
 
-    def test_snapshot_counts_as_committed(self) -> None:
+    def test_restore_treats_entries_in_a_snapshot_as_committed(self) -> None:
         knows = Directory(1, (1, 10), (2, 15), commit=5)
         knows.save_snapshot(LogId(2, 12))
         self.assertEqual(chosen(knows, Directory(2, (1, 10), (3, 20), commit=10)), 1)
 
-    def test_damaged_survivor_is_chosen_if_it_still_has_the_longest_log(self) -> None:
+    def test_damaged_members_backup_is_chosen_if_it_has_the_longest_log(self) -> None:
         damaged = Directory(1, (1, 30), commit=30)
         damaged.damage(21)
         self.assertEqual(chosen(damaged, Directory(2, (1, 15), commit=15)), 1)
@@ -84,14 +84,14 @@ class ChoiceTests(SynchronousTestCase):
         error = self.assertRaises(CannotRestore, plan_for, Directory(1, (1, 5)), Directory(2, cluster=b"z" * 16))
         self.assertIn("different clusters", str(error))
 
-    def test_backups_of_unknown_clusters_are_only_restored_alone(self) -> None:
+    def test_backup_without_cluster_id_cannot_be_combined_with_other_backups(self) -> None:
         directories = Directory(1, (1, 5)), Directory(2, (1, 5))
         for each in directories:
             each.disk.remove(f"{DIRECTORY}/identity")
         self.assertRaises(CannotRestore, plan_for, *directories)
         self.assertEqual(chosen(directories[0]), 1)
 
-    def test_intact_majority_is_reported(self) -> None:
+    def test_restore_plan_reports_if_a_majority_of_members_is_intact(self) -> None:
         self.assertEqual(plan_for(*(Directory(n, (1, 5)) for n in (1, 2, 4))).intact_majority, [1, 2, 4])
 
     def test_majority_counts_only_distinct_intact_members_below_the_maximum_term(self) -> None:
@@ -124,13 +124,13 @@ class NewLogTests(SynchronousTestCase):
         self.assertEqual((marker.id, marker.time_ms, marker.elapsed_ms), (LogId(4, 21), NOW_MS, 20))
         self.assertTrue(marker.payload.startswith(NEW_CLUSTER))
 
-    def test_log_of_several_megabytes_is_kept(self) -> None:
+    def test_restore_keeps_all_entries_of_a_log_of_several_megabytes(self) -> None:
         directory = Directory(1)
         large = tuple(entry(index, 1, bytes([index]) * 400_000) for index in range(2, 9))
         directory.write(LogWrite(entries=large))
         self.assertEqual(self.restored(directory)[1][1:-1], list(large))
 
-    def test_every_configuration_gets_the_new_members_and_keeps_its_version_and_types(self) -> None:
+    def test_restore_replaces_only_the_members_in_configuration_entries(self) -> None:
         joint = replace(voters(1, 2, 3, 4, 5), levels=FeatureLevels(2, 3), schema=b"three").after(
             ChangeVoters(frozenset({1, 2}))
         )
@@ -145,7 +145,7 @@ class NewLogTests(SynchronousTestCase):
         for each in found:
             self.assertEqual(each, Membership.initial([found[0].members[7]], each.levels, each.schema))
 
-    def test_term_is_reset_to_just_above_the_term_of_the_last_entry(self) -> None:
+    def test_restore_resets_the_term_to_one_above_the_last_entry(self) -> None:
         directory = Directory(1, (3, 5))
         directory.write(LogWrite(hard_state=HardState(MAX_TERM, 0, 5)))
         self.assertTrue(plan_for(directory).terms_used_up)
@@ -160,7 +160,7 @@ class NewLogTests(SynchronousTestCase):
         self.assertRaises(BackupDamage, self.restore, RestorePlan([backup]), disk)
         self.assertEqual(disk.list("/"), [])
 
-    def test_after_a_power_failure_a_directory_with_its_final_name_is_complete(self) -> None:
+    def test_power_failure_during_restore_leaves_all_directories_complete_or_none(self) -> None:
         """Once the first directory has its final name, the others are complete too."""
         directory = Directory(1, (1, 12), commit=8)
         directory.save_snapshot(LogId(1, 5))
@@ -207,7 +207,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(nodes[0].membership.voters, set(ids))
         return set(states[0]) - {"new", "versions"}
 
-    def test_new_cluster_has_the_writes_of_the_survivor_that_is_ahead(self) -> None:
+    def test_restored_cluster_has_the_writes_of_the_most_up_to_date_backup(self) -> None:
         leader = self.cluster.bootstrap(1, 2, 3, 4, 5)
         behind, ahead = [node_id for node_id in range(1, 6) if node_id != leader.node_id][:2]
         self.put("both")

@@ -64,7 +64,7 @@ class MachineTestCase(SynchronousTestCase):
 
 
 class CommandTests(MachineTestCase):
-    def test_domain_error_rolls_back(self) -> None:
+    def test_domain_error_rolls_back_the_changes_of_the_command(self) -> None:
         def refuse(db: Database) -> None:
             db.executescript("INSERT INTO t VALUES (1, 'a;b'); INSERT INTO t VALUES (2, 2) -- no commit;")
             self.assertEqual(rows(db), [(1, "a;b"), (2, 2)])
@@ -79,7 +79,7 @@ class CommandTests(MachineTestCase):
             error = self.assertRaises(DomainError, self.apply, "INSERT INTO t (id) VALUES (1)", statement)
             self.assertEqual((error.reason, rows(self.machine)), ("constraint", []))
 
-    def test_largest_rowid_is_refused(self) -> None:
+    def test_row_with_the_maximum_rowid_is_refused(self) -> None:
         """After it, SQLite would choose rowids at random, or report a full disk with AUTOINCREMENT (J-113)."""
         self.apply("CREATE TABLE auto (id INTEGER PRIMARY KEY AUTOINCREMENT, value)", "ALTER TABLE t RENAME TO old")
         self.apply("CREATE TABLE t (id INTEGER PRIMARY KEY, value)", "CREATE TABLE k (id PRIMARY KEY) WITHOUT ROWID")
@@ -97,7 +97,7 @@ class CommandTests(MachineTestCase):
         error = self.assertRaises(DomainError, self.apply, lambda db: db.execute("SELECT ?", [LARGEST + 1]))
         self.assertIn("too large", str(error))
 
-    def test_error_for_a_parameter_does_not_depend_on_the_statement_cache(self) -> None:
+    def test_invalid_parameter_gives_same_error_whether_or_not_statement_is_cached(self) -> None:
         def bind_after_an_error(value: object, db: Database) -> str:
             with contextlib.suppress(sqlite3.IntegrityError):
                 db.execute("INSERT INTO t VALUES (1, 1), (1, 1)")
@@ -140,7 +140,7 @@ class CommandTests(MachineTestCase):
     def test_database_cannot_be_changed_after_apply_has_returned(self) -> None:
         self.assertRaises(sqlite3.ProgrammingError, self.apply(lambda db: db).execute, "DELETE FROM t")
 
-    def test_time_comes_from_the_entry(self) -> None:
+    def test_sql_time_functions_return_the_timestamp_of_the_log_entry(self) -> None:
         for sql, expected in (
             ("CURRENT_TIMESTAMP", "2023-11-14 22:13:20"),
             ("CURRENT_DATE || CURRENT_TIME", "2023-11-1422:13:20"),
@@ -151,7 +151,7 @@ class CommandTests(MachineTestCase):
         ):
             self.assertEqual(self.apply(f"SELECT {sql}"), [(expected,)])
 
-    def test_random_numbers_come_from_the_entry(self) -> None:
+    def test_sql_random_functions_are_deterministic_per_log_entry(self) -> None:
         sql = "SELECT random(), random(), randomblob(9)"
         [first], [again], [other] = (self.apply(sql, index=index) for index in (2, 2, 3))
         self.assertEqual((first, len(first[2]), len({*first, *other})), (again, 9, 6))
@@ -233,7 +233,7 @@ class ReadTests(MachineTestCase):
         self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(restart_wal)))
         self.assertEqual(busy, [1])
 
-    def test_number_of_queries_is_limited(self) -> None:
+    def test_number_of_concurrent_queries_is_limited(self) -> None:
         self.machine._queries = [HeldExecutor(), HeldExecutor()]
         for _ in range(64):
             _ = self.machine.start_query(bool)
@@ -267,7 +267,7 @@ class SnapshotTests(MachineTestCase):
         self.failureResultOf(restore_snapshot(self.machine, [data[:-100]]), ValueError, sqlite3.DatabaseError)
         self.assertEqual(len(self.files()), 1)
 
-    def test_query_survives_a_restore(self) -> None:
+    def test_running_query_completes_while_a_snapshot_is_restored(self) -> None:
         empty = list(self.machine.snapshot(1))
         self.apply("INSERT INTO t VALUES (1, 1)")
         threads = HeldExecutor()
@@ -312,7 +312,7 @@ class MigrationTests(MachineTestCase):
     def upgrade(self, version: int) -> Deferred[None]:
         return Deferred.fromCoroutine(self.machine.on_version(ApplyContext(9, NOW_MS, 0, version)))
 
-    def test_missing_migrations_run_in_order_up_to_the_version(self) -> None:
+    def test_pending_migrations_run_in_order_up_to_the_target_version(self) -> None:
         self.machine = self.make(
             v5="DROP TABLE t",
             v4=lambda db, context: db.execute("INSERT INTO t (name) VALUES (?)", [context.index]),
@@ -349,7 +349,7 @@ class MigrationTests(MachineTestCase):
 
 
 class ArgumentTests(SynchronousTestCase):
-    def test_unusable_arguments_are_refused(self) -> None:
+    def test_sqlite_application_refuses_invalid_constructor_arguments(self) -> None:
         cases: list[tuple[dict[str, Any], str]] = [
             ({"apply": lambda db, command: None}, "apply must be a function of"),
             ({"migrations": ["CREATE TABLE t (a)"]}, "dict by version"),

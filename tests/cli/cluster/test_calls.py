@@ -42,7 +42,7 @@ PAYMENTS: Any = zc.Application(
 
 
 class CallTests(CliTestCase):
-    def test_json_reaches_the_application_with_its_declared_types(self) -> None:
+    def test_json_arguments_are_converted_to_the_applications_declared_types(self) -> None:
         options = {"env": {"ZCONSENSUS_ENDPOINTS": self.enterContext(served(PAYMENTS))}}
         fields = {"amount": {"$Decimal": "9.90"}, "days": {"$tuple": [{"$date": "2030-01-02"}]}}
         command = json.dumps({"Pay": {**fields, "receipt": {"$bytes": "ff"}}})

@@ -95,7 +95,7 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(found.subject, f"node-{follower} (client{follower}:8000)")
         self.assertIn("If one more is lost, the cluster stops", found.consequence)
 
-    def test_member_at_a_new_address_gets_the_move_command_as_remedy(self) -> None:
+    def test_doctor_suggests_member_move_for_a_member_at_a_new_address(self) -> None:
         """Waiting does not help, because the other members still use the old address."""
         self.cluster.run(5)
         moved = self.follower.node_id
@@ -107,7 +107,7 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(found.subject, f"node-{moved} (client{moved}:8000)")
         self.assertIn(f"zconsensus member move {moved} new:7000", found.remedy)
 
-    def test_members_with_the_same_problem_share_a_finding(self) -> None:
+    def test_doctor_reports_a_problem_shared_by_several_members_once(self) -> None:
         self.cluster.run(5)
         responses = self.responses()
         for node_id in self.ids:
@@ -122,7 +122,7 @@ class ClusterTests(NodeTestCase):
         self.assertTrue(second.startswith("warning  node-1 (client1:8000) stalled"))
         self.assertEqual(same.strip(), "The same holds for node-2 (client2:8000), node-3 (client3:8000).")
 
-    def test_member_that_rejects_the_token_gets_token_file_as_remedy(self) -> None:
+    def test_doctor_suggests_token_file_if_a_member_rejects_the_token(self) -> None:
         """The member itself is healthy."""
         self.cluster.run(5)
         follower = self.follower.node_id
@@ -142,7 +142,7 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(found[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters respond")
         self.assertEqual(len(found), 3)
 
-    def test_lost_majority_is_reported_while_the_survivor_is_still_ready(self) -> None:
+    def test_lost_majority_is_reported_even_if_remaining_member_is_still_ready(self) -> None:
         self.cluster.run(5)
         survivor = self.leader
         dead = tuple(node.node_id for node in self.cluster.followers())
@@ -170,7 +170,7 @@ class ClusterTests(NodeTestCase):
             self.cluster.crash(node.node_id)  # after they have responded to the doctor
         self.assertFalse(works([*self.with_view_of(leader, responses).values()]))
 
-    def test_members_unreachable_only_from_the_doctor_are_harmless(self) -> None:
+    def test_members_that_only_doctor_cannot_reach_are_reported_as_harmless(self) -> None:
         """The reachable member is ready, so the cluster has a majority."""
         self.cluster.run(5)
         others = tuple(node.node_id for node in self.cluster.followers())
@@ -223,7 +223,7 @@ class ClusterTests(NodeTestCase):
         former = Response("client9:8000", error=ClusterUnreachable({"": "refused"}))
         self.assertEqual(self.findings({**self.responses(), 9: former}), [])
 
-    def test_cluster_that_is_not_bootstrapped_gets_a_single_finding(self) -> None:
+    def test_doctor_reports_one_problem_for_a_cluster_not_yet_bootstrapped(self) -> None:
         responses = self.responses()
         problem = Problem("not_ready", "error", "is not ready: the node is not a member yet", exit_code=14)
         for node_id in self.ids:
@@ -233,7 +233,7 @@ class ClusterTests(NodeTestCase):
     def test_each_member_is_reported_if_none_responds(self) -> None:
         self.assertEqual(len(self.findings(self.responses(silent=(1, 2, 3)))), 3)
 
-    def test_node_waiting_to_join_gets_the_add_command_as_remedy(self) -> None:
+    def test_doctor_suggests_member_add_for_a_node_waiting_to_join(self) -> None:
         """It may be the only node that responds, since its configuration has no client address of a member."""
         self.cluster.run(5)
         _ = self.cluster.make(8).join([self.cluster.address(1)]).addErrback(lambda _: None)
@@ -245,7 +245,7 @@ class ClusterTests(NodeTestCase):
             self.assertEqual(found.problem, "is not a member: it waits to be added to the cluster")
             self.assertEqual(found.remedy, f"zconsensus member add 8 {self.cluster.address(8)}")
 
-    def test_majority_without_data_gets_restore_as_remedy(self) -> None:
+    def test_doctor_suggests_restore_if_a_majority_has_lost_its_data(self) -> None:
         """Without a majority, no member can be replaced."""
         self.cluster.run(5)
         victims = [node.node_id for node in self.cluster.followers()]
@@ -291,7 +291,7 @@ class ClusterTests(NodeTestCase):
         self.expect("HARMLESS The members have different versions: ", node_id, version="0.0.1")
         self.expect(f"CONFIGURATION client{node_id}:8000 belongs to another cluster", node_id, cluster_id="00", term=0)
 
-    def test_node_without_data_does_not_hide_the_member_with_its_id(self) -> None:
+    def test_doctor_reports_both_a_member_and_an_empty_node_with_the_same_id(self) -> None:
         self.cluster.run(5)
         responses = self.responses()
         change(responses, 1, problems=(Problem("stalled", "warning", "has stalled"),))
@@ -330,7 +330,7 @@ class NodeTests(CliTestCase):
         self.assertIn(old, text)
         self.config.write_text(text.replace(old, new))
 
-    def test_correct_node_has_no_findings(self) -> None:
+    def test_doctor_finds_no_problem_on_a_correctly_configured_node(self) -> None:
         self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
 
     def test_unavailable_bbr_is_reported_only_with_the_wan_profile(self) -> None:
@@ -385,7 +385,7 @@ class NodeTests(CliTestCase):
         self.assertIn(f"ss -lunp 'sport = :{self.ports['peer']}'", shown)
         self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
 
-    def test_finding_for_a_node_that_does_not_start_refers_to_its_log(self) -> None:
+    def test_doctor_points_to_the_log_of_a_node_that_fails_to_start(self) -> None:
         make_log(self.folder / "data")
         flip(segments(self.folder / "data")[0], 600)
         shown = self.run_program("doctor", "--config", self.config, exit_code=ExitCode.UNAVAILABLE).stdout
@@ -408,7 +408,7 @@ class NodeTests(CliTestCase):
         with patch.object(_doctor_node, "_write_time", side_effect=FileNotFoundError(2, "No such file or directory")):
             self.doctor(f'{self.config}: node.data_dir = "/proc/data" cannot be used', ExitCode.DISK_FAILED)
 
-    def test_stopped_node_without_data_is_an_error_once_its_cluster_runs(self) -> None:
+    def test_stopped_node_without_data_is_an_error_only_if_its_cluster_is_running(self) -> None:
         """Before the cluster's first start, it is only a note."""
         for responses, severity in (([], "note"), ([Response("127.0.0.1:1", Status(node_id=2))], "error")):
             first, *_ = examine_node(self.node(), responses)
@@ -427,7 +427,7 @@ class NodeTests(CliTestCase):
         self.doctor(f"Process {os.getpid()} is this node, and does not respond", ExitCode.UNAVAILABLE)
 
     @pytest.mark.slow
-    def test_suspended_process_gets_sigcont_as_remedy(self) -> None:
+    def test_doctor_suggests_sigcont_for_a_suspended_node(self) -> None:
         process = subprocess.Popen(["sleep", "60"])
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)

@@ -102,7 +102,7 @@ class KeyCommandTests(RemoteTestCase):
         self.run_program("put", "a", "-", input=b"piped")
         self.assertEqual(self.run_program("get", "a").stdout, "piped")
 
-    def test_only_get_fails_if_standard_output_is_closed(self) -> None:
+    def test_closed_standard_output_fails_get_but_not_other_commands(self) -> None:
         self.run_program("put", "a", "b")
         for arguments, exit_code in ((["get", "a"], 2), (["range"], 0), (["status"], 0), (["del", "a"], 0)):
             with patch.object(sys, "stdout", None), patch.object(sys, "stderr", StringIO()):
@@ -131,7 +131,7 @@ class KeyCommandTests(RemoteTestCase):
         self.run_program("txn", "--then", "put a", exit_code=2)
         self.run_program("txn", exit_code=2)
 
-    def test_history_is_resized_and_shown(self) -> None:
+    def test_history_command_sets_and_shows_the_history_limits(self) -> None:
         self.assertIn("at most 32,768 changes and 256 MiB", self.run_program("history", "--mib", 256).stdout)
         self.run_program("history", "--changes", 100_000)
         [shown] = self.run_json("history")
@@ -324,7 +324,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertRegex(found.stderr, "(?s)waiting for a response: .*waiting for node-1: its log lacks entries\n$")
         self.assertIn("leader", found.stdout)
 
-    def test_status_waits_until_a_restarted_member_has_been_compared(self) -> None:
+    def test_status_waits_for_state_digest_comparison_after_a_restart(self) -> None:
         self.node.membership = Membership.initial([member(1)])
         restarted = DigestStatus("kind", 0, 0, "", 0, started_after=7, compared=7)
         steps = [structs.replace(restarted, index=8, compared=8), structs.replace(restarted, index=8)]
@@ -370,7 +370,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertIn("there is no member 4; the members are: 1", missing)
         self.run_program("member", "add", 5, "10.0.0.5", exit_code=2)
 
-    def test_member_add_takes_a_name(self) -> None:
+    def test_member_add_accepts_a_valid_node_name_and_rejects_an_invalid_one(self) -> None:
         self.assertRegex(self.run_program("member", "add", "node-4", "10.0.0.4:7000").stdout, "(?m)^4   node-4  voter")
         self.assertIn("letters, digits", self.run_program("member", "add", "a/b", "10.0.0.5:7000", exit_code=2).stderr)
 
@@ -421,7 +421,7 @@ class TunnelTests(RemoteTestCase):
         self.cluster.foreign = {ONE, TWO, THREE}
         self.members_report(leader=1)
 
-    def test_put_and_del_do_not_touch_the_other_cluster(self) -> None:
+    def test_put_and_del_do_not_write_to_another_cluster_at_a_member_address(self) -> None:
         keys = [f"k{each}" for each in range(9)]
         for key in keys:
             self.run_program("put", key, "", "--endpoints", TUNNEL)
@@ -434,7 +434,7 @@ class TunnelTests(RemoteTestCase):
         self.assertIn(self.node.cluster_id.hex(), shown.splitlines()[0])
         self.assertIn(f"node-1 ({ONE}) cannot be reached from here: the node at this address belongs to another", shown)
 
-    def test_snapshot_is_not_triggered_in_the_other_cluster(self) -> None:
+    def test_snapshot_command_skips_nodes_of_another_cluster(self) -> None:
         lines = self.run_program("snapshot", "--endpoints", TUNNEL, exit_code=14).stdout.splitlines()
         self.assertEqual(["another cluster" in line for line in lines], [False, True, True])
         self.assertEqual((self.node.calls, self.cluster.other.calls), ([("trigger", "snapshot")], []))
@@ -573,7 +573,7 @@ class OptionsTests(RemoteTestCase):
         for empty in ("", " , "):  # as from an unset shell variable
             self.assertIn("it is empty", self.run_program("del", "a", "--endpoints", empty, exit_code=2).stderr)
 
-    def test_token_file_is_read_again(self) -> None:
+    def test_token_file_is_reread_on_each_use(self) -> None:
         """While the file is being replaced, the last token is used."""
         path = self.root / "token"
         path.write_text("old\nnew\n")
@@ -673,7 +673,7 @@ members = [
 
 
 class EventLoopTests(SynchronousTestCase):
-    def test_no_descriptor_is_left_open(self) -> None:
+    def test_event_loop_closes_its_file_descriptors_when_the_command_ends(self) -> None:
         """Otherwise a process that runs many commands exceeds what ``select`` can watch."""
 
         async def wakers(reactor: Any) -> list[int]:

@@ -69,7 +69,7 @@ class DiffTests(CliTestCase):
         found = self.diff()
         self.assertEqual(("equal", 60), (found["result"], found["compared"]))
 
-    def test_shorter_log_is_equal_up_to_its_last_entry(self) -> None:
+    def test_log_and_its_prefix_are_reported_as_equal(self) -> None:
         make_log(self.data, 60)
         make_log(self.other, 50, node_id=2)
         found = self.diff()
@@ -103,7 +103,7 @@ class DiffTests(CliTestCase):
         found = self.diff(7)
         self.assertEqual((5, True), (found["index"], found["same_term"]))
 
-    def test_difference_not_committed_on_both_sides_is_no_divergence(self) -> None:
+    def test_differing_entry_not_committed_in_both_logs_is_not_a_divergence(self) -> None:
         same = [put(index) for index in range(1, 5)]
         self.make_logs([*same, put(5, 2), put(6, 2)], [*same, put(5, 3)], (4, 4))
         self.assertEqual(("uncommitted", []), (self.diff(1)["result"], self.diff(1)["committed_at"]))
@@ -113,7 +113,7 @@ class DiffTests(CliTestCase):
         self.assertEqual(5, found["index"])
         self.assertEqual(["B"], self.lines("diff", self.data, self.other, exit_code=1)[-1]["committed_at"])
 
-    def test_entry_in_a_snapshot_counts_as_committed(self) -> None:
+    def test_diff_treats_entries_in_a_snapshot_as_committed(self) -> None:
         """The commit index on disk may lag, but every entry in a snapshot has been applied."""
         same = [put(index) for index in range(1, 5)]
         self.make_logs([*same, put(5, 2)], [*same, put(5, 3)], (5, 4))
@@ -123,7 +123,7 @@ class DiffTests(CliTestCase):
         self.diff(7)
         self.run_log("diff", self.data, self.other, exit_code=7)
 
-    def test_terms_that_differ_at_a_purged_position_are_found(self) -> None:
+    def test_diff_detects_different_terms_at_a_purged_index(self) -> None:
         same = [put(index) for index in range(1, 5)]
         self.make_logs([*same, put(5, 2), put(6, 3)], [*same, put(5, 3), put(6, 3)], (6, 6))
         purge(self.data, 5, term=2)
@@ -141,7 +141,7 @@ class DiffTests(CliTestCase):
         result(open_log(self.other, 2).close())
         self.assertEqual(0, self.diff()["compared"])
 
-    def test_payloads_are_masked_or_shown_as_dump_does(self) -> None:
+    def test_diff_masks_payloads_unless_asked_to_show_them(self) -> None:
         self.make_logs([put(1, value=b"secret-a")], [put(1, value=b"secret-b")])
         pair = (self.data, self.other)
         for arguments in ((), ("--json",)):

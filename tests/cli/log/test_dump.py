@@ -188,7 +188,7 @@ class DumpTests(CliTestCase):
         self.assertIn("value-4", self.run_log("dump", self.data, "--application", "kv").output)
         self.run_log("dump", self.data, "--application", "kv", "--payload", "masked", exit_code=2)
 
-    def test_commands_with_leases_are_masked_and_decoded(self) -> None:
+    def test_dump_masks_lease_commands_by_default_and_decodes_them_on_request(self) -> None:
         compare = tuple(Compare(b"key", target, Comparison.EQUAL, 7) for target in (Target.LEASE, Target.VERSION))
         nested = Txn(compare, (Txn(success=(Put(b"key", b"secret", lease=7),)),))
         commands: tuple[Any, ...] = (AsClient("anna", Grant(30)), KeepAlive(7), nested)
@@ -320,7 +320,7 @@ class DumpTests(CliTestCase):
         make_log(self.data, 3)
         self.assertIn("is not a directory", self.run_log("diff", self.data, file, exit_code=4).output)
 
-    def test_striped_records_are_shown_as_they_were_written(self) -> None:
+    def test_dump_shows_the_original_payload_of_a_striped_record(self) -> None:
         with log_in(self.data) as log:
             write(log, Entry.make(1, 1, EntryKind.COMMAND, bytes(2000), 5))
         [record] = [each for each in self.of_kind("record", "dump", self.data) if each["type"] == "batch"]

@@ -98,7 +98,7 @@ class StatTests(CliTestCase):
         self.assertEqual(("header", 120), (state["from"], state["offset"]))
         self.assertEqual(f"wal/{segments(self.data)[-1].name}", state["file"])
 
-    def test_snapshot_is_shown_from_its_manifest(self) -> None:
+    def test_stat_shows_snapshot_details_from_the_manifest(self) -> None:
         make_log(self.data, 60)
         save_snapshot(self.data, 40)
         [found] = self.of_kind("snapshot", "stat", self.data)

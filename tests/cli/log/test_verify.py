@@ -269,7 +269,7 @@ class VerifyTests(CliTestCase):
         save_snapshot(self.data, 500, term=3)
         self.verdict("verify")
 
-    def test_verdict_agrees_with_opening_the_log_wherever_the_damage_is(self) -> None:
+    def test_verify_predicts_whether_a_damaged_log_can_be_opened(self) -> None:
         """The test zeroes each sector of the newest segment in turn, and flips bytes throughout it."""
         data = self.newest.read_bytes()
         end = max(each.position + each.size for each in records(self.newest))
@@ -365,7 +365,7 @@ class RunningTests(CliTestCase):
             self.assertEqual([], self.problems(directory))
             write(self.log, after=40, commit=40)
 
-    def test_record_that_stays_incomplete_is_reported_as_torn(self) -> None:
+    def test_record_that_stays_incomplete_is_reported_as_a_torn_write(self) -> None:
         directory, slept = self.torn(1000)
         _, _, verdict = judge(directory)
         self.assertEqual("torn", verdict.verdict)

@@ -111,10 +111,10 @@ class RunningNodeTests(CliTestCase):
         """Return a hook that calls ``action`` whenever the records of the newest segment are about to be read."""
         return lambda path, offset: (path, offset) == (str(segments(self.data)[-1]), SEGMENT_HEADER) and action()
 
-    def test_segment_that_is_sealed_while_it_is_read_is_not_damaged(self) -> None:
+    def test_segment_sealed_during_verify_is_not_reported_as_damaged(self) -> None:
         self.check(self.at_each_replay(self.node.fill_segment))
 
-    def test_log_that_is_purged_past_the_snapshot_that_was_read_is_not_damaged(self) -> None:
+    def test_snapshot_and_purge_during_verify_are_not_reported_as_damage(self) -> None:
         def move_on() -> None:
             self.node.append()
             self.node.append()
