@@ -101,7 +101,7 @@ class ScenarioTests(TestCase):
         self.assertIn("start 2: ready", messages[-1])
 
     @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-    async def test_memory_stays_level_while_clients_and_members_come_and_go(self) -> None:
+    async def test_memory_does_not_grow_while_clients_and_members_join_and_leave(self) -> None:
         await memory.MemorySoak(self.harness(memory.RAFT, make_cluster=memory.FreezingCluster), rounds=2).run()
 
     async def test_random_process_faults_cause_no_lost_writes_or_stale_reads(self) -> None:

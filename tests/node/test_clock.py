@@ -16,13 +16,13 @@ class TimerTests(SynchronousTestCase):
         self.fired: list[float] = []
         self.timer = Timer(self.clock, lambda: self.fired.append(self.host.seconds()))
 
-    def test_start_replaces_the_scheduled_time(self) -> None:
+    def test_starting_a_timer_again_replaces_its_scheduled_time(self) -> None:
         self.timer.start(1)
         self.timer.start(3)
         self.host.pump([1] * 4)
         self.assertEqual((self.fired, self.timer.active()), ([3], False))
 
-    def test_start_by_keeps_the_earlier_time(self) -> None:
+    def test_timer_start_by_keeps_the_earliest_requested_time(self) -> None:
         for at in (3, 2, 4):
             self.timer.start_by(at)
         self.host.pump([1] * 5)

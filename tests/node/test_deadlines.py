@@ -21,7 +21,7 @@ class Call:
 
 
 class DeadlinesTests(SynchronousTestCase):
-    def test_call_added_late_expires_before_calls_with_later_deadlines(self) -> None:
+    def test_calls_expire_in_deadline_order_even_if_added_out_of_order(self) -> None:
         """A batch of proposals is added only once it is appended, which may be after newer reads were added."""
         clock = Clock()
         deadlines = Deadlines(NodeClock(clock, lambda _what, error: self.fail(error)))

@@ -46,7 +46,7 @@ class LargeRequestTests(NodeTestCase):
             named = {each.kind: "QUIC" in each.text for each in self.leader.metrics().problems}
             self.assertEqual([named["no_commits"], named["link_failing"]], [transport == "quic"] * 2)
 
-    def test_leader_with_failing_links_stays_if_others_lack_a_majority(self) -> None:
+    def test_leader_with_failing_links_keeps_leading_if_others_lack_a_majority(self) -> None:
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
         drop_large(cluster, self.leader)

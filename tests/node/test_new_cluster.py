@@ -34,7 +34,7 @@ class NewClusterTests(SynchronousTestCase):
     def state(self, node: ConsensusNode, linearizable: bool = True) -> Any:
         return self.cluster.result(node.read_state(lambda machine: dict(machine.state), linearizable=linearizable))
 
-    def test_each_node_is_notified_once_after_restore(self) -> None:
+    def test_on_new_cluster_is_called_once_on_each_node_after_restore(self) -> None:
         """The notification precedes the first stale read, needs no leader, and is not repeated after a restart."""
         restore(self.cluster, back_up(self.cluster, self.start_cluster(1, 2, 3)), 1, 2, 3, time_ms=77)
         expected = {"a": 1, "starts": [77]}
@@ -45,7 +45,7 @@ class NewClusterTests(SynchronousTestCase):
         for node in [self.cluster.make(node_id) for node_id in (1, 2, 3)]:
             self.assertEqual(self.state(node), expected)
 
-    def test_each_restore_from_survivors_notifies_again(self) -> None:
+    def test_on_new_cluster_is_called_after_each_restore_from_survivors(self) -> None:
         self.start_cluster(1, 2, 3, 4, 5)
         restore_survivors(self.cluster, 1, 2, time_ms=77)
         for node in [self.cluster.make(node_id) for node_id in (1, 2)]:
@@ -68,7 +68,7 @@ class NewClusterTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual(changes[-1], SnapshotRestored(index + 1))
 
-    def test_ordinary_no_op_entry_does_not_notify(self) -> None:
+    def test_ordinary_no_op_entry_does_not_call_on_new_cluster(self) -> None:
         leader = self.start_cluster(1, 2, 3)
         self.cluster.result(leader.check_writes())
         self.assertEqual(self.state(leader), {"a": 1})

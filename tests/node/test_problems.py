@@ -90,25 +90,25 @@ class CheckTests(NodeTestCase):
         found = self.leader._lifecycle.problems.find(replace(self.leader.metrics(), **fields))
         return [each.kind.name for each in found]
 
-    def test_disk_is_low_below_twice_the_needed_space(self) -> None:
+    def test_disk_low_is_reported_below_twice_the_needed_space(self) -> None:
         self.assertEqual(self.kinds(free_bytes=200, needed_bytes=100), [])
         self.assertEqual(self.kinds(free_bytes=199, needed_bytes=100), ["disk_low"])
 
-    def test_full_disk_explains_why_the_node_is_not_ready(self) -> None:
+    def test_full_disk_is_reported_as_reason_why_node_is_not_ready(self) -> None:
         self.assertEqual(self.kinds(ready=False, not_ready="it lags"), ["not_ready"])
         self.assertEqual(self.kinds(ready=False, not_ready="it lags", full=True, free_bytes=0), ["disk_full"])
 
-    def test_only_stalls_longer_than_an_election_timeout_are_a_problem(self) -> None:
+    def test_loop_stall_is_reported_only_if_longer_than_an_election_timeout(self) -> None:
         self.assertEqual(self.kinds(loop=LoopStatus(0.02, 9.0, 1.4, 1)), [])
         self.assertEqual(self.kinds(loop=LoopStatus(0.02, 9.0, 1.6, 1)), ["stalled"])
 
-    def test_lag_is_a_problem_only_if_the_peer_responds(self) -> None:
+    def test_lagging_peer_is_reported_only_if_it_responds(self) -> None:
         for lag, contact, expected in ((5000, 0.1, ["peer_lags"]), (5000, 60.0, []), (5000, None, []), (9, 0.1, [])):
             self.assertEqual(self.kinds(replication={2: PeerStatus(1, 2, "replicate", lag, contact)}), expected)
 
-    def test_peer_that_has_lost_entries_is_a_problem(self) -> None:
+    def test_peer_that_has_lost_entries_is_reported_as_a_problem(self) -> None:
         peer = PeerStatus(1, 2, "probe", 5000, 0.1, alarmed=True)
         self.assertEqual(self.kinds(replication={2: peer}), ["peer_lost_entries"])
 
-    def test_member_that_holds_back_an_upgrade_is_a_problem(self) -> None:
+    def test_member_that_blocks_an_upgrade_is_reported_as_a_problem(self) -> None:
         self.assertEqual(self.kinds(held_back_by=(2,)), ["upgrade_held_back"])

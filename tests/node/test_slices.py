@@ -37,7 +37,7 @@ class Turns:
 
 
 class SliceTests(SynchronousTestCase):
-    def test_entries_are_applied_in_slices(self) -> None:
+    def test_entries_are_applied_in_time_slices(self) -> None:
         """A slice is limited by time, regardless of how many entries one read of the log returns."""
         for count, size, seconds, most in ((500, 0, 0.001, 16), (100, 60_000, 0.003, 4), (20, 250_000, 0.006, 2)):
             with self.subTest(count):
@@ -50,7 +50,7 @@ class SliceTests(SynchronousTestCase):
                 self.assertEqual(turns.done.total(), count)
                 self.assertLessEqual(max(turns.done.values()), most)
 
-    def test_log_is_read_once_for_many_slices(self) -> None:
+    def test_log_is_read_once_for_many_time_slices(self) -> None:
         """At startup the entries may not be cached. Slow commands must not cause a read for each slice."""
         cluster = NodeCluster(self, _log_cache_bytes=0, digest_interval=0)
         cluster.result(cluster.bootstrap(1).propose_many([None] * 100))
@@ -77,7 +77,7 @@ class SliceTests(SynchronousTestCase):
             cluster.result(each)
         self.assertLessEqual(max(turns.done.values()), 3)
 
-    def test_rpcs_that_arrive_together_share_a_slice(self) -> None:
+    def test_rpcs_that_arrive_together_share_a_time_slice(self) -> None:
         """Each RPC commits entries, but together they block the reactor no longer than one would."""
         cluster = NodeCluster(self)
         cluster.network.default.delay = (0.01, 0.01)

@@ -93,7 +93,7 @@ class UnsavedTests(SynchronousTestCase):
         self.write(EVERY)
         self.assertNotEqual(self.leader.metrics().snapshot, before, "the configured interval applies again")
 
-    def test_restarted_nodes_keep_running_and_report_problem_again(self) -> None:
+    def test_restarted_nodes_keep_running_and_report_snapshot_failure_again(self) -> None:
         self.write(2 * EVERY)
         for node_id, node in list(self.cluster.nodes.items()):
             self.cluster.crash(node_id)

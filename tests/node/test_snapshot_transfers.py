@@ -130,10 +130,10 @@ class InterruptionTests(TransferCase):
         self.isolate()
         self.cluster.run(seconds, step=0.1)
 
-    def test_transfer_resumes_after_lost_connection(self) -> None:
+    def test_snapshot_transfer_resumes_after_lost_connection(self) -> None:
         self.assert_resumes_after(lambda: self.lose_connection(20.0))
 
-    def test_transfer_resumes_after_leader_has_timed_it_out(self) -> None:
+    def test_snapshot_transfer_resumes_after_timeout_at_leader(self) -> None:
         self.assert_resumes_after(lambda: self.lose_connection(self.leader._node.config.snapshot_timeout + 30.0))
 
     def starts_over_after_restart(self, *, orderly: bool) -> None:
@@ -146,13 +146,13 @@ class InterruptionTests(TransferCase):
         self.assertEqual(min(sent.start for sent in self.sent), 0)
         self.assertEqual(self.sent[-1].end, self.manifest(self.lead_id).size)
 
-    def test_transfer_starts_over_after_the_receiver_has_restarted(self) -> None:
+    def test_snapshot_transfer_starts_over_after_receiver_restarts(self) -> None:
         self.starts_over_after_restart(orderly=True)
 
-    def test_transfer_starts_over_after_the_receiver_was_killed(self) -> None:
+    def test_snapshot_transfer_starts_over_after_receiver_is_killed(self) -> None:
         self.starts_over_after_restart(orderly=False)
 
-    def test_damaged_part_is_sent_again_without_pauses(self) -> None:
+    def test_damaged_snapshot_part_is_sent_again_without_delay(self) -> None:
         self.cluster.network.heal()
         self.until_sent(0.6)
         [name] = self.unfinished()
@@ -204,7 +204,7 @@ class PipelineTests(TransferCase):
         chunks = [each for each in self.sent if each.end < self.size]
         return len(chunks) - len(set(chunks))
 
-    def test_high_latency_link_is_pipelined_within_window(self) -> None:
+    def test_snapshot_chunks_are_pipelined_on_high_latency_link(self) -> None:
         seconds = self.transfer((0.08, 0.08))
         self.assertLess(seconds, len(self.sent) * 0.08 / 5)
         self.assertLessEqual(self.most, WINDOW * CHUNK)
@@ -267,12 +267,12 @@ class LeaderChangeTests(TransferCase):
         self.assertEqual(installed, LogPosition(*self.manifest(new).point.last))
         self.assertEqual(parts(self.cluster.nodes[self.behind]).snapshot_senders._tasks, {})
 
-    def test_transfer_starts_over_after_leadership_transfer(self) -> None:
+    def test_snapshot_transfer_starts_over_after_leadership_transfer(self) -> None:
         self.cluster.result(self.leader.transfer_leadership(self.other.node_id))
         self.assert_new_leader_sent_snapshot()
         self.assertEqual(parts(self.leader).snapshot_senders._tasks, {})
 
-    def test_transfer_starts_over_after_leader_crash(self) -> None:
+    def test_snapshot_transfer_starts_over_after_leader_crash(self) -> None:
         self.cluster.crash(self.lead_id)
         self.cluster.until(lambda: self.other.is_leader)
         self.assert_new_leader_sent_snapshot()
@@ -285,7 +285,7 @@ class LeaderChangeTests(TransferCase):
         self.cluster.until(lambda: self.other.is_leader)
         self.assert_new_leader_sent_snapshot()
 
-    def test_first_transfer_is_removed_when_second_starts(self) -> None:
+    def test_partial_snapshot_is_removed_when_another_transfer_starts(self) -> None:
         self.cluster.result(self.leader.transfer_leadership(self.other.node_id))
         self.sent.clear()
         self.cluster.until(lambda: len(self.sent) > 2)

@@ -246,7 +246,7 @@ class CoincidentStopTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
 
-    def test_shutdown_during_the_start_logs_no_traceback_if_the_node_fails_first(self) -> None:
+    def test_node_that_fails_with_shutdown_pending_at_start_logs_no_traceback(self) -> None:
         clock, log_store = self.cluster.clock, MemLogStore(1)
         self.patch(log_store, "open", partial(deferLater, clock, 1.0, log_store.open))
         shutdowns: list[Deferred[None]] = []

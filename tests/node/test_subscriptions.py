@@ -109,7 +109,7 @@ class SubscriptionTests(ReactingTestCase):
         self.cluster.settle()
         self.assertEqual(changes, [SnapshotRestored(index), CommandApplied(index + 1, ["add", "n", 1], 2)])
 
-    def test_subscriber_may_propose(self) -> None:
+    def test_state_change_subscriber_may_propose_a_command(self) -> None:
         def count_on(change: Any) -> None:
             if change.result < 5:
                 _ = node.propose(["add", "n", 1])

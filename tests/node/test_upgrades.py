@@ -112,7 +112,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(node.trigger("snapshot"))
         self.assertEqual(node.machine.snapshot_versions, [1, 2])
 
-    def test_status_names_member_that_holds_upgrade_back(self) -> None:
+    def test_status_names_member_that_blocks_upgrade(self) -> None:
         self.restart(1, 2)
         self.restart(2, 2)
         self.cluster.crash(3)
@@ -124,7 +124,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.until(lambda: self.levels() == {"2.2"})
         self.assertEqual(leader.metrics().held_back_by, ())
 
-    def test_upgrade_can_be_undone_while_a_member_holds_it_back(self) -> None:
+    def test_upgrade_can_be_rolled_back_while_a_member_holds_feature_levels(self) -> None:
         """With ``hold_feature_levels``, all members run the new release but none can use a new command."""
         self.restart(1, 2)
         self.restart(2, 2)
@@ -286,7 +286,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.until(lambda: self.cluster.states() == [{}] * 3)
         self.assertIn("timers were removed", self.refusal(1, release(3), TypesChanged).changes)
 
-    def test_changed_types_need_a_new_version(self) -> None:
+    def test_changed_types_are_refused_without_a_new_version(self) -> None:
         self.start_cluster(limiter(1))
         for snapshot in (False, True):
             if snapshot:
@@ -373,7 +373,7 @@ class NameTests(UpgradeTestCase):
         self.other = Application(lambda: Counter(1), name="other")
         self.install(self.seats)
 
-    def test_initial_members_report_another_application_until_it_is_corrected(self) -> None:
+    def test_bootstrap_reports_application_mismatch_until_it_is_corrected(self) -> None:
         members = [self.cluster.member(node_id) for node_id in (1, 2, 3)]
         for node_id, application in enumerate((self.seats, self.seats, self.other), 1):
             self.install(application)

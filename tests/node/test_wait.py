@@ -17,7 +17,7 @@ from ..kits.turns import turn
 
 
 class WaitTests(NodeTestCase):
-    def test_applied_index_fires_once_the_entry_is_applied(self) -> None:
+    def test_wait_for_applied_index_fires_once_the_entry_is_applied(self) -> None:
         index = self.leader.metrics().last_applied + 1
         waiting = self.follower.wait.applied_index_at_least(index, timeout=5.0)
         self.cluster.run(1.0)
@@ -25,7 +25,7 @@ class WaitTests(NodeTestCase):
         self.cluster.result(self.leader.propose(["time"]))
         self.assertEqual(self.cluster.result(waiting).last_applied, index)
 
-    def test_leader_and_role_fire_when_leadership_moves(self) -> None:
+    def test_waits_for_leader_and_role_fire_when_leadership_moves(self) -> None:
         node = self.follower
         term = node.metrics().term + 1
         waiting = [node.wait.current_leader(node.node_id), node.wait.state("leader")]
@@ -34,7 +34,7 @@ class WaitTests(NodeTestCase):
             self.assertEqual(self.cluster.result(each).term, term)
         self.cluster.result(self.leader.wait.current_leader(timeout=5.0))
 
-    def test_voter_ids_must_match_exactly(self) -> None:
+    def test_wait_for_voter_ids_requires_an_exact_match(self) -> None:
         self.cluster.result(self.leader.wait.voter_ids({1, 2, 3}, timeout=1.0))
         error = self.cluster.error(self.leader.wait.voter_ids({1, 2}, timeout=0.5), DeadlineExceeded)
         self.assertEqual(error.operation, "waiting for the voters [1, 2]")
@@ -113,7 +113,7 @@ class DeadlineTests(SynchronousTestCase):
             ended.append(sum(bool(item.called) for item in items))
         self.assertEqual(ended, [*range(7, 100, 7), 100])
 
-    def test_completed_items_are_dropped_before_their_deadlines(self) -> None:
+    def test_completed_operations_are_released_before_their_deadlines(self) -> None:
         """Otherwise memory would grow with the request rate."""
         for usual in (True, False):
             for _ in range(3000):

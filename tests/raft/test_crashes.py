@@ -134,7 +134,7 @@ class CrashTests(TestCase):
 class InvariantCheckTests(TestCase):
     """The checks of ``CoreCluster`` detect the violations that they are meant to detect."""
 
-    def test_check_detects_a_vote_sent_before_it_is_durable(self) -> None:
+    def test_invariant_check_detects_a_vote_sent_before_it_is_durable(self) -> None:
         cluster = CoreCluster(3)
         cluster[1].hold_disk = True
         cluster[1].waiting[1] = None
@@ -144,21 +144,21 @@ class InvariantCheckTests(TestCase):
         with self.assertRaisesRegex(AssertionError, "may forget"):
             cluster[1].input("persisted", write.seq, write.last)
 
-    def test_check_detects_a_second_vote_on_disk(self) -> None:
+    def test_invariant_check_detects_a_second_vote_on_disk(self) -> None:
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, VoteRequest(1, LogId(0, 1), 1))
         image = cluster[1].disk.durable
         with self.assertRaisesRegex(AssertionError, "second vote"):
             image.apply(LogWrite(hard_state=HardState(1, 3)))
 
-    def test_check_detects_two_leaders_in_one_term(self) -> None:
+    def test_invariant_check_detects_two_leaders_in_one_term(self) -> None:
         """Every test of the core runs this check after each step (J-05)."""
         cluster = CoreCluster(3, leader=1)
         cluster.leaders[1] = 2
         with self.assertRaisesRegex(AssertionError, "both led in term 1"):
             cluster[1].input("heartbeat")
 
-    def test_check_detects_a_commit_without_a_quorum(self) -> None:
+    def test_invariant_check_detects_a_commit_without_a_quorum(self) -> None:
         cluster = CoreCluster(3, leader=1)
         for node_id in (2, 3):
             cluster[node_id].disk.durable.entries.clear()

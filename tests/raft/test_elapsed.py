@@ -30,16 +30,16 @@ class AdvanceTests(TestCase):
     def assert_time_advances(self, cluster: CoreCluster, node: Node) -> None:
         self.assertAlmostEqual(LONG, self.counted_time(cluster, node, LONG), delta=0.0011)
 
-    def test_time_advances_while_a_majority_confirms_the_leader(self) -> None:
+    def test_cluster_time_advances_while_a_majority_confirms_the_leader(self) -> None:
         for size in (1, 2, 3):
             self.assert_time_advances(*elected_cluster(size))
 
-    def test_time_advances_with_a_minority_down(self) -> None:
+    def test_cluster_time_advances_with_a_minority_down(self) -> None:
         cluster, leader = elected_cluster()
         cluster[3].crash()
         self.assert_time_advances(cluster, leader)
 
-    def test_fractions_of_a_millisecond_add_up(self) -> None:
+    def test_cluster_time_accumulates_fractions_of_a_millisecond(self) -> None:
         cluster, leader = elected_cluster(1)
         before = record(leader)
         for _ in range(500):
@@ -47,7 +47,7 @@ class AdvanceTests(TestCase):
             leader.write(b"x")
         self.assertAlmostEqual(0.1, record(leader) - before, delta=0.0011)
 
-    def test_time_from_before_an_entry_is_not_added_after_it(self) -> None:
+    def test_late_heartbeat_replies_do_not_add_cluster_time_twice(self) -> None:
         """The acknowledgements of a heartbeat round arrive only after the first entry was appended."""
         cluster, leader = elected_cluster()
         leader.input("heartbeat")
@@ -56,7 +56,7 @@ class AdvanceTests(TestCase):
         cluster.settle()
         self.assertEqual(first, record(leader))
 
-    def test_time_stops_without_a_majority(self) -> None:
+    def test_cluster_time_stops_without_a_majority(self) -> None:
         cluster, leader = elected_cluster()
         before = record(leader)
         cluster.settle()
@@ -66,7 +66,7 @@ class AdvanceTests(TestCase):
         cluster.advance(10.0)
         self.assertLessEqual(record(cluster.leader()), before + 10.0)
 
-    def test_clock_jump_adds_at_most_one_election_timeout(self) -> None:
+    def test_clock_jump_adds_at_most_one_election_timeout_to_cluster_time(self) -> None:
         """The clock jumps when a suspended machine resumes, for example."""
         for size in (1, 3):
             cluster, leader = elected_cluster(size)
@@ -77,7 +77,7 @@ class AdvanceTests(TestCase):
             cluster.settle()
             self.assertLessEqual(record(leader) - before, cluster.config.election_timeout_max)
 
-    def test_time_stops_while_nothing_can_be_committed(self) -> None:
+    def test_cluster_time_stops_while_nothing_can_be_committed(self) -> None:
         """Heartbeats need no disk. A session that cannot write because the disks hang must not expire."""
         for size in (1, 3):
             cluster, leader = elected_cluster(size)
@@ -89,7 +89,7 @@ class AdvanceTests(TestCase):
             cluster.advance(5.0)
             self.assert_time_advances(cluster, cluster.leader())
 
-    def test_time_stops_while_full_disks_block_writes(self) -> None:
+    def test_cluster_time_stops_while_full_disks_block_writes(self) -> None:
         cluster, _ = elected_cluster()
         for node in cluster.nodes.values():
             node.input("space", True)
@@ -129,7 +129,7 @@ class LogTests(TestCase):
         self.assertLessEqual(record(cluster[2]) - granted, cluster.now - at + 0.001)
         self.assertEqual(2, cluster.leader().id)
 
-    def test_time_continues_from_the_stored_value_after_all_nodes_restart(self) -> None:
+    def test_cluster_time_continues_from_stored_value_after_all_nodes_restart(self) -> None:
         cluster, leader = elected_cluster()
         cluster.advance(100.0)
         leader.propose(b"x")
@@ -187,7 +187,7 @@ class RangeTests(TestCase):
         cluster.advance(1.0)
         self.assertEqual([b"x", b"y"], cluster[3].commands)
 
-    def test_time_of_truncated_entries_is_forgotten(self) -> None:
+    def test_cluster_time_of_truncated_entries_is_discarded(self) -> None:
         cluster, leader = elected_cluster()
         cluster.send_request(3, 1, self.append(leader, leader.core.term, CENTURIES_MS))
         cluster[3].crash()

@@ -42,7 +42,7 @@ class ExplorationTests(unittest.TestCase):
         """The network may deliver each request twice (H-02)."""
         self.explore("repeats")
 
-    def test_term_has_one_leader_with_pre_vote(self) -> None:
+    def test_each_term_has_at_most_one_leader_with_pre_vote(self) -> None:
         """Pre-vote must not weaken election safety (H-09, J-05)."""
         self.explore("prevote")
 
@@ -74,11 +74,11 @@ class ExplorationTests(unittest.TestCase):
         """Each leader adds a different voter (H-40)."""
         self.explore("add-add")
 
-    def test_term_has_one_leader_while_voters_are_added(self) -> None:
+    def test_each_term_has_at_most_one_leader_while_voters_are_added(self) -> None:
         """An election happens while three voters become five (J-70)."""
         self.explore("grow")
 
-    def test_isolated_leader_cannot_start_a_second_change(self) -> None:
+    def test_isolated_leader_cannot_start_a_second_membership_change(self) -> None:
         """Several uncommitted changes could give it a quorum of its own (J-60)."""
         self.explore("queue")
 

@@ -24,7 +24,7 @@ class FailoverTests(TestCase):
         self.assertNotEqual(cluster.leader().id, 1)
         self.assertEqual(cluster.leader().core.term, term + 1)
 
-    def test_one_election_suffices_whichever_followers_notice_first_or_lag(self) -> None:
+    def test_failover_takes_one_election_in_any_order_of_failure_detection(self) -> None:
         for size in (3, 5):
             for order in permutations(range(2, size + 1)):
                 for gap in (0.0, 0.02, 0.1):
@@ -58,7 +58,7 @@ class FailoverTests(TestCase):
         cluster.deliver(*cluster.sent(VoteRequest, 2, 3), *cluster.sent(VoteRequest, 3, 2))
         self.assert_elected(cluster, term)
 
-    def test_refused_pre_vote_is_repeated(self) -> None:
+    def test_refused_pre_vote_is_retried_during_failover(self) -> None:
         """The requests of node 3 are lost, so only a repetition by node 2 elects a leader."""
         cluster, leader = elected_cluster()
         term = leader.core.term
@@ -69,7 +69,7 @@ class FailoverTests(TestCase):
         report_leader_down(cluster, 3)
         self.assert_elected(cluster, term)
 
-    def test_leader_is_elected_soon_when_the_last_voter_notices_late(self) -> None:
+    def test_leader_is_elected_soon_if_last_voter_detects_the_crash_late(self) -> None:
         for size in (3, 4):
             for lags in (False, True):
                 with self.subTest(size=size, lags=lags):
@@ -85,7 +85,7 @@ class FailoverTests(TestCase):
                     cluster.advance(0.1)
                     self.assertEqual(cluster.leader().core.term, term + 1)
 
-    def test_split_vote_is_repeated_soon(self) -> None:
+    def test_election_is_retried_soon_after_a_split_vote(self) -> None:
         """Nodes 4 and 5 grant both pre-votes before the two candidates hear of each other."""
         cluster, leader = elected_cluster(5)
         term = leader.core.term
@@ -111,7 +111,7 @@ class FailoverTests(TestCase):
         cluster.advance(20.0)
         self.assertEqual((leader.role, leader.stepped_down), (Role.LEADER, []))
 
-    def test_evidence_older_than_the_last_message_of_the_leader_is_ignored(self) -> None:
+    def test_leader_down_report_older_than_last_leader_message_is_ignored(self) -> None:
         cluster, _ = elected_cluster()
         contact = cluster[2].core.leader_contact
         cluster.advance(0.3)

@@ -48,7 +48,7 @@ class JointQuorumTests(TestCase):
     ) -> None:
         self.assertEqual([group for group in GROUPS if decides(group)], [group for group in GROUPS if expected(group)])
 
-    def test_commit_needs_both_majorities(self) -> None:
+    def test_joint_configuration_commits_only_with_both_majorities(self) -> None:
         def commits(group: frozenset[int]) -> bool:
             cluster, leader = elected_cluster(3, 4, 5)
             before = leader.core.commit_index
@@ -59,7 +59,7 @@ class JointQuorumTests(TestCase):
 
         self.check(commits)
 
-    def test_pre_vote_needs_both_majorities(self) -> None:
+    def test_pre_vote_in_joint_configuration_needs_both_majorities(self) -> None:
         def raises_its_term(group: frozenset[int]) -> bool:
             cluster = joint()
             cluster.restart()
@@ -71,7 +71,7 @@ class JointQuorumTests(TestCase):
 
         self.check(raises_its_term)
 
-    def test_election_needs_both_majorities(self) -> None:
+    def test_joint_configuration_elects_only_with_both_majorities(self) -> None:
         def is_elected(group: frozenset[int]) -> bool:
             cluster = joint(enable_prevote=False)
             cluster.restart()
@@ -82,7 +82,7 @@ class JointQuorumTests(TestCase):
 
         self.check(is_elected)
 
-    def test_refusals_from_either_half_end_a_campaign(self) -> None:
+    def test_refusals_from_either_half_of_joint_configuration_end_a_campaign(self) -> None:
         def gives_up(group: frozenset[int]) -> bool:
             cluster = joint()
             cluster[1].restart()  # the others have just heard from a leader, so they refuse
@@ -93,7 +93,7 @@ class JointQuorumTests(TestCase):
 
         self.check(gives_up, lambda group: not with_node_1(OTHERS - group))
 
-    def test_read_at_the_leader_needs_both_majorities(self) -> None:
+    def test_leader_read_in_joint_configuration_needs_both_majorities(self) -> None:
         def reads(group: frozenset[int]) -> bool:
             cluster = joint()
             cluster.cut({1, *group})
@@ -103,7 +103,7 @@ class JointQuorumTests(TestCase):
 
         self.check(reads)
 
-    def test_read_at_a_follower_needs_both_majorities(self) -> None:
+    def test_follower_read_in_joint_configuration_needs_both_majorities(self) -> None:
         """The request counts as an acknowledgement, but leader and follower are a majority of only one half."""
 
         def reads(group: frozenset[int]) -> bool:
@@ -116,7 +116,7 @@ class JointQuorumTests(TestCase):
 
         self.check(reads)
 
-    def test_leader_stays_only_with_both_majorities(self) -> None:
+    def test_leader_of_joint_configuration_steps_down_without_both_majorities(self) -> None:
         def keeps_leading(group: frozenset[int]) -> bool:
             cluster = joint()
             cluster.cut({1, *group})

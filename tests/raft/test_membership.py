@@ -31,7 +31,7 @@ class RefusalTests(TestCase):
         self.assertEqual(node.core.last, last)
         return error.reason
 
-    def test_change_is_refused_until_the_leader_has_committed_in_its_term(self) -> None:
+    def test_membership_change_is_refused_until_leader_has_committed_in_its_term(self) -> None:
         """This rule, which fixes the single-server bug, applies to every kind of change (H-40, J-60)."""
         cluster = CoreCluster(3)
         cluster.advance(1.6)
@@ -45,7 +45,7 @@ class RefusalTests(TestCase):
         cluster.settle()
         self.assertIn("now", cluster[2].done)
 
-    def test_second_change_is_refused_until_the_first_is_committed(self) -> None:
+    def test_second_membership_change_is_refused_until_the_first_is_committed(self) -> None:
         """The leader is isolated, so its first change stays uncommitted (J-60, H-51)."""
         cluster, leader = elected_cluster(3, 4)
         cluster.isolate(1)
@@ -53,7 +53,7 @@ class RefusalTests(TestCase):
         for change in (AddLearner(member(6)), voters(1, 2), RemoveLearner(4), ChangeAddress(1, "new:1", "")):
             self.assertEqual(self.refused(leader, change), "in_progress")
 
-    def test_change_is_refused_in_a_joint_configuration(self) -> None:
+    def test_membership_change_is_refused_in_a_joint_configuration(self) -> None:
         """It does not matter whether the joint configuration is committed (H-51)."""
         _, leader = elected_cluster(3, 4)
         leader.change("first", voters(1, 2, 4))
@@ -77,7 +77,7 @@ class RefusalTests(TestCase):
             self.assertEqual(self.refused(cluster[2], AddLearner(again)), "tombstoned")
             self.assertEqual(self.refused(cluster[2], voters(1, 2, 3, gone)), "unknown_member")
 
-    def test_invalid_changes_are_refused_with_a_reason(self) -> None:
+    def test_invalid_membership_changes_are_refused_with_a_reason(self) -> None:
         """The cases include no voters, unknown members, and a duplicate id or address (H-50)."""
         _, leader = elected_cluster(3, 4)
         for change, reason in (
@@ -145,14 +145,14 @@ class RefusalTests(TestCase):
         leader.change("forced", voters(1, 3, force=True))
         self.assertTrue(leader.core.membership.joint)
 
-    def test_follower_refuses_a_change_and_names_the_leader(self) -> None:
+    def test_follower_refuses_a_membership_change_and_names_the_leader(self) -> None:
         cluster, _ = elected_cluster(3)
         cluster[2].change("there", AddLearner(member(4)))
         error = cluster[2].refused["there"]
         assert isinstance(error, NotLeader)
         self.assertEqual(error.leader_id, 1)
 
-    def test_change_is_refused_during_a_leadership_transfer(self) -> None:
+    def test_membership_change_is_refused_during_a_leadership_transfer(self) -> None:
         """A change would add an entry that the transfer target lacks (H-95)."""
         cluster, leader = elected_cluster(3)
         cluster.isolate(1)
@@ -189,7 +189,7 @@ class ChangeTests(TestCase):
         self.assertEqual(cluster.leader().commands, [b"before", b"after"])
         self.assertEqual([cluster[n].core.next_wake for n in (1, 2, 3)], [None] * 3)
 
-    def test_retained_voters_become_learners(self) -> None:
+    def test_voters_removed_with_retain_become_learners(self) -> None:
         cluster, leader = elected_cluster(3)
         leader.change("demote", voters(1, 2, retain=True))
         cluster.advance(0.5)
@@ -247,7 +247,7 @@ class ChangeTests(TestCase):
         cluster.advance(3.0)
         self.assertNotEqual(leader.role, Role.LEADER)
 
-    def test_removing_one_of_two_voters_needs_both(self) -> None:
+    def test_removing_one_of_two_voters_needs_both_to_acknowledge(self) -> None:
         """The removed voter has to acknowledge the change. If it is down, the other cannot continue alone (H-46)."""
         cluster, leader = elected_cluster(2)
         leader.change("alone", voters(1))
@@ -262,7 +262,7 @@ class ChangeTests(TestCase):
         self.assertIsInstance(leader.refused["alone"], OutcomeUnknown)
         self.assertNotEqual(leader.role, Role.LEADER)
 
-    def test_change_of_a_deposed_leader_has_an_unknown_outcome(self) -> None:
+    def test_membership_change_of_a_deposed_leader_has_an_unknown_outcome(self) -> None:
         """The change was appended, so the next leader may still commit it (J-44, J-45)."""
         cluster, leader = elected_cluster(3)
         cluster.isolate(1)

@@ -13,12 +13,12 @@ class FromPlainTests(SynchronousTestCase):
     def error(self, plain: Any) -> str:
         return str(self.assertRaises(ValueError, Membership.from_plain, plain))
 
-    def test_error_names_a_missing_or_unknown_key(self) -> None:
+    def test_membership_decoding_error_names_a_missing_or_unknown_key(self) -> None:
         for key in GOOD:
             self.assertIn(key, self.error({name: value for name, value in GOOD.items() if name != key}))
         self.assertIn("witnesses", self.error({**GOOD, "witnesses": []}))
 
-    def test_error_names_the_key_of_an_invalid_value(self) -> None:
+    def test_membership_decoding_error_names_the_key_of_an_invalid_value(self) -> None:
         wrong: dict[str, list[Any]] = {
             "members": [{}, [1], [GOOD["members"][0][:-1]], [[*GOOD["members"][0], 1]]],
             "levels": [[1], [0, 1], [1, True], [1, 1 << 31]],
@@ -30,7 +30,7 @@ class FromPlainTests(SynchronousTestCase):
             for value in values:
                 self.assertIn(f"configuration.{key}", self.error({**GOOD, key: value}))
 
-    def test_ids_must_be_consistent_with_the_members(self) -> None:
+    def test_membership_with_ids_inconsistent_with_its_members_is_refused(self) -> None:
         for key in ("voters", "outgoing", "auto_promote", "retain"):
             self.assertIn("not among the members", self.error({**GOOD, key: [2]}))
         self.assertIn("tombstoned", self.error({**GOOD, "tombstones": [1]}))

@@ -24,7 +24,7 @@ def stuck(size: int = 3) -> tuple[CoreCluster, Node]:
 
 
 class NoProgressTests(TestCase):
-    def test_leader_without_progress_is_replaced(self) -> None:
+    def test_leader_that_cannot_replicate_is_replaced(self) -> None:
         cluster, leader = stuck()
         cluster.advance(LIMIT - 0.1)
         self.assertIs(leader.role, Role.LEADER)
@@ -44,7 +44,7 @@ class NoProgressTests(TestCase):
         cluster.advance(5.0)
         self.assertEqual(cluster[2].commands, [b"large"])
 
-    def test_only_newly_received_bytes_count_as_progress(self) -> None:
+    def test_only_newly_received_bytes_count_as_replication_progress(self) -> None:
         cluster, leader = stuck()
         after = leader.core.commit_index
         for size in range(1, 30):
@@ -56,12 +56,12 @@ class NoProgressTests(TestCase):
             cluster.advance(1.0)
         self.assertIsNot(leader.role, Role.LEADER)
 
-    def test_leader_stays_if_the_others_are_not_a_majority(self) -> None:
+    def test_stuck_leader_keeps_leading_if_the_others_are_not_a_majority(self) -> None:
         cluster, leader = stuck(2)
         cluster.advance(60.0)
         self.assertEqual(leader.stepped_down, [])
 
-    def test_leader_stays_if_only_the_disks_of_followers_are_slow(self) -> None:
+    def test_leader_keeps_leading_if_only_the_disks_of_followers_are_slow(self) -> None:
         cluster, leader = elected_cluster()
         cluster[2].hold_disk = cluster[3].hold_disk = True
         leader.write(b"x")
@@ -87,12 +87,12 @@ class SecondFaultTests(TestCase):
         cluster.leader().write(b"next", seconds=0.5)
         self.assertEqual(cluster[3].commands[-1:], [b"next"])
 
-    def test_leader_steps_down_although_the_disk_of_a_follower_is_full(self) -> None:
+    def test_stuck_leader_steps_down_although_the_disk_of_a_follower_is_full(self) -> None:
         cluster, leader = stuck(5)
         cluster[5].input("space", True)
         self.check_replaced(cluster, leader)
 
-    def test_leader_steps_down_although_the_disk_of_a_follower_hangs(self) -> None:
+    def test_stuck_leader_steps_down_although_the_disk_of_a_follower_hangs(self) -> None:
         cluster, leader = elected_cluster(5)
         cluster[5].hold_disk = True
         leader.write(b"small")
@@ -100,25 +100,25 @@ class SecondFaultTests(TestCase):
         leader.write(b"large")
         self.check_replaced(cluster, leader)
 
-    def test_leader_steps_down_although_one_follower_receives_bytes(self) -> None:
+    def test_stuck_leader_steps_down_although_one_follower_receives_bytes(self) -> None:
         cluster, leader = stuck(5)
         for size in range(1, 11):
             leader.core.progressed(5, (leader.core.commit_index, size), cluster.now)
             cluster.advance(1.0)
         self.assertEqual([each.reason for each in leader.stepped_down], ["no_progress"])
 
-    def test_leader_steps_down_although_its_own_disk_is_full(self) -> None:
+    def test_stuck_leader_steps_down_although_its_own_disk_is_full(self) -> None:
         cluster, leader = stuck()
         leader.input("space", True)
         self.check_replaced(cluster, leader)
 
-    def test_leader_steps_down_although_its_own_disk_hangs(self) -> None:
+    def test_stuck_leader_steps_down_although_its_own_disk_hangs(self) -> None:
         cluster, leader = elected_cluster()
         cluster.loses, leader.hold_disk = is_append_of_node_1, True
         leader.write(b"large")
         self.check_replaced(cluster, leader)
 
-    def test_leader_stays_if_the_healthy_voters_are_not_a_majority(self) -> None:
+    def test_stuck_leader_keeps_leading_if_healthy_voters_are_not_a_majority(self) -> None:
         cluster, leader = stuck(5)
         cluster[4].input("space", True)
         cluster[5].input("space", True)

@@ -49,7 +49,7 @@ class TermTests(TestCase):
             cluster[target].core.request("token", NON_MEMBER, message, cluster.now)  # type: ignore[arg-type]
         self.assertEqual(before, state(cluster[target]))
 
-    def test_non_member_cannot_exhaust_the_terms(self) -> None:
+    def test_very_high_term_from_a_non_member_is_refused(self) -> None:
         """One message with the maximum term would prevent elections forever, even after a restart."""
         cluster = CoreCluster(3)
         leader = cluster.elect(1)

@@ -25,7 +25,7 @@ class QuorumCheckTests(TestCase):
         cluster.advance(3.0)
         self.assertIn(cluster.leader().id, (3, 4, 5))
 
-    def test_leader_with_a_majority_stays(self) -> None:
+    def test_leader_with_a_majority_does_not_step_down(self) -> None:
         """Losing two of five voters is no reason to step down (H-08)."""
         cluster = CoreCluster(5, leader=1)
         cluster.cut({1, 2, 3}, {4}, {5})
@@ -47,7 +47,7 @@ class QuorumCheckTests(TestCase):
         self.assertEqual(cluster.leader().core.term, term, "the elections do not end")
         self.assertLess(term, 12)
 
-    def test_leader_stays_when_it_reaches_only_one_of_two_followers(self) -> None:
+    def test_leader_keeps_leading_when_it_reaches_only_one_of_two_followers(self) -> None:
         """Node 2 still hears from the leader, so node 3 cannot win an election (H-08)."""
         cluster = CoreCluster(3, leader=1)
         cluster.cut_link(1, 3)
@@ -228,7 +228,7 @@ class StalledDiskTests(TestCase):
         cluster.advance(1.0)
         self.assertEqual(cluster[3].commands, [b"a"])
 
-    def test_leader_with_a_slow_disk_stays(self) -> None:
+    def test_leader_with_a_slow_disk_does_not_step_down(self) -> None:
         """Writes that take less than an election timeout change nothing, however many there are."""
         cluster = CoreCluster(3, leader=1)
         cluster[1].hold_disk = True

@@ -300,7 +300,7 @@ class FollowerReadTests(TestCase):
         cluster[2].input("read", "r")
         self.assertIsInstance(cluster[2].refused["r"], NotLeader)
 
-    def test_lost_request_fails_only_the_reads_that_it_carried(self) -> None:
+    def test_lost_read_index_request_fails_only_its_own_reads(self) -> None:
         """Reads that arrived later are sent with the next request (H-75)."""
         cluster, _ = elected_cluster(3)
         cluster[2].input("read", "lost")

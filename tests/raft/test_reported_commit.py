@@ -9,14 +9,14 @@ from zlayer_consensus.raft import AppendRequest
 
 
 class ReportedCommitTests(TestCase):
-    def test_follower_commits_an_entry_of_the_current_leader(self) -> None:
+    def test_follower_commits_up_to_index_reported_by_current_leader(self) -> None:
         cluster, leader = elected_cluster()
         leader.write(b"x")
         self.assertEqual(cluster[2].commands, [])
         cluster[2].input("reported_commit", 1, leader.core.term, leader.core.commit_index)
         self.assertEqual(cluster[2].commands, [b"x"])
 
-    def test_follower_commits_an_entry_that_arrives_after_the_reply(self) -> None:
+    def test_follower_commits_entry_that_arrives_after_its_commit_was_reported(self) -> None:
         cluster, leader = elected_cluster()
         leader.propose(b"x")
         cluster[2].input("reported_commit", 1, leader.core.term, leader.core.last.index)
@@ -24,7 +24,7 @@ class ReportedCommitTests(TestCase):
         cluster.settle()
         self.assertEqual((cluster[2].commands, cluster[3].commands), ([b"x"], []))
 
-    def test_follower_ignores_other_senders_and_terms(self) -> None:
+    def test_follower_ignores_commit_reported_by_another_node_or_in_another_term(self) -> None:
         cluster, leader = elected_cluster()
         leader.write(b"x")
         term = leader.core.term
@@ -32,7 +32,7 @@ class ReportedCommitTests(TestCase):
             cluster[2].input("reported_commit", sender, its_term, leader.core.commit_index)
         self.assertEqual(cluster[2].commands, [])
 
-    def test_follower_does_not_commit_an_entry_of_another_term(self) -> None:
+    def test_reported_commit_does_not_commit_an_entry_of_another_term(self) -> None:
         cluster, former = elected_cluster()
         cluster.isolate(1)
         former.write(b"lost", b"lost", b"lost")

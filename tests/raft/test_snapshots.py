@@ -82,7 +82,7 @@ class SendingTests(TestCase):
         cluster.advance(1.0)
         self.assertEqual(cluster[3].commands, numbers(20))
 
-    def test_only_heartbeats_are_sent_during_a_transfer(self) -> None:
+    def test_only_heartbeats_are_sent_during_a_snapshot_transfer(self) -> None:
         """The peer still counts as live, so the leader keeps its quorum."""
         cluster, leader = with_lagging_follower()
         cluster.hold_transfers = True
@@ -97,7 +97,7 @@ class SendingTests(TestCase):
         cluster.advance(1.0)
         self.assertEqual(leader.commands[-1], b"x")
 
-    def test_result_of_an_earlier_transfer_is_ignored(self) -> None:
+    def test_result_of_an_earlier_snapshot_transfer_is_ignored(self) -> None:
         """A transfer that was abandoned, or that started in an earlier term, does not change the match index (H-64)."""
         cluster, leader = with_lagging_follower()
         cluster.hold_transfers = True
@@ -116,7 +116,7 @@ class SendingTests(TestCase):
         leader.input("snapshot_sent", old.request, old.point.last)
         self.assertLess(leader.core.progress()[3].match_index, old.point.last.index)
 
-    def test_installed_position_that_is_not_in_the_log_stops_the_leader(self) -> None:
+    def test_leader_stops_if_peer_installed_a_snapshot_that_is_not_in_the_log(self) -> None:
         """A peer cannot have installed a snapshot of entries that were never committed."""
         cluster, leader = with_lagging_follower()
         cluster.hold_transfers = True
@@ -143,7 +143,7 @@ class PurgeTests(TestCase):
         )
         self.assertEqual(cluster[3].core.purged.index, pinned, "one transfer was enough")
 
-    def test_entries_kept_for_a_transfer_are_limited_in_size(self) -> None:
+    def test_entries_kept_for_a_snapshot_transfer_are_limited_in_size(self) -> None:
         """Above the limit, the log is purged and the follower gets another snapshot (H-65)."""
         cluster, leader = with_lagging_follower(_max_pinned_log_bytes=4 << 20)
         cluster.hold_transfers = True
@@ -232,7 +232,7 @@ class InstallTests(TestCase):
             node.commit, node.machine = max(node.commit, last.index), data
         node.input("install", point)
 
-    def test_snapshot_of_committed_entries_is_not_installed(self) -> None:
+    def test_snapshot_of_already_committed_entries_is_not_installed(self) -> None:
         """The follower replies that it already has the entries, and changes nothing (H-61)."""
         cluster, node = self.follower([1, 1, 1, 1], commit=4)
         for index in (2, 3, 4):

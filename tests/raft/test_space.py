@@ -140,7 +140,7 @@ class LeaderTests(TestCase):
         self.assertNotEqual(1, cluster.leader().id)
         self.assertEqual(b"in flight", cluster.leader().commands[-1])
 
-    def test_leader_stays_and_refuses_proposals_when_all_disks_are_full(self) -> None:
+    def test_leader_keeps_leading_and_refuses_proposals_when_all_disks_are_full(self) -> None:
         cluster = with_full_disks(2, 3, 1)
         cluster.advance(5.0)
         self.assertEqual((1, (1, 2, 3)), (cluster.leader().id, cluster[1].core.full_members))

@@ -53,13 +53,13 @@ def with_node_3_spared(**settings: Any) -> tuple[CoreCluster, Node]:
 
 
 class AppendTests(TestCase):
-    def test_only_a_majority_gets_each_entry_at_once(self) -> None:
+    def test_busy_leader_sends_each_entry_immediately_only_to_a_majority(self) -> None:
         for size in (2, 3, 4, 5):
             with self.subTest(size=size):
                 _, leader = elected_cluster(size)
                 self.assertEqual(list(write(leader, 100).values()).count(0), size // 2)
 
-    def test_remaining_peers_get_a_batch_every_25_ms(self) -> None:
+    def test_peers_outside_the_majority_get_entries_in_batches_every_25_ms(self) -> None:
         cluster, leader = with_node_3_spared()
         cluster.delivered.clear()
         self.assertLessEqual(write(leader, 100)[3], 25)
@@ -138,7 +138,7 @@ class AppendTests(TestCase):
 
 
 class ReadTests(TestCase):
-    def test_only_a_majority_confirms_each_read(self) -> None:
+    def test_busy_leader_asks_only_a_majority_to_confirm_each_read(self) -> None:
         for size in (2, 3, 4, 5):
             with self.subTest(size=size):
                 cluster, leader = elected_cluster(size)

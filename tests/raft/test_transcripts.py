@@ -17,7 +17,7 @@ TRANSCRIPTS = sorted(Path(__file__).with_name("transcripts").glob("*.txt"))
 
 
 class TranscriptTests(SynchronousTestCase):
-    def test_core_behaves_as_the_transcripts_show(self) -> None:
+    def test_core_output_matches_the_recorded_transcripts(self) -> None:
         self.assertTrue(TRANSCRIPTS)
         differences: list[str] = []
         for path in TRANSCRIPTS:

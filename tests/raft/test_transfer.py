@@ -56,7 +56,7 @@ class TransferTests(TestCase):
         self.assertEqual(cluster.delivered[TimeoutNowRequest], 0)
         self.assertEqual([TransferFailed] * 2, [type(leader.refused[token]) for token in ("first", "again")])
 
-    def test_reelected_leader_forgets_an_earlier_transfer(self) -> None:
+    def test_reelected_leader_forgets_an_earlier_leadership_transfer(self) -> None:
         """A leader that was deposed during a transfer accepts proposals when it is elected again (J-46)."""
         cluster, leader = elected_cluster(3)
         cluster.isolate(1)
@@ -115,13 +115,13 @@ class TransferTests(TestCase):
         leader.write(b"a")
         self.assertEqual(leader.commands, [b"a"])
 
-    def test_follower_refuses_a_transfer(self) -> None:
+    def test_follower_refuses_a_leadership_transfer_request(self) -> None:
         """Only the leader can transfer leadership (H-92)."""
         cluster, _ = elected_cluster(3)
         cluster[2].input("transfer", "t", 3)
         self.assertIsInstance(cluster[2].refused["t"], NotLeader)
 
-    def test_transfer_fails_in_a_single_node_cluster(self) -> None:
+    def test_leadership_transfer_fails_in_a_single_node_cluster(self) -> None:
         """There is no voter that could take over (H-92)."""
         cluster = CoreCluster(1)
         cluster.advance(0.0)
@@ -191,7 +191,7 @@ class TransferTests(TestCase):
         cluster.advance(1.5)
         self.assertEqual((cluster[3].role, leader.done), (Role.LEADER, {"t": 3}))
 
-    def test_transfer_fails_if_another_node_wins_the_election(self) -> None:
+    def test_leadership_transfer_fails_if_another_node_wins_the_election(self) -> None:
         cluster, leader = elected_cluster(3)
         cluster.isolate(1)
         leader.input("transfer", "t", 3)
@@ -201,7 +201,7 @@ class TransferTests(TestCase):
         cluster.advance(1.0)
         self.assertIsInstance(leader.refused["t"], TransferFailed)
 
-    def test_transfer_ends_if_its_target_is_demoted_meanwhile(self) -> None:
+    def test_leadership_transfer_ends_if_its_target_is_demoted_meanwhile(self) -> None:
         """The caller gets a result, and the cluster keeps accepting changes."""
         cluster, leader = elected_cluster(3)
         cluster.cut({1, 2}, {3})

@@ -106,7 +106,7 @@ class VoteTests(TestCase):
         self.assertTrue(cluster.send_request(1, 2, vote(1)).granted)
         self.assertFalse(cluster.send_request(1, 3, vote(1)).granted)
 
-    def test_pre_candidate_repeats_its_vote(self) -> None:
+    def test_pre_candidate_grants_duplicate_request_for_its_earlier_vote(self) -> None:
         """A duplicate request is granted even if the voter has started its own pre-vote meanwhile (H-02)."""
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, vote(1))

@@ -198,7 +198,7 @@ class ReplyTests(TestCase):
             (after.match_index, after.next_index, after.alarmed), (before.match_index, before.next_index, False)
         )
 
-    def test_only_acknowledgements_count_from_an_abandoned_stream(self) -> None:
+    def test_abandoned_stream_acknowledgements_count_but_refusals_are_ignored(self) -> None:
         """An old acknowledgement still shows which entries the peer has, but an old refusal shows nothing (J-25)."""
         cluster, leader = self.leader_with_window()
         requests = cluster.sent(AppendRequest, target=3)

@@ -308,7 +308,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual(["a"], self.disk.crash("none").list("/"))
         self.assertEqual([], self.disk.crash("all").list("/"))
 
-    def test_lost_renames_are_counted(self) -> None:
+    def test_simulated_crash_counts_lost_renames(self) -> None:
         system = SimulatedFileSystem()
         system.create("/old")
         system.sync_dir("/")
@@ -421,7 +421,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.disk.remove("/a")
         file.zero(0, 3000)
 
-    def test_hooks_see_every_operation(self) -> None:
+    def test_file_system_hooks_are_called_for_every_operation(self) -> None:
         seen: list[tuple[str, str]] = []
         self.disk.before = lambda operation, path: seen.append((operation, path))
         self.synced()
@@ -443,21 +443,21 @@ class ThreadExecutorTests(TestCase):
         self.executor = ThreadExecutor(reactor, "test")
         self.addCleanup(self.executor.stop)
 
-    def test_thread_executor_provides_the_interface(self) -> None:
+    def test_thread_executor_provides_the_executor_interface(self) -> None:
         verifyObject(IExecutor, self.executor)
 
-    async def test_calls_run_in_order_on_one_thread(self) -> None:
+    async def test_thread_executor_runs_calls_in_order_on_one_thread(self) -> None:
         ran: list[int] = []
         calls = [self.executor.run(ran.append, number) for number in range(200)]
         for call in calls:
             await call
         self.assertEqual(list(range(200)), ran)
 
-    async def test_exception_is_passed_to_the_caller(self) -> None:
+    async def test_thread_executor_passes_exception_to_the_caller(self) -> None:
         with self.assertRaises(ValueError):
             await self.executor.run(int, "x")
 
-    async def test_stop_waits_for_submitted_calls(self) -> None:
+    async def test_thread_executor_stop_waits_for_submitted_calls(self) -> None:
         ran: list[int] = []
         last: Deferred[None] = self.executor.run(ran.append, 1)
         await self.executor.stop()

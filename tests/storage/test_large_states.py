@@ -208,7 +208,7 @@ class LargeTests(SynchronousTestCase):
         large.append(large)  # type: ignore[arg-type]
         self.assertIn(f"state[0][{MANY}] is the same object as state[0]", self.refused(large))
 
-    def test_immutable_values_may_be_shared(self) -> None:
+    def test_snapshot_accepts_shared_immutable_values(self) -> None:
         large = tuple(range(MANY))
         machine = machine_with([large, large])
         self.assertEqual(restored(machine.fresh(), machine.snapshot()).state, machine.state)
@@ -269,7 +269,7 @@ class VersionTests(SynchronousTestCase):
         machine.cluster_shape = machine_with(None, Job | other).state_shape
         self.assertIn("state[0] (Team) is too new", str(self.assertRaises(ConversionError, machine.snapshot)))
 
-    def test_machine_starts_from_the_initial_state_of_another(self) -> None:
+    def test_state_machine_can_start_from_initial_state_of_another_machine(self) -> None:
         first = FunctionStateMachine(Job("first", ["a"]), lambda state, tag: state.tags.append(tag))
         first.apply("b", ApplyContext(1, 0, 0))
         second = FunctionStateMachine(NewJob("second", tries=3), ignore)

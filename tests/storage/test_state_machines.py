@@ -61,7 +61,7 @@ class FunctionTests(SynchronousTestCase):
         self.assertEqual(machine.apply({"b": 2}, ApplyContext(2, 0, 0)), 2)
         self.assertEqual(machine.state, {"a": 1, "b": 2})
 
-    def test_apply_may_take_the_context(self) -> None:
+    def test_apply_function_may_take_a_context_argument(self) -> None:
         """The context is the only information that ``apply`` may use besides the command (H-80)."""
         seen: list[Any] = []
 
@@ -71,7 +71,7 @@ class FunctionTests(SynchronousTestCase):
         FunctionStateMachine([], apply).apply("x", ApplyContext(7, 99, 99))
         self.assertEqual(seen, [("x", ApplyContext(7, 99, 99))])
 
-    def test_initial_state_is_not_shared(self) -> None:
+    def test_state_machines_do_not_share_their_initial_state(self) -> None:
         """Replicas in one process each have their own state, even if they were given the same object."""
         initial: dict[str, Any] = {"list": []}
         one, other = FunctionStateMachine(initial, put), FunctionStateMachine(initial, put)
@@ -235,7 +235,7 @@ class StoreArgumentTests(SynchronousTestCase):
                 error = self.assertRaises(TypeError, make, *arguments, **named)
                 self.assertIn(text, str(error))
 
-    def test_invalid_settings_are_refused(self) -> None:
+    def test_state_machine_store_refuses_invalid_settings(self) -> None:
         self.assertRaises(ConfigError, MemStateMachine, Counter(), keep=0)
         self.assertRaises(ConfigError, file_store, Counter(), keep=0)
         self.assertRaises(ConfigError, file_store, Counter(), part_bytes=0)

@@ -187,7 +187,7 @@ class ApplicationTests(SynchronousTestCase):
         assert outcome is not None
         return outcome.invariant
 
-    def test_correct_application_passes(self) -> None:
+    def test_correct_application_passes_simulation(self) -> None:
         report = simulate(Scenario(Application(Totals), commands=add, read=everything), seeds=self.SEEDS)
         self.assertEqual(report.verdicts["passed"] + report.verdicts["vacuous"], len(self.SEEDS))
         self.assertGreaterEqual(report.verdicts["passed"], 2)
@@ -225,7 +225,7 @@ class ApplicationTests(SynchronousTestCase):
             with self.subTest(machine.__name__):
                 self.assertIn(self.invariant(machine, read=read), ("determinism", "reads", "snapshot"))
 
-    def test_read_may_return_part_of_the_state_without_copying_it(self) -> None:
+    def test_simulation_accepts_read_that_returns_part_of_the_state_uncopied(self) -> None:
         scenario = Scenario(Application(Totals), commands=add, read=lambda machine: [machine.totals])
         self.assertEqual(simulate(scenario, seeds=self.SEEDS).failures, [])
 
@@ -234,7 +234,7 @@ class ApplicationTests(SynchronousTestCase):
         self.assertIn("which cannot be sent: ", failed)
         self.assertIn("refusal[2]['sum']: a value of type Total", failed)
 
-    def test_read_may_raise_a_domain_error(self) -> None:
+    def test_simulation_accepts_read_that_raises_a_domain_error(self) -> None:
         scenario = Scenario(Application(Totals), commands=add, read=total_of_a)
         self.assertEqual(simulate(scenario, seeds=self.SEEDS).failures, [])
 

@@ -100,7 +100,7 @@ class VacuousTests(SynchronousTestCase):
         return run_plan(plan.evolve(faults=faults, knobs=knobs))
 
     @pytest.mark.slow
-    def test_run_without_a_harmful_fault_is_vacuous(self) -> None:
+    def test_run_without_a_harmful_fault_gets_the_vacuous_verdict(self) -> None:
         outcome = self.run_with(Fault(0.1, "snapshot", 1))
         self.assertEqual(outcome.verdict, "vacuous")
         self.assertIn("nothing went wrong", outcome.text)
@@ -159,7 +159,7 @@ class OperationalFaultTests(SynchronousTestCase):
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertEqual((outcome.counts["lost disk"], outcome.counts["lost disk replaced"]), (1, 1))
 
-    def test_every_kind_of_trial_runs_and_passes(self) -> None:
+    def test_simulator_runs_and_passes_every_kind_of_trial(self) -> None:
         plan = Plan.draw(7)
         config = ConsensusConfig(_loop_probe_interval_ms=0)
         for trial in TRIALS:

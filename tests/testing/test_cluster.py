@@ -76,7 +76,7 @@ class ClientTests(ClusterTestCase):
         error = self.assertRaises(TimeoutError, cluster.propose, 1)
         self.assertEqual(str(error), "no node leads a majority after 60 s; the running nodes are [2] | [3]")
 
-    def test_same_seed_gives_the_same_run(self) -> None:
+    def test_same_seed_gives_the_same_cluster_run(self) -> None:
         def run(seed: int) -> tuple[int, float]:
             cluster = self.cluster(seed=seed)
             return cluster.leader(), cluster.clock.seconds()

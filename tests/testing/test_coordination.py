@@ -21,7 +21,7 @@ def with_faults(*faults: Fault) -> Plan:
 
 
 class PlanTests(SynchronousTestCase):
-    def test_about_a_third_of_the_seeds_have_coordination(self) -> None:
+    def test_about_a_third_of_the_seeds_enable_coordination_workload(self) -> None:
         scenario = key_value_store()
         self.assertIn(sum(scenario.plan(seed).knobs.coordination for seed in range(200)), range(50, 80))
 
@@ -33,7 +33,7 @@ class RunTests(SynchronousTestCase):
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         return outcome
 
-    def test_runs_use_leases_locks_and_watches(self) -> None:
+    def test_simulated_clients_use_leases_locks_and_watches(self) -> None:
         expected = {"lease expired", "store: KeepAlive", "store: Revoke", "lock: acquired", "lock: guarded write"}
         expected |= {"watch: events", "watch: progress", "watch: compacted", "watch: events at a client"}
         plans = (plan for plan in map(key_value_store().plan, range(9, 40)) if plan.knobs.coordination)

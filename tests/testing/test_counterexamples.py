@@ -95,7 +95,7 @@ class SoundnessTests(SynchronousTestCase):
             self.assertGreater(settled, 5)
             self.assertGreater(bounded, 5)
 
-    def test_read_is_not_kept_without_the_write_that_it_saw(self) -> None:
+    def test_minimized_history_keeps_a_read_only_with_the_write_it_saw(self) -> None:
         """Without the write, the read would look like a violation."""
         write, read = Operation(1, 0, 1, "write", "x", 5), Operation(2, 2, 3, "read", "x", None, 5)
         closure = Closure([write, read], CasRegister())

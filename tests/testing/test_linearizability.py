@@ -233,20 +233,20 @@ class VersionedTests(SynchronousTestCase):
     def assert_verdict(self, expected: bool, operations: list[Operation]) -> None:
         self.assertEqual(check(operations, VersionedRegister()).linearizable, expected)
 
-    def test_first_read_determines_the_revision_of_an_unknown_put(self) -> None:
+    def test_first_read_determines_revision_of_put_with_unknown_outcome(self) -> None:
         lost = (0, INFINITY, "put", b"a", None)
         first = (1, 2, "get", None, key_value(b"a", 5, 5, 1))
         self.assert_verdict(True, versioned(lost, first, (3, 4, "get", None, key_value(b"a", 5, 5, 1))))
         self.assert_verdict(False, versioned(lost, first, (3, 4, "get", None, key_value(b"a", 6, 6, 1))))
 
-    def test_successful_swap_determines_the_revision_of_an_unknown_put(self) -> None:
+    def test_successful_swap_determines_revision_of_put_with_unknown_outcome(self) -> None:
         lost = (0, INFINITY, "put", b"a", None)
         read = (3, 4, "get", None, key_value(b"b", 5, 9, 2))
         for mod, expected in ((5, True), (6, False)):
             swap = (1, 2, "cas_revision", (mod, b"b"), PutResult(9, mod, 2))
             self.assert_verdict(expected, versioned(lost, swap, read))
 
-    def test_failed_swap_rules_out_a_revision_for_an_unknown_put(self) -> None:
+    def test_failed_swap_rules_out_a_revision_for_put_with_unknown_outcome(self) -> None:
         lost = (0, INFINITY, "put", b"a", None)
         before = (1, 2, "get", None, key_value(b"a", 7, 7, 1))
         for mod, expected in ((7, False), (6, True)):

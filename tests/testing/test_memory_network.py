@@ -92,7 +92,7 @@ class DeliveryTests(NetworkTestCase):
         self.clock.advance(0.25)
         self.successResultOf(call)
 
-    def test_latest_is_the_arrival_time_of_the_last_message_in_transit(self) -> None:
+    def test_network_reports_arrival_time_of_the_last_message_in_transit(self) -> None:
         self.network.link("one", "two").delay = (0.25, 0.25)
         self.network.link("two", "one").delay = (0.5, 0.5)
         self.assertEqual(self.network.latest, 0.0)
@@ -156,7 +156,7 @@ class FaultTests(NetworkTestCase):
         self.assert_lost(call)
         self.assertEqual(self.service.rounds, [1])
 
-    def test_one_way_cut_loses_the_replies_of_the_other_direction(self) -> None:
+    def test_call_is_executed_but_fails_if_only_the_return_path_is_cut(self) -> None:
         self.network.cut("two", "one")
         call = self.heartbeat()
         self.clock.pump([0.5, 0.5])

@@ -37,7 +37,7 @@ class TimelineTests(SynchronousTestCase):
         self.timeline.run(2)
         self.assertEqual(self.seen, [(1, "a"), (1, "b"), (2, "c")])
 
-    def test_event_due_after_the_end_waits_for_the_next_run(self) -> None:
+    def test_event_due_after_the_time_limit_waits_for_the_next_run(self) -> None:
         self.timeline.later(3, self.record, "late")
         self.timeline.run(2)
         self.assertEqual((self.seen, self.timeline.now), ([], 2))
@@ -156,7 +156,7 @@ class ExecutorTests(SynchronousTestCase):
             timeline.run(5)
             self.assertEqual(ends, [(1.0, "A"), (2.0, "B")])
 
-    def test_function_runs_at_the_start_or_the_end_of_its_duration(self) -> None:
+    def test_executor_runs_function_at_start_or_end_of_its_simulated_duration(self) -> None:
         for late, early_work in ((False, ["work"]), (True, [])):
             timeline, _, executor = self.make(late=late)
             done: list[str] = []

@@ -85,10 +85,10 @@ class ReproducibilityTests(SynchronousTestCase):
         self.assertEqual(run_plan(plan), watched)
         self.assertEqual({line.category for line in lines} - {"event", "log"}, {"message", "state", "disk"})
 
-    def test_different_seeds_have_different_digests(self) -> None:
+    def test_different_seeds_give_different_run_digests(self) -> None:
         self.assertEqual(len({run_seed(seed).digest for seed in self.SEEDS}), len(self.SEEDS))
 
-    def test_removing_one_fault_changes_the_digest(self) -> None:
+    def test_removing_one_fault_changes_the_run_digest(self) -> None:
         plan = Plan.draw(3)
         self.assertNotEqual(run_plan(plan).digest, run_plan(plan.evolve(faults=plan.faults[1:])).digest)
 
@@ -137,7 +137,7 @@ class VerdictTests(SynchronousTestCase):
         self.assertEqual(after, [])
         self.assertIs(signal.getsignal(signal.SIGINT), signal.default_int_handler)
 
-    def test_run_in_which_too_little_happened_is_vacuous(self) -> None:
+    def test_run_with_too_little_activity_gives_the_vacuous_verdict(self) -> None:
         outcome = self.run_rigged(self.inside(lambda: None), enough=False)
         self.assertEqual((outcome.verdict, outcome.failed), ("vacuous", False))
 

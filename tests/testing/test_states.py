@@ -218,7 +218,7 @@ class UpgradeTests(StatesTestCase):
         self.assertEqual(outcome.invariant, "upgrade")
         self.assertRegex(outcome.text, r"the result is \w+ at .* with version \d, but \w+ at .* with version \d")
 
-    def test_changed_state_update_passes_only_with_a_version_check(self) -> None:
+    def test_upgrade_that_changes_apply_passes_only_with_a_version_check(self) -> None:
         outcome = self.failure(upgrade("60_000", "90_000"))
         self.assertEqual(outcome.invariant, "upgrade")
         self.assertRegex(outcome.text, r"state\.windows\['[ab]'\]\.until_ms is \d+ at ")

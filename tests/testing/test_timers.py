@@ -55,7 +55,7 @@ class TimerTests(SynchronousTestCase):
     def first_failure(self, machine: Any) -> Outcome:
         return next(outcome for seed in range(4, 20) if (outcome := run_seed(seed, simulated(machine))).failed)
 
-    def test_correct_timers_pass(self) -> None:
+    def test_application_with_correct_timers_passes_simulation(self) -> None:
         for machine, seeds in ((Alarms, (1, 4, 5)), (Repeating, (4,))):
             outcomes = [run_seed(seed, simulated(machine)) for seed in seeds]
             self.assertEqual([str(each) for each in outcomes if each.failed], [])

@@ -21,7 +21,7 @@ class CommandCheckTests(NodeTestCase):
         if command[1] == "bug":
             raise KeyError("bug")
 
-    def test_write_that_has_waited_for_a_leader_is_checked_once(self) -> None:
+    def test_command_check_runs_once_for_write_that_waited_for_a_leader(self) -> None:
         """One of the two nodes wins the election, and the other forwards to it."""
         cluster = self.cluster
         cluster.crash(self.leader.node_id)

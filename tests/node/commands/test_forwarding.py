@@ -139,7 +139,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(node.metrics().pending_proposals, 0)
         self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
-    def test_queued_proposals_are_batched_with_next_one_at_follower(self) -> None:
+    def test_follower_batches_queued_proposals_with_the_next_proposal(self) -> None:
         """A caller often proposes again as soon as it has a result, and each extra batch is expensive."""
         for waiting, sizes in ((3, [1, 4]), (40, [1, 41])):
             spy = self.watch()
@@ -159,12 +159,12 @@ class ForwardingTests(NodeTestCase):
         self.cluster.network.tap = tap
         return sizes
 
-    def test_queued_proposals_are_batched_with_next_one_at_leader(self) -> None:
+    def test_leader_batches_queued_proposals_with_the_next_proposal(self) -> None:
         sizes = self.appended()
         self.propose_behind_another(self.leader, 3)
         self.assertEqual(sizes, [1, 4])
 
-    def test_callers_that_got_results_together_are_batched_together_again(self) -> None:
+    def test_proposals_of_callers_from_one_batch_share_the_next_batch(self) -> None:
         """The batch waits for the last of those callers, and no longer."""
         for node in (self.leader, self.follower):
             sizes = self.appended()
@@ -177,7 +177,7 @@ class ForwardingTests(NodeTestCase):
             self.assertEqual(sizes, [10, 10])
             self.cluster.run(0.1)
 
-    def test_queued_proposals_wait_only_briefly_for_slow_batch(self) -> None:
+    def test_slow_batch_delays_queued_proposals_only_briefly(self) -> None:
         self.cluster.network.default.delay = (0.5, 0.5)
         core = parts(self.leader).core
         before = core.last.index
@@ -225,7 +225,7 @@ class ForwardingTests(NodeTestCase):
         assert isinstance(second, DomainError)
         self.assertEqual((second.reason, second.details), ("why", {"key": 1}))
 
-    def test_batches_are_bounded_in_bytes(self) -> None:
+    def test_forwarded_batches_are_limited_in_bytes(self) -> None:
         spy, node = self.watch(), self.follower
         limit = node._node.config.max_payload_bytes
         text = "x" * (limit // 3 - 100)
@@ -247,7 +247,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(found, {OutcomeUnknown: MAX_FORWARDED, DeadlineExceeded: 300 - MAX_FORWARDED})
         self.cluster.until(lambda: node.metrics().pending_proposals == 0)
 
-    def test_timeout_is_definite_if_queued_and_unknown_if_sent(self) -> None:
+    def test_timed_out_proposal_has_unknown_outcome_only_if_it_was_sent(self) -> None:
         """Each proposal expires at its own deadline (J-44)."""
         held, node = self.hold(self.watch()), self.follower
         sent = node.propose(["set", "x", 1], timeout=20.0)
@@ -265,7 +265,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"x": 3}] * 3)
 
-    def test_leader_crash_makes_only_the_sent_batch_unknown(self) -> None:
+    def test_leader_crash_gives_unknown_outcome_only_to_sent_proposals(self) -> None:
         """The other proposals go to the next leader or are definitely refused (J-42, J-44)."""
         node, dead = self.follower, self.leader
         waiting = [node.propose(["add", "n", 1], timeout=10.0) for _ in range(1000)]
@@ -295,7 +295,7 @@ class ForwardingTests(NodeTestCase):
         held.errback(InvalidMessage("it was held"))
         self.cluster.error(stuck, InvalidMessage)
 
-    def test_batch_of_another_term_is_refused(self) -> None:
+    def test_leader_refuses_batch_forwarded_in_another_term(self) -> None:
         """A request that was delayed until the same node leads again must not be applied after later ones (H-88)."""
         envelope = envelope_from(self.follower, self.leader)
         proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),) * 2
@@ -321,7 +321,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.settle()
         self.assertLessEqual(self.cluster.states()[0]["n"], 60)
 
-    def test_duplicate_is_detected_after_many_other_requests(self) -> None:
+    def test_duplicate_request_is_detected_after_many_other_requests(self) -> None:
         """A duplicate is recognized however late it arrives, whatever other requests came in between (J-42)."""
         envelope, term = envelope_from(self.follower, self.leader), self.leader.metrics().term
 
@@ -378,7 +378,7 @@ class ForwardingTests(NodeTestCase):
             reply: Any = self.cluster.result(again.handle(envelope, ProposeRequest(asked, 1, 1, proposals)))
             self.assertEqual([each.error for each in reply.outcomes], [error])
 
-    def test_duplicate_has_unknown_outcome_after_leader_has_stepped_down(self) -> None:
+    def test_duplicate_request_has_unknown_outcome_after_leader_steps_down(self) -> None:
         """``not_leader`` would mean that the command was not executed (J-42, J-44)."""
         old = self.leader
         envelope = envelope_from(self.follower, old)
@@ -418,7 +418,7 @@ class ForwardingTests(NodeTestCase):
         self.assertGreaterEqual(node.machine.state.get("n", 0), found[int])
         self.assertLessEqual(node.machine.state.get("n", 0), found[int] + found[OutcomeUnknown])
 
-    def test_refusal_is_definite_only_if_no_duplicate_could_succeed(self) -> None:
+    def test_refused_proposal_has_unknown_outcome_if_a_duplicate_could_succeed(self) -> None:
         """The node at an address, and the peers it trusts, can change between two deliveries of a request (J-44)."""
         spy, node = self.watch(), self.follower
         for error, expected in (
@@ -566,7 +566,7 @@ class PipelineTests(NodeTestCase):
         self.cluster.result(transfer)
         self.assertEqual(outcomes(self.cluster, waiting), [None, *range(89)])
 
-    def test_refused_batch_is_not_resent_after_a_later_one(self) -> None:
+    def test_refused_batch_is_not_resent_once_a_later_batch_is_accepted(self) -> None:
         """This holds whichever of the two replies arrives first."""
         not_leader = ForwardedOutcome(*encode_forwarded_error(NotLeader()), 0)
         for delay in (0.0, 0.3):
@@ -586,30 +586,30 @@ class PipelineTests(NodeTestCase):
             self.assertIsInstance(outcomes(self.cluster, waiting)[0], NotLeader)
             self.assertEqual(self.leader.machine.state["x"], 2)
 
-    def test_out_of_order_batch_waits_for_a_limited_time(self) -> None:
+    def test_leader_applies_out_of_order_batch_after_a_limited_wait(self) -> None:
         second = self.send(2)
         self.cluster.run(self.leader._node.config.control_timeout - 0.1)
         self.assertNotIn("x", self.leader.machine.state)
         self.assertEqual(self.errors(second), [""])
         self.assertEqual(self.errors(self.send(1)), ["outcome_unknown"])
 
-    def test_duplicate_of_waiting_batch_has_unknown_outcome(self) -> None:
+    def test_duplicate_of_out_of_order_batch_has_unknown_outcome(self) -> None:
         self.assertEqual(self.errors(self.send(2), self.send(2), self.send(1)), ["", "outcome_unknown", ""])
 
-    def test_number_of_waiting_batches_is_limited(self) -> None:
+    def test_leader_limits_number_of_out_of_order_batches(self) -> None:
         self.assertEqual(self.errors(*map(self.send, range(2, 34))), [""] * 32)
 
-    def test_size_of_waiting_batches_is_limited(self) -> None:
+    def test_leader_limits_total_size_of_out_of_order_batches(self) -> None:
         self.assertEqual(self.errors(*(self.send(number, padding=600_000) for number in (2, 3, 4))), [""] * 3)
 
-    def test_waiting_batch_is_dropped_when_its_sender_restarts(self) -> None:
+    def test_out_of_order_batch_is_dropped_when_its_sender_restarts(self) -> None:
         """The old batch must not make the leader forget what the sender has sent since its restart."""
         old, run_id = self.send(2), RunId(99, b"n" * 8)
         self.assertEqual(self.errors(self.send(1, sender_run_id=run_id)), [""])
         self.cluster.error(old, OutcomeUnknown)
         self.assertEqual(self.errors(self.send(1, sender_run_id=run_id)), ["outcome_unknown"])
 
-    def test_waiting_batch_fails_when_leader_stops(self) -> None:
+    def test_out_of_order_batch_fails_when_leader_stops(self) -> None:
         waiting = self.send(2)
         self.leader._node.lifecycle.abort()
         self.cluster.error(waiting, NodeStopped, 0.1)

@@ -59,14 +59,14 @@ class LeaderWorkTestCase(NodeTestCase):
 
 
 class StartAndEndTests(LeaderWorkTestCase):
-    def test_work_runs_only_on_current_leader(self) -> None:
+    def test_leader_work_runs_only_on_current_leader(self) -> None:
         work, first = self.start_on_all_nodes(), self.leader.metrics().term
         self.assertEqual(list(work.running), [self.leader.node_id])
         self.lead_again()
         self.assertEqual(list(work.running), [self.leader.node_id])
         self.assertEqual([each.term for each in work.started], [first, first + 1, first + 2])
 
-    def test_work_starts_after_all_earlier_entries_are_applied(self) -> None:
+    def test_leader_work_starts_after_all_earlier_entries_are_applied(self) -> None:
         work = self.start_on_all_nodes()
         self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 3))
         self.assertEqual(self.follower.machine.state, {}, "the followers do not know of the commit yet")
@@ -80,13 +80,13 @@ class StartAndEndTests(LeaderWorkTestCase):
         self.cluster.until(lambda: len(work.started) == 2)
         self.assertEqual(work.states[1], {"n": 3})
 
-    def test_work_is_cancelled_when_isolated_leader_steps_down(self) -> None:
+    def test_leader_work_is_cancelled_when_isolated_leader_steps_down(self) -> None:
         work = self.start_on_all_nodes()
         self.cluster.isolate(self.leader)
         self.cluster.until(lambda: not self.leader.is_leader)
         self.assertNotIn(self.leader.node_id, work.running)
 
-    def test_work_that_returns_runs_once_per_term(self) -> None:
+    def test_leader_work_that_returns_runs_once_per_term(self) -> None:
         async def once(_node: ConsensusNode, leadership: Leadership) -> None:
             await leadership.propose(["add", "n", 1])
 
@@ -96,7 +96,7 @@ class StartAndEndTests(LeaderWorkTestCase):
         self.cluster.run(5.0)
         self.assertEqual(self.cluster.states(), [{"n": 2}] * 3)
 
-    def test_removed_work_is_cancelled_and_not_restarted(self) -> None:
+    def test_removed_leader_work_is_cancelled_and_not_restarted(self) -> None:
         work = Work()
         remove = self.leader.while_leader(work)
         remove()
@@ -104,7 +104,7 @@ class StartAndEndTests(LeaderWorkTestCase):
         self.lead_again()
         self.assertEqual((len(work.started), work.running), (1, {}))
 
-    def test_work_is_cancelled_when_node_stops(self) -> None:
+    def test_leader_work_is_cancelled_when_node_stops(self) -> None:
         cluster, work = NodeCluster(self), Work()
         node = cluster.make(1)
         node.while_leader(work)
@@ -114,7 +114,7 @@ class StartAndEndTests(LeaderWorkTestCase):
         self.assertEqual(work.running, {})
         self.assertRaises(NodeStopped, node.while_leader, work)
 
-    def test_work_that_stops_its_own_node_is_cancelled(self) -> None:
+    def test_leader_work_that_stops_its_own_node_is_cancelled(self) -> None:
         cluster, work = NodeCluster(self), Work()
 
         async def stop(node: ConsensusNode, leadership: Leadership) -> None:
@@ -157,7 +157,7 @@ class ProposeTests(LeaderWorkTestCase):
             self.cluster.result(self.leadership.propose(["add", "own", 1])), 1, "the leadership is still valid"
         )
 
-    def test_queued_command_is_not_appended_in_a_later_term(self) -> None:
+    def test_command_queued_by_leader_work_is_not_appended_in_a_later_term(self) -> None:
         held = self.patch(parts(self.leader).proposals, "_take_batch", list)
         proposal = self.leadership.propose(["add", "own", 1], timeout=600)
         outcomes: list[Failure] = []
@@ -168,7 +168,7 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.settle()
         self.assertEqual(([each.type for each in outcomes], self.cluster.states()), ([NotLeader], [{}] * 3))
 
-    def test_work_gets_unknown_outcome_for_appended_command_before_cancellation(self) -> None:
+    def test_leader_work_gets_unknown_outcome_of_its_command_before_cancellation(self) -> None:
         errors: list[type] = []
 
         async def work(_node: ConsensusNode, leadership: Leadership) -> None:
@@ -183,7 +183,7 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.until(lambda: not self.leader.is_leader)
         self.assertEqual(errors, [OutcomeUnknown, CancelledError])
 
-    def test_work_that_ignores_errors_cannot_block_reactor(self) -> None:
+    def test_leader_work_that_ignores_errors_cannot_block_reactor(self) -> None:
         attempts: list[None] = []
 
         async def work(_node: ConsensusNode, leadership: Leadership) -> None:
@@ -198,7 +198,7 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.until(lambda: not self.leader.is_leader)
         self.assertEqual(len(attempts), 1)
 
-    def test_work_that_ignores_cancellation_is_delayed_between_attempts(self) -> None:
+    def test_leader_work_that_ignores_cancellation_cannot_retry_in_a_busy_loop(self) -> None:
         """The attempts fail during a transfer, then after the term has ended, and then on a stopped node."""
         times: list[float] = []
 
@@ -215,14 +215,14 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.until(lambda: len(times) == 1000, seconds=60)
         self.assertLess(max(map(times.count, times)), 5)
 
-    def test_immediate_refusal_is_delivered_in_later_reactor_turn(self) -> None:
+    def test_leadership_propose_delivers_refusal_in_later_reactor_turn(self) -> None:
         refused = self.leadership.propose(object())
         self.assertNoResult(refused)
         self.cluster.error(refused, ConversionError)
 
 
 class FailureTests(LeaderWorkTestCase):
-    def test_failed_work_is_reported_and_restarted(self) -> None:
+    def test_failed_leader_work_is_reported_and_restarted(self) -> None:
         work, attempts = Work(), list[float]()
 
         async def faulty(node: ConsensusNode, leadership: Leadership) -> None:
@@ -240,7 +240,7 @@ class FailureTests(LeaderWorkTestCase):
         self.cluster.run(61.0, step=0.1)
         self.assertEqual(failing_tasks(self.leader), {})
 
-    def test_domain_error_in_work_is_reported_as_failure(self) -> None:
+    def test_domain_error_in_leader_work_is_reported_as_failure(self) -> None:
         self.leader.while_leader(lambda _, leadership: leadership.propose(["fail", "no"]))
         self.cluster.until(lambda: bool(failing_tasks(self.leader)))
         self.assertEqual(len(self.flushLoggedErrors(ConsensusError)), 1)
@@ -261,7 +261,7 @@ class FailureTests(LeaderWorkTestCase):
         self.cluster.run(5.0)
         self.assertEqual([failing_tasks(node) for node in nodes], [{}] * 3)
 
-    def test_work_that_ignores_its_cancellation_is_reported_and_never_runs_twice(self) -> None:
+    def test_leader_work_that_ignores_cancellation_is_reported_and_not_run_twice(self) -> None:
         lines, work, gate = log_lines(self), Work(), Deferred[None]()
 
         async def stubborn(node: ConsensusNode, leadership: Leadership) -> None:

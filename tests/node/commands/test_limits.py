@@ -52,7 +52,7 @@ class TimeoutTests(NodeTestCase):
 
 
 class CallerTests(NodeTestCase):
-    def test_reads_from_non_member_cannot_crowd_out_members(self) -> None:
+    def test_flood_of_reads_from_non_member_does_not_block_reads_of_members(self) -> None:
         """Lazy reads wait for the next heartbeat, and one stream can deliver thousands of them before then."""
         self.cluster.settle()
         envelope = envelope_from(self.follower, self.leader)

@@ -22,7 +22,7 @@ class OwnWriteTests(NodeTestCase):
         self.assertNoResult(write)
         return write
 
-    def test_state_has_the_write_when_the_result_arrives(self) -> None:
+    def test_follower_applies_forwarded_write_before_returning_its_result(self) -> None:
         """No further message is needed, whether the entry or the leader's reply reaches the follower first."""
         node, cluster = self.follower, self.cluster
         cluster.step = 0.001
@@ -41,19 +41,19 @@ class OwnWriteTests(NodeTestCase):
         write = node.propose(["fail", "no"]).addErrback(lambda each: (each.type, node.metrics().last_applied))
         self.assertEqual(self.cluster.result(write), (DomainError, before + 1))
 
-    def test_result_is_returned_after_heartbeat_interval_if_entry_is_missing(self) -> None:
+    def test_follower_lacking_the_entry_returns_result_after_heartbeat_interval(self) -> None:
         write = self.waiting_write()
         self.cluster.run(ConsensusConfig().heartbeat_interval)
         self.assertEqual(self.successResultOf(write), 7)
         self.assertEqual((self.follower.machine.state, self.follower.metrics().pending_proposals), ({}, 0))
 
-    def test_result_is_returned_at_deadline_if_entry_is_missing(self) -> None:
+    def test_follower_lacking_the_entry_returns_result_at_deadline(self) -> None:
         write = self.waiting_write(timeout=0.05)
         self.cluster.run(0.02)
         self.assertEqual(self.successResultOf(write), 7)
         self.assertEqual(self.follower.metrics().failed_proposals, 0)
 
-    def test_result_is_returned_at_node_stop_if_entry_is_missing(self) -> None:
+    def test_follower_lacking_the_entry_returns_result_when_it_stops(self) -> None:
         write = self.waiting_write()
         NodeInternals(self.follower).abort()
         self.cluster.clock.advance(0)

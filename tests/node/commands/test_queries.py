@@ -89,7 +89,7 @@ def test_deferred_query_result_is_cancelled_at_timeout() -> None:
         assert cancelled
 
 
-def test_query_needs_a_query_function() -> None:
+def test_query_without_a_query_function_raises_type_error() -> None:
     application: zc.Application = zc.Application({}, add)
     with Cluster(application, 1) as cluster, pytest.raises(TypeError, match="no query function"):
         cluster.query(Count())

@@ -184,7 +184,7 @@ class ConversionTests(ResultTestCase):
         self.assert_healthy()
         self.assertEqual(len(self.cluster.states()[0]["jobs"]), len(self.ways()))
 
-    def test_retry_gets_same_error_from_new_leader(self) -> None:
+    def test_retried_command_gets_same_error_from_new_leader(self) -> None:
         session = self.cluster.result(self.leader.register_session())
 
         def ask(node: ConsensusNode) -> ConsensusError:
@@ -239,7 +239,7 @@ class RaisingTests(ResultTestCase):
                 self.assertIsInstance(cluster.result(node.when_stopped()), ApplyFailed)
                 self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-    def test_exception_being_handled_by_caller_is_not_taken_for_a_cause(self) -> None:
+    def test_unrelated_os_error_being_handled_does_not_make_apply_error_fatal(self) -> None:
         """``apply`` may run inside an unrelated ``except`` block, whose exception becomes the ``__context__``."""
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)

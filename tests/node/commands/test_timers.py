@@ -247,7 +247,7 @@ class MistakeTests(TimersTestCase):
         self.cluster.close()
         self.assertTrue(self.flushLoggedErrors(DomainError))
 
-    def test_half_configured_timers_are_refused(self) -> None:
+    def test_incomplete_timer_configuration_is_refused(self) -> None:
         @implementer_only(IStateMachine)
         class Undeclared(Alarms):
             pass

@@ -31,7 +31,7 @@ class BootstrapTests(SynchronousTestCase):
 
 
 class WaitingTests(NodeTestCase):
-    def test_writes_wait_out_leader_crash_and_stay_in_order(self) -> None:
+    def test_writes_during_leader_crash_wait_for_new_leader_and_stay_in_order(self) -> None:
         """One of the two remaining nodes becomes the leader, and the other forwards to it."""
         cluster = self.cluster
         cluster.crash(self.leader.node_id)
@@ -43,7 +43,7 @@ class WaitingTests(NodeTestCase):
         for each in writes.values():
             self.assertEqual([cluster.result(write) for write in each], list(range(1, 41)))
 
-    def test_writes_wait_out_leadership_transfer(self) -> None:
+    def test_writes_wait_until_leadership_transfer_completes(self) -> None:
         for at_leader in (True, False):
             leader = self.cluster.leader()
             target, other = self.cluster.followers()
@@ -56,7 +56,7 @@ class WaitingTests(NodeTestCase):
             self.cluster.result(transfer)
             self.cluster.settle()
 
-    def test_writes_wait_out_failed_leadership_transfer(self) -> None:
+    def test_writes_wait_until_leadership_transfer_has_failed(self) -> None:
         self.cluster.isolate(self.follower)
         transfer = self.leader.transfer_leadership(self.follower.node_id)
         hurried = self.leader.propose(["add", "n", 1], timeout=0.5)
@@ -68,7 +68,7 @@ class WaitingTests(NodeTestCase):
         self.cluster.error(hurried, TransferInProgress)
         self.assertEqual([self.cluster.result(write) for write in writes], list(range(1, 41)))
 
-    def test_write_is_not_resent_after_a_later_one(self) -> None:
+    def test_refused_write_is_not_resent_after_a_later_write(self) -> None:
         """The old leader's refusal arrives after the next write has gone to the new leader."""
         cluster, network = self.cluster, self.cluster.network
         node, target = cluster.followers()

@@ -94,7 +94,7 @@ class QuorumTests(LogTestCase):
             sorted(self.logged("a quorum again")), [f"info node {n} has a quorum again" for n in (1, 2, 3)]
         )
 
-    def test_return_of_one_voter_ends_quorum_errors(self) -> None:
+    def test_quorum_errors_stop_when_one_missing_voter_returns(self) -> None:
         """One of the two missing voters is enough for a quorum."""
         leader = self.leader
         a, _ = self.lose_majority(leader)

@@ -28,11 +28,11 @@ class ProbeTests(SynchronousTestCase):
         assert found is not None
         return found
 
-    def test_punctual_loop_has_no_stalls(self) -> None:
+    def test_probe_records_no_stalls_if_timers_fire_on_time(self) -> None:
         self.clock.pump([0.25] * 8)
         self.assertEqual(self.metrics(), LoopStatus(0.5, 0.0, 0.0, 0))
 
-    def test_probe_keeps_longest_delay_and_counts_those_above_50_ms(self) -> None:
+    def test_lag_probe_keeps_longest_delay_and_counts_delays_above_50_ms(self) -> None:
         for seconds in (0.53125, 0.75, 1.5, 0.5625):
             self.clock.advance(seconds)
         self.assertEqual(self.metrics(), LoopStatus(0.5, 1.0, 1.0, 3))
@@ -47,7 +47,7 @@ class ProbeTests(SynchronousTestCase):
         self.clock.advance(0.75)
         self.assertEqual(self.metrics().longest_recent, 0.25)
 
-    def test_early_timer_is_not_counted_as_delay(self) -> None:
+    def test_lag_probe_does_not_count_early_timer_as_delay(self) -> None:
         """The probe's clock may run slower than the reactor's."""
         slow: Any = SimpleNamespace(callLater=self.clock.callLater, seconds=lambda: self.clock.seconds() / 2)
         probe = LoopProbe(slow, None, 0.5)
@@ -96,7 +96,7 @@ class ProbeTests(SynchronousTestCase):
         self.assertEqual((found.stalls, found.own_stalls), (1, 1))
         self.assertAlmostEqual(found.longest_work, 0.22)
 
-    def test_interval_of_zero_disables_probe(self) -> None:
+    def test_interval_of_zero_disables_lag_probe(self) -> None:
         clock = Clock()
         probe = LoopProbe(clock, None, 0.0)
         probe.start()

@@ -53,25 +53,25 @@ class AddressTests(NodeTestCase):
         error = self.cluster.error(self.leader.change_address(9, "elsewhere:2"), MembershipRefused)
         self.assertEqual(error.reason, "unknown_member")
 
-    def test_address_where_nothing_listens_is_refused(self) -> None:
+    def test_address_change_is_refused_if_nothing_listens_there(self) -> None:
         """This includes the leader's own address, which forwarded requests depend on."""
         for node in (self.follower, self.leader):
             detail = self.refused(node, "unreachable", "elsewhere:1")
             self.assertIn(f"node {node.node_id} does not respond at elsewhere:1: the connection was refused", detail)
 
-    def test_address_of_another_node_is_refused(self) -> None:
+    def test_address_change_is_refused_if_another_node_responds_there(self) -> None:
         non_member = self.cluster.make(4)
         detail = self.refused(self.follower, "wrong_node", non_member.address)
         self.assertEqual(detail, f"node 4 responds at {non_member.address}, not node {self.follower.node_id}")
 
-    def test_address_of_node_with_another_data_directory_is_refused(self) -> None:
+    def test_address_change_is_refused_if_node_there_has_another_data_directory(self) -> None:
         node = self.follower
         twin = self.twin(node, "elsewhere:1")
         self.assertIn("another data directory", self.refused(node, "wrong_node", "elsewhere:1"))
         self.cluster.result(twin.bootstrap())
         self.assertIn("a node of another cluster", self.refused(node, "wrong_node", "elsewhere:1"))
 
-    def test_loopback_address_is_refused(self) -> None:
+    def test_address_change_to_loopback_is_refused(self) -> None:
         """It may work for the leader, but not for members on other machines."""
         for address in ("127.0.0.1:7001", "localhost:7001", "[::1]:7001"):
             with self.subTest(address):
@@ -131,13 +131,13 @@ class AddressTests(NodeTestCase):
         error = self.cluster.error(changing, MembershipRefused)
         self.assertEqual((error.reason, taken in error.detail), ("duplicate", True))
 
-    def test_planned_move_can_be_withdrawn(self) -> None:
+    def test_planned_address_change_can_be_withdrawn(self) -> None:
         node = self.follower
         self.cluster.result(self.leader.change_address(node.node_id, "planned:1", force=True))
         member = self.cluster.result(self.leader.change_address(node.node_id, node.address)).members[node.node_id]
         self.assertEqual((member.peer_address, member.former_address, member.planned), (node.address, "", False))
 
-    def test_forwarding_survives_leader_address_that_only_leader_can_reach(self) -> None:
+    def test_forwarding_works_if_followers_cannot_reach_new_leader_address(self) -> None:
         """An example is the address of a local bridge, which every machine has."""
         self.cluster.network.attach("bridge:1", self.leader)
         for node in self.cluster.followers():

@@ -73,7 +73,7 @@ class BootstrapTests(SynchronousTestCase):
             self.cluster.result(each)
         self.cluster.leader()
 
-    def test_different_member_lists_are_refused(self) -> None:
+    def test_bootstrap_fails_if_member_lists_differ(self) -> None:
         """Nothing is written, and the error shows the other node's list."""
         for node_id in (1, 2):
             self.cluster.make(node_id)
@@ -85,7 +85,7 @@ class BootstrapTests(SynchronousTestCase):
         second.cancel()
         _ = second.addErrback(lambda _: None)
 
-    def test_different_cluster_names_are_refused(self) -> None:
+    def test_bootstrap_fails_if_cluster_names_differ(self) -> None:
         self.cluster.make(1, cluster_name="red")
         self.cluster.make(2, cluster_name="blue")
         waiting = [self.cluster.nodes[i].bootstrap(self.members(1, 2)) for i in (1, 2)]
@@ -179,7 +179,7 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual((late.voter_ids, late.learner_ids), ({1, 2, 3}, {4}))
 
-    def test_late_member_accepts_a_member_without_a_stored_list(self) -> None:
+    def test_late_bootstrap_succeeds_through_peer_without_initial_member_list(self) -> None:
         """A member that joined has no list of initial members, but it knows who belongs to its cluster."""
         late = self.late_member()
         log = self.cluster.logs[1]
@@ -190,7 +190,7 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.result(late.bootstrap(self.members(1, 2, 3)))
         self.cluster.settle()
 
-    def test_late_member_skips_a_member_that_has_no_entries_yet(self) -> None:
+    def test_late_bootstrap_skips_peer_that_has_no_entries_yet(self) -> None:
         """A member that has just joined knows only its cluster's id."""
         late = self.late_member()
         identity = self.cluster.logs[1].identity
@@ -204,7 +204,7 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.network.heal()
         self.cluster.settle()
 
-    def test_late_initial_member_is_accepted_with_a_different_list(self) -> None:
+    def test_late_initial_member_can_bootstrap_with_a_different_member_list(self) -> None:
         """The cluster knows it by id and incarnation, and its configuration file may have been updated."""
         late = self.late_member()
         self.cluster.result(late.bootstrap(self.members(2, 3)))

@@ -35,7 +35,7 @@ class LeaderProbeTests(SynchronousTestCase):
         self.cluster.crash(self.leader.node_id)
         self.cluster.result(self.followers[0].propose(["set", "key", 1]), SOON)
 
-    def test_leader_that_replies_to_probe_is_kept(self) -> None:
+    def test_follower_keeps_leader_that_replies_to_probe(self) -> None:
         self.reset_connections()
         self.assert_leader_kept()
 

@@ -24,7 +24,7 @@ class LostDataTestCase(NodeTestCase):
 
 
 class LostDataTests(LostDataTestCase):
-    def test_empty_member_waits_and_logs_what_to_do(self) -> None:
+    def test_member_that_lost_its_data_waits_and_logs_what_to_do(self) -> None:
         """It is not replaced automatically, because its data may come back."""
         lines = log_lines(self)
         victim = self.follower.node_id
@@ -45,7 +45,7 @@ class LostDataTests(LostDataTestCase):
         self.cluster.settle()
         self.assertEqual(back.machine.state, {"a": 1})
 
-    def test_replace_member_gives_empty_member_a_new_id(self) -> None:
+    def test_replace_member_gives_new_id_to_member_that_lost_its_data(self) -> None:
         """The request may go to a follower. The node becomes a voter once it has caught up."""
         self.cluster.result(self.leader.propose(["set", "a", 1]))
         victim = self.follower.node_id
@@ -64,7 +64,7 @@ class LostDataTests(LostDataTestCase):
         self.cluster.settle()
         self.assertEqual(node.machine.state, {"a": 1})
 
-    def test_empty_member_can_be_replaced_at_a_new_address(self) -> None:
+    def test_member_that_lost_its_data_can_be_replaced_at_a_new_address(self) -> None:
         """The node logs the command to run, which must name the new address."""
         lines = log_lines(self)
         victim = self.follower.node_id
@@ -160,7 +160,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.cluster.until(lambda: self.settled(*rest, victim + 2000), 60.0)
         self.assertEqual(self.leader.membership.tombstones, {victim, victim + 1000})
 
-    def test_replacement_survives_restart_before_it_learns_its_id(self) -> None:
+    def test_replacement_member_survives_restart_before_it_learns_its_id(self) -> None:
         """It finds itself in the membership by the incarnation of its data directory."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
@@ -170,7 +170,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.bootstrap(self.cluster.make(victim))
         self.cluster.until(lambda: self.settled(*rest, victim + 1000))
 
-    def test_old_data_directory_stops_after_member_was_replaced(self) -> None:
+    def test_node_with_old_data_directory_stops_after_member_was_replaced(self) -> None:
         """Its id was removed, so its data can do no harm."""
         victim = self.follower.node_id
         log = self.cluster.logs[victim]
@@ -234,7 +234,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
 class SeveralLostTests(ReplaceLostTestCase):
     ids = (1, 2, 3, 4, 5)
 
-    def test_two_empty_members_are_replaced_one_at_a_time(self) -> None:
+    def test_two_members_that_lost_their_data_are_replaced_one_at_a_time(self) -> None:
         """The second waits until the first is a voter again."""
         one, two = (node.node_id for node in self.cluster.followers()[:2])
         rest = set(self.ids) - {one, two}
@@ -252,7 +252,7 @@ class SeveralLostTests(ReplaceLostTestCase):
         for each in waiting:
             self.cluster.result(each)
 
-    def test_second_member_is_replaced_although_lists_name_a_replaced_id(self) -> None:
+    def test_second_member_is_replaced_although_member_lists_are_outdated(self) -> None:
         """Every configuration file still lists the first member by its old id."""
         one, two = sorted(node.node_id for node in self.cluster.followers())[:2]
         rest = set(self.ids) - {one, two}

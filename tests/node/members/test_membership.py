@@ -68,7 +68,7 @@ class MembershipTests(NodeTestCase):
         self.assertEqual(self.cluster.result(self.follower.add_voter("node-4")).voters, {1, 2, 3, 4})
         self.assertIn(5, self.cluster.result(self.leader.add_voter("node-5", self.blank(5).address)).voters)
 
-    def test_node_with_another_name_is_not_added(self) -> None:
+    def test_node_is_not_added_if_its_name_differs_from_the_given_one(self) -> None:
         node = self.blank()
         refused = self.cluster.error(self.leader.add_voter("db-d", node.address), MembershipRefused)
         self.assertEqual(refused.reason, "wrong_node")
@@ -254,7 +254,7 @@ class MembershipTests(NodeTestCase):
 
 
 class QuorumTests(NodeTestCase):
-    def test_removal_that_needs_a_just_crashed_voter_is_refused(self) -> None:
+    def test_removal_is_refused_if_quorum_would_need_a_just_crashed_voter(self) -> None:
         """Removing one of the two live voters would leave the cluster without a quorum (H-45)."""
         alive, dead = (node.node_id for node in self.cluster.followers())
         self.cluster.crash(dead)
@@ -280,17 +280,17 @@ class QuorumTests(NodeTestCase):
 
 
 class TransferTests(NodeTestCase):
-    def test_transfer_to_given_target_makes_it_leader(self) -> None:
+    def test_leadership_transfer_makes_given_target_the_leader(self) -> None:
         target = self.follower
         self.assertEqual(self.cluster.result(self.leader.transfer_leadership(target.node_id)), target.node_id)
         self.cluster.until(lambda: target.is_leader)
         self.assertFalse(self.leader.is_leader)
 
-    def test_transfer_without_target_returns_new_leader(self) -> None:
+    def test_leadership_transfer_without_target_returns_new_leader(self) -> None:
         taken = self.cluster.result(self.leader.transfer_leadership())
         self.cluster.until(lambda: self.cluster.nodes[taken].is_leader)
 
-    def test_transfer_can_be_requested_at_follower(self) -> None:
+    def test_leadership_transfer_can_be_requested_at_follower(self) -> None:
         node = self.follower
         self.assertEqual(self.cluster.result(node.transfer_leadership(node.node_id)), node.node_id)
         self.cluster.until(lambda: node.is_leader)

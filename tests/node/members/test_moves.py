@@ -63,7 +63,7 @@ class MoveTestCase(SynchronousTestCase):
 
 
 class AllMovedTests(MoveTestCase):
-    def test_cluster_recovers_after_all_members_move(self) -> None:
+    def test_cluster_recovers_after_all_members_change_address(self) -> None:
         """The members find each other through their configured lists, and the log is corrected once."""
         self.move_all("new1:7000", "new2:7000", "new3:7000")
         self.assertEqual(self.logged(1).former_address, "node1:7000")
@@ -85,7 +85,7 @@ class AllMovedTests(MoveTestCase):
         self.move_all("node2:7000", "node1:7000", "node3:7000")
         self.move_all("node1:7000", "node3:7000", "node2:7000")
 
-    def test_one_up_to_date_member_list_is_enough_after_a_move(self) -> None:
+    def test_moved_cluster_recovers_if_one_member_list_is_up_to_date(self) -> None:
         """The node with that list becomes the leader and corrects the log."""
         old = self.listed(1, 2, 3)
         self.stop(1, 2, 3)
@@ -208,7 +208,7 @@ class OneMovedTests(MoveTestCase):
         self.cluster.run(30.0)
         self.assertEqual(self.cluster.leader().metrics().last, last)
 
-    def test_member_is_found_if_it_moves_after_lists_were_updated(self) -> None:
+    def test_moved_member_is_found_if_member_lists_were_updated_beforehand(self) -> None:
         """The list of one running follower is enough."""
         moved = self.victim()
         self.cluster.addresses[moved] = "new:7000"
@@ -255,7 +255,7 @@ class OneMovedTests(MoveTestCase):
         """Return whether each node has the member's address as planned."""
         return [node.membership.members[moving].planned for node in self.cluster.nodes.values()]
 
-    def test_member_is_found_at_another_address_than_planned(self) -> None:
+    def test_member_is_found_if_it_moves_to_an_unplanned_address(self) -> None:
         """The list of any other member is enough, as it is without a plan."""
         moved = self.victim()
         self.cluster.result(self.cluster.leader().change_address(moved, "planned:7000", force=True))
@@ -268,7 +268,7 @@ class OneMovedTests(MoveTestCase):
         self.assertFalse(self.logged(moved).planned)
         self.cluster.settle()
 
-    def test_followers_reach_moved_leader_through_their_lists(self) -> None:
+    def test_followers_reach_moved_leader_through_their_member_lists(self) -> None:
         """Forwarding works while the log still has the old address."""
         moved = self.victim(leads=True)
         self.stop(1, 2, 3)
@@ -282,8 +282,8 @@ class OneMovedTests(MoveTestCase):
             self.cluster.result(node.propose(["time"]))
         self.until_logged(**{f"_{moved}": "new:7000"})
 
-    def test_moved_member_gets_no_votes_until_another_list_confirms_it(self) -> None:
-        """It might be a copy."""
+    def test_moved_member_gets_no_votes_until_a_peer_lists_its_new_address(self) -> None:
+        """The node might be running on a copy of the data directory."""
         moved, old = self.victim(), self.cluster.leader().node_id
         other = self.cluster.nodes[({1, 2, 3} - {moved, old}).pop()]
         self.stop(moved, old)
@@ -344,7 +344,7 @@ class OneMovedTests(MoveTestCase):
         self.assertEqual(self.logged(moved).peer_address, "right:7000")
 
     def test_sole_member_records_its_own_new_address(self) -> None:
-        """There is no other member that a copy could mislead."""
+        """There is no other member that a node with a copied data directory could mislead."""
         cluster = NodeCluster(self, seed=2)
         cluster.bootstrap(1)
         cluster.crash(1)
@@ -354,7 +354,7 @@ class OneMovedTests(MoveTestCase):
 
 
 class ReplacedTests(MoveTestCase):
-    def test_member_restarts_with_list_that_is_newer_than_its_log(self) -> None:
+    def test_member_restarts_although_its_member_list_is_newer_than_its_log(self) -> None:
         """Another member was replaced while it was down."""
         down, gone = (node.node_id for node in self.cluster.followers())
         self.stop(down)

@@ -53,7 +53,7 @@ class RunIdTests(NodeTestCase):
         self.cluster.result(self.cluster.leader(node.node_id for node in nodes).propose(["add", "n", 1]))
         self.assertEqual([False] * len(nodes), [node.metrics().stopped for node in nodes])
 
-    def test_copy_started_after_original_stops_and_says_what_to_do(self) -> None:
+    def test_node_with_copied_directory_stops_if_original_is_running(self) -> None:
         copied = self.stop()
         original = self.start()
         impostor = self.cluster.make(9, copied.reopened())  # it takes the member's id from the data directory
@@ -65,7 +65,7 @@ class RunIdTests(NodeTestCase):
         self.assert_works(*self.cluster.nodes.values())
         self.assertIs(original, self.cluster.nodes[self.victim])
 
-    def test_copy_started_first_is_refused_and_stops_once_original_starts(self) -> None:
+    def test_node_with_copied_directory_is_refused_and_stops_once_original_starts(self) -> None:
         copied = self.stop()
         impostor = self.cluster.make(9, copied.reopened())
         self.cluster.run(20.0)
@@ -76,7 +76,7 @@ class RunIdTests(NodeTestCase):
         self.cluster.run(20.0)
         self.assert_works(original, self.leader)
 
-    def test_copy_of_sole_voter_stops_once_original_starts(self) -> None:
+    def test_node_with_copied_directory_of_sole_voter_stops_once_original_starts(self) -> None:
         """The copy elects itself, but the learner follows only the original."""
         cluster = NodeCluster(self, seed=2)
         leader = cluster.bootstrap(1)
@@ -93,7 +93,7 @@ class RunIdTests(NodeTestCase):
         cluster.result(original.propose(["add", "n", 1]))
         cluster.settle()
 
-    def test_follower_contacted_first_by_copy_still_accepts_original(self) -> None:
+    def test_follower_accepts_original_after_contact_from_node_with_copied_directory(self) -> None:
         """The follower confirms the run id at the member's recorded address."""
         copied = self.stop()
         other = next(node for node in self.cluster.followers() if node.node_id != self.victim)
@@ -121,7 +121,7 @@ class RunIdTests(NodeTestCase):
         self.cluster.result(behind.handle(greeting, DIGEST))
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_detected_copy_never_starts_again(self) -> None:
+    def test_data_directory_detected_as_a_copy_is_refused_at_every_start(self) -> None:
         copied = self.stop()
         self.start()
         copied = copied.reopened()
@@ -133,7 +133,7 @@ class RunIdTests(NodeTestCase):
                 self.cluster.make(9, copied)
             del self.cluster.nodes[9]
 
-    def test_outdated_directory_is_detected_by_first_message_it_receives(self) -> None:
+    def test_node_with_outdated_directory_stops_at_first_message_it_receives(self) -> None:
         """The directory was restored from a backup made before the last start."""
         old = self.stop()
         self.start()
@@ -159,7 +159,7 @@ class RunIdTests(NodeTestCase):
             self.cluster.make(node_id)
         self.assertIsInstance(self.cause(self.cluster.make(self.victim, old.reopened())), DirectoryOutdated)
 
-    def test_ordinary_restarts_are_never_mistaken_for_copies(self) -> None:
+    def test_restarted_node_is_never_mistaken_for_a_copied_directory(self) -> None:
         random = Random(5)
         for _ in range(12):
             node_id = random.choice(list(self.cluster.nodes))
@@ -231,7 +231,7 @@ class RunIdTests(NodeTestCase):
         self.assertLess(len(parts(self.leader).run_ids.newest), 20)
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_member_stops_when_a_peer_knows_a_later_run_of_it(self) -> None:
+    def test_member_stops_when_a_peer_knows_a_newer_run_id_for_it(self) -> None:
         """It refuses every request from then on, including the one that named the later run."""
         mine = self.leader._log_store.run_id
         self.failureResultOf(self.message(target_run_id=mine.next(b"x" * 8)), DirectoryOutdated)

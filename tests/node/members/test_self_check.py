@@ -27,7 +27,7 @@ class OwnAddressTests(SynchronousTestCase):
         if what == "request" and source == target:
             self.checks.append(self.cluster.clock.seconds())
 
-    def test_successful_check_is_not_repeated(self) -> None:
+    def test_successful_check_of_own_address_is_not_repeated(self) -> None:
         self.cluster.bootstrap(1, 2, 3)
         self.cluster.run(120.0, step=0.1)
         self.assertEqual((len(self.checks), self.lines), (3, []))

@@ -76,7 +76,7 @@ class EntryTests(DigestCase):
         self.wait(35)
         self.assert_all_agree()
 
-    def test_single_node_hashes_its_state_and_again_when_a_member_joins(self) -> None:
+    def test_single_node_computes_digest_after_write_and_when_a_member_joins(self) -> None:
         self.start_cluster(1)
         self.write()
         self.assertEqual(self.wait(25), 2)
@@ -90,7 +90,7 @@ class EntryTests(DigestCase):
         self.write()
         self.assertEqual(self.wait(25), 0)
 
-    def test_restarted_member_hashes_only_at_newest_record_and_is_compared_again(self) -> None:
+    def test_restarted_member_computes_only_newest_digest_and_is_compared_again(self) -> None:
         self.start_cluster()
         for value in range(3):
             self.write(value)
@@ -204,21 +204,21 @@ class AlarmTests(DigestCase):
         self.wait()
         self.assertEqual(digest_of(self.leader).alarm, "")
 
-    def test_diverged_follower_raises_alarm(self) -> None:
+    def test_diverged_follower_raises_digest_alarm(self) -> None:
         self.start_cluster()
         self.check_alarm(self.cluster.followers()[0])
 
-    def test_diverged_leader_raises_alarm(self) -> None:
+    def test_diverged_leader_raises_digest_alarm(self) -> None:
         self.start_cluster()
         self.check_alarm(self.leader)
 
-    def test_diverged_learner_raises_alarm(self) -> None:
+    def test_diverged_learner_raises_digest_alarm(self) -> None:
         self.start_cluster(1, 2)
         learner = self.cluster.make(3)
         self.cluster.result(self.leader.add_learner(3, learner.address))
         self.check_alarm(learner)
 
-    def test_next_leader_raises_alarm_again(self) -> None:
+    def test_new_leader_raises_digest_alarm_again(self) -> None:
         self.start_cluster()
         self.leader.machine.state["count"] = 3
         self.write()
@@ -229,7 +229,7 @@ class AlarmTests(DigestCase):
         self.wait()
         self.assertEqual((digest_of(old).alarm, bool(digest_of(self.leader).alarm)), ("", True))
 
-    def test_only_members_of_the_majority_count_as_agreeing(self) -> None:
+    def test_agreed_index_advances_only_on_members_with_the_majority_digest(self) -> None:
         self.start_cluster()
         wrong, right = self.cluster.followers()
         wrong.machine.state["count"] = 3
@@ -311,7 +311,7 @@ class UpgradeTests(UpgradeTestCase):
         self.replace(1, UNGUARDED)
         self.assertEqual(sorted(state.value for state in self.cluster.states()), [2, 2, 4])
 
-    def test_versions_with_different_fields_agree(self) -> None:
+    def test_versions_with_different_fields_compute_equal_digests(self) -> None:
         self.start_cluster()
         self.replace(1, GUARDED)
         self.add()
@@ -319,7 +319,7 @@ class UpgradeTests(UpgradeTestCase):
         last = self.cluster.leader().metrics().last.index - 1  # the record follows
         self.assertEqual({digest_of(node).agreed for node in self.cluster.nodes.values()}, {last})
 
-    def test_comparison_before_upgrade_does_not_wait_for_digest_interval(self) -> None:
+    def test_digests_are_compared_before_upgrade_without_waiting_for_interval(self) -> None:
         self.start_cluster(digest_interval=3600)
         for node_id in (1, 2, 3):
             self.replace(node_id, GUARDED)
@@ -349,7 +349,7 @@ class UpgradeTests(UpgradeTestCase):
                 self.assertEqual(cluster.read(lambda state: state.value), 1000)
         self.flushLoggedErrors(KeyError)
 
-    def test_unguarded_change_raises_alarm_and_can_be_rolled_back(self) -> None:
+    def test_change_without_version_check_raises_alarm_and_can_be_rolled_back(self) -> None:
         self.start_cluster(snapshot_policy="never")
         self.replace(1, UNGUARDED)
         self.replace(2, UNGUARDED)
@@ -360,7 +360,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(self.alarm_after(25), "")
         self.assertEqual(self.cluster.states(), [Count(1)] * 3)
 
-    def test_undetected_divergence_is_found_and_blocks_upgrade(self) -> None:
+    def test_divergence_found_during_upgrade_raises_alarm_and_blocks_it(self) -> None:
         self.diverge(digest_interval=3600)
         self.assertTrue(self.alarm_after(5))
         last = self.cluster.leader().metrics().last
@@ -376,7 +376,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(self.cluster.leader().remove_voter(3))
         self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
 
-    def test_agreement_before_last_restart_does_not_allow_upgrade(self) -> None:
+    def test_digests_that_agreed_before_last_restart_do_not_allow_upgrade(self) -> None:
         """The last member comes back with a different state after the leader has found all states equal."""
         self.start_cluster(snapshot_policy="never")
         self.replace(1, GUARDED)

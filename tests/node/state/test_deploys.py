@@ -137,7 +137,7 @@ class RecordTests(DeployCase):
         [own] = parts(self.cluster.leader()).digests.report().digests
         self.assertEqual(self.records(self.cluster.leader()), [(own.index, "whole state 1", own.digest)])
 
-    def test_new_member_counts_as_compared_only_after_next_comparison(self) -> None:
+    def test_new_member_is_reported_as_compared_only_after_next_digest(self) -> None:
         self.start_cluster(1, 2)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(3)
@@ -171,7 +171,7 @@ class RecordTests(DeployCase):
         self.compare()
         self.assertEqual(self.records(self.cluster.leader()), [])
 
-    def test_newest_recorded_digest_matches_kind_and_follows_snapshot(self) -> None:
+    def test_newest_recorded_digest_filters_by_kind_and_snapshot_index(self) -> None:
         records = {10: RecordedDigest(5, "a", b"1"), 20: RecordedDigest(15, "a", b"2")}
         records[2500] = RecordedDigest(2400, "b", b"3")
         entries = tuple(
@@ -211,12 +211,12 @@ class CheckTests(DeployCase):
         self.stop(1)
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
 
-    def test_commands_after_the_newest_record_are_not_checked(self) -> None:
+    def test_startup_check_skips_commands_after_newest_recorded_digest(self) -> None:
         self.start_cluster(1)
         self.kill(1)
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
 
-    def test_member_that_just_caught_up_passes_check_without_a_leader(self) -> None:
+    def test_new_member_passes_startup_check_without_a_leader(self) -> None:
         self.start_cluster(1)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(2)

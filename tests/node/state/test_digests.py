@@ -69,7 +69,7 @@ def report(*digests: tuple[int, bytes], kind: str = "k") -> DigestReply:
 class MajorityDigestsTests(SynchronousTestCase):
     """``majority_digests`` returns the digests that a majority of the voters has (J-92)."""
 
-    def test_lagging_member_does_not_prevent_a_majority(self) -> None:
+    def test_lagging_member_does_not_prevent_a_digest_majority(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((64, b"a"), (128, b"b")), 3: report((64, b"a"))}
         self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {64: b"a", 128: b"b"})
 
@@ -77,11 +77,11 @@ class MajorityDigestsTests(SynchronousTestCase):
         reports = {1: report((64, b"a")), 2: report((128, b"a")), 3: report()}
         self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {})
 
-    def test_half_of_the_voters_are_not_a_majority(self) -> None:
+    def test_digests_of_half_of_the_voters_are_not_a_majority(self) -> None:
         reports = {1: report((64, b"a")), 2: report((64, b"a")), 3: report((64, b"b")), 4: report((64, b"b"))}
         self.assertEqual(majority_digests(members(1, 2, 3, 4), "k", reports), {})
 
-    def test_learners_and_non_members_do_not_count(self) -> None:
+    def test_digests_of_learners_and_non_members_are_not_counted(self) -> None:
         reports = {1: report((64, b"a"))} | {each: report((64, b"b")) for each in (2, 3, 4, 6)}
         self.assertEqual(majority_digests(members(1, 2, learners=[3, 4]), "k", reports), {})
         reports[5] = report((64, b"a"))
@@ -94,7 +94,7 @@ class MajorityDigestsTests(SynchronousTestCase):
         reports[4] = report((64, b"a"))
         self.assertEqual(majority_digests(joint, "k", reports), {64: b"a"})
 
-    def test_digests_of_another_kind_do_not_count(self) -> None:
+    def test_digests_of_another_kind_are_not_counted(self) -> None:
         reports = {1: report((64, b"a")), 2: report((64, b"a"), kind="other"), 3: report((64, b"x"))}
         self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {})
 
@@ -230,7 +230,7 @@ class ComparisonTests(DigestCase):
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
         self.cluster.result(self.leader.propose(1))
 
-    def test_returning_third_member_decides_which_one_diverged(self) -> None:
+    def test_diverged_member_stops_once_third_member_returns_to_break_the_tie(self) -> None:
         """While the third member is unreachable, there is only an alarm."""
         wrong, away = self.cluster.followers()
         self.cluster.isolate(away)
@@ -299,7 +299,7 @@ class KeptDigestsTests(DigestCase):
         reply: Any = self.cluster.result(node.handle(envelope_from(self.leader, node), DigestRequest()))
         return [each.index for each in reply.digests]
 
-    def test_member_does_not_stop_for_state_that_a_snapshot_has_replaced(self) -> None:
+    def test_diverged_member_keeps_running_if_a_snapshot_has_replaced_its_state(self) -> None:
         node, other = self.cluster.followers()
         self.cluster.network.link(node.address, other.address).cut = True
         node.machine.total += 1
@@ -333,7 +333,7 @@ class TwoNodesTests(DigestCase):
 
     ids = (1, 2)
 
-    def test_difference_raises_alarm_until_states_agree_again(self) -> None:
+    def test_digest_mismatch_raises_alarm_until_states_agree_again(self) -> None:
         self.follower.machine.total += 1
         self.work()
         self.compare()
@@ -348,7 +348,7 @@ class TwoNodesTests(DigestCase):
         self.compare()
         self.assertEqual(self.leader.metrics().digest.alarm, "")  # type: ignore[union-attr]
 
-    def test_version_does_not_rise_while_states_differ(self) -> None:
+    def test_cluster_version_does_not_rise_while_states_differ(self) -> None:
         self.cluster.version = 2
         self.cluster.crash(self.follower.node_id)
         [other] = {1, 2} - self.cluster.nodes.keys()
@@ -370,7 +370,7 @@ class TwoNodesTests(DigestCase):
         self.cluster.make(other)
         self.cluster.until(lambda: self.cluster.leader().membership.levels.application == 2)
 
-    def test_learner_does_not_break_a_tie(self) -> None:
+    def test_digest_of_learner_does_not_break_a_tie_between_voters(self) -> None:
         learner = self.cluster.make(3)
         self.cluster.result(self.leader.add_learner(3, learner.address))
         self.work()

@@ -63,7 +63,7 @@ class PauseTests(SynchronousTestCase):
         self.cluster.result(later)
         self.cluster.result(snapshot)
 
-    def test_applying_does_not_wait_for_the_disk(self) -> None:
+    def test_commands_are_applied_while_snapshot_is_written_to_disk(self) -> None:
         leader = self.start_cluster(1)
         leader.machine.seconds = 0.1
         store = parts(leader).store
@@ -126,7 +126,7 @@ class PauseTests(SynchronousTestCase):
             self.cluster.run(0.5, step=0.1)
         self.assertEqual(len(leader.machine.snapshots), 4)
 
-    def test_expensive_snapshots_still_follow_the_byte_limit(self) -> None:
+    def test_expensive_snapshots_are_still_taken_at_the_log_byte_limit(self) -> None:
         leader = self.start_cluster(1, snapshot_bytes_since_last=1 << 20)
         leader.machine.seconds = 0.5
         for _ in range(3):
@@ -134,7 +134,7 @@ class PauseTests(SynchronousTestCase):
             self.cluster.run(0.1)
         self.assertEqual(len(leader.machine.snapshots), 3)
 
-    def test_long_pauses_are_logged_when_they_have_doubled(self) -> None:
+    def test_snapshot_pause_is_logged_again_when_its_duration_has_doubled(self) -> None:
         leader = self.start_cluster(1)
         for leader.machine.seconds in (0.8, 1.2, 1.6, 2.6):
             self.write(1)

@@ -89,7 +89,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         self.assertEqual(1, cluster.result(cluster.leader().propose(["set", "again", "v"])))
 
     @pytest.mark.slow
-    def test_deletions_succeed_although_others_take_all_freed_space(self) -> None:
+    def test_deletions_succeed_although_other_programs_take_all_freed_space(self) -> None:
         """A node refills its own reserves first."""
         for kind, size, snapshot in (
             (SmallDiskCluster, 1000, True),
@@ -106,7 +106,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         cluster = self.filled(SmallDiskCluster, 1000, snapshot=False, low_space_bytes=1_000_000)
         self.delete_all(cluster, lambda: self.take_free_space(cluster))
 
-    def test_refused_writes_that_retry_at_once_do_not_fail_deletions(self) -> None:
+    def test_deletions_on_full_disk_succeed_while_refused_writes_are_retried(self) -> None:
         cluster = self.filled(SmallDiskCluster, 100)
         cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
         cluster.run(2.0)

@@ -44,13 +44,13 @@ class SessionTableTests(SynchronousTestCase):
             return "new"
         return type(known) if isinstance(known, ConsensusError) else known
 
-    def test_retry_gets_stored_reply(self) -> None:
+    def test_retried_command_gets_stored_reply(self) -> None:
         """The command is not executed again (H-82)."""
         self.register(7)
         self.assertEqual(self.command(7, 1), "new")
         self.assertEqual(self.command(7, 1), b"reply to 1")
 
-    def test_owner_with_many_sessions_evicts_only_its_own(self) -> None:
+    def test_owner_with_many_sessions_evicts_only_its_own_sessions(self) -> None:
         """This also holds on a replica that has loaded a snapshot."""
         self.table.register(1, 0, self.settings.encode("victim"))
         for session in range(2, 20):
@@ -60,7 +60,7 @@ class SessionTableTests(SynchronousTestCase):
         owners = {session: owner for session in range(20) if (owner := self.table.owner_of(session))}
         self.assertEqual(owners, {1: "victim", 2: "greedy", 19: "greedy"})
 
-    def test_longest_idle_session_is_evicted_if_owners_are_tied(self) -> None:
+    def test_longest_idle_session_is_evicted_if_owners_have_equally_many(self) -> None:
         for session, owner in enumerate("bcad", 1):
             self.table.register(session, session, self.settings.encode(owner))
             self.command(1, 1, session)
@@ -136,7 +136,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertIs(self.command(7, 1, payload=b"other"), SessionSequenceReused)
         self.assertEqual(self.command(7, 1, payload=b"one"), b"reply to 1")
 
-    def test_largest_replies_are_dropped_when_over_budget(self) -> None:
+    def test_largest_stored_replies_are_dropped_at_the_memory_limit(self) -> None:
         """The sessions, and the fact that each command was applied, are kept (H-84)."""
         self.settings = SessionSettings(1000, 3, 100, reply_bytes=1000)
         self.register(7)
@@ -157,7 +157,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertEqual(kept, {(7, 1): 300, (7, 2): 60, (8, 2): 400, (7, 3): 200, (7, 4): 64})
         self.assertIs(self.command(8, 1, payload=b"other"), SessionSequenceReused)
 
-    def test_replicas_drop_the_same_replies(self) -> None:
+    def test_all_replicas_drop_the_same_stored_replies(self) -> None:
         """This holds even if some replicas restore a snapshot and sessions expire meanwhile."""
         random = Random(5)
         self.settings = SessionSettings(1000, 30, 5, reply_bytes=5000)
@@ -199,7 +199,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertIsNone(copy.look_up(1, 2, 0, b"p"))
         self.assertEqual(self.command(1, 2), b"reply to 2")
 
-    def test_snapshot_round_trip_keeps_whole_table(self) -> None:
+    def test_session_table_survives_a_snapshot_round_trip(self) -> None:
         """This includes order of use, window positions and settings. Large replies are split into bounded chunks (H-82,
         H-84).
         """
@@ -259,7 +259,7 @@ class SessionTests(NodeTestCase):
         self.assertEqual(self.successResultOf(late.session_owner(session)), "shop")
         self.assertIsNone(cluster.result(late.session_owner(session + 1)))
 
-    def test_owner_that_is_not_a_string_is_refused(self) -> None:
+    def test_session_owner_that_is_not_a_string_is_refused(self) -> None:
         self.failureResultOf(self.leader.register_session(owner=7), ValueError)  # type: ignore[arg-type]
 
     def test_concurrent_duplicates_are_executed_once(self) -> None:

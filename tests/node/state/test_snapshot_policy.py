@@ -58,27 +58,27 @@ class SnapshotPolicyTests(SynchronousTestCase):
             self.cluster.result(self.node.propose(["set", "b", bytes(size)]))
         return self.machine.snapshots - before
 
-    def test_small_state_is_snapshotted_by_number_of_entries(self) -> None:
+    def test_small_state_is_snapshotted_after_a_number_of_entries(self) -> None:
         self.start(LARGE - 5000)
         self.assertEqual([self.snapshots_during(ENTRIES - 1), self.snapshots_during(1)], [0, 1])
 
-    def test_large_state_waits_until_the_log_has_half_its_size(self) -> None:
+    def test_snapshot_of_large_state_waits_until_log_has_half_its_size(self) -> None:
         self.start(LARGE)
         self.assertEqual([self.snapshots_during(45, 1000), self.snapshots_during(6, 1000)], [0, 1])
 
-    def test_large_state_waits_until_commands_have_taken_as_long_as_its_snapshot(self) -> None:
+    def test_snapshot_of_large_state_waits_until_replay_would_take_as_long(self) -> None:
         self.start(LARGE)
         self.machine.apply_seconds = 0.002
         self.assertEqual([self.snapshots_during(count) for count in (49, 11, 35)], [0, 1, 0])
 
-    def test_large_state_also_waits_for_the_number_of_entries(self) -> None:
+    def test_snapshot_of_large_state_waits_for_minimum_number_of_entries(self) -> None:
         self.start(LARGE)
         self.assertEqual([self.snapshots_during(ENTRIES - 1, 10_000), self.snapshots_during(1)], [0, 1])
 
-    def test_configured_number_of_entries_holds_for_a_large_state(self) -> None:
+    def test_large_state_is_snapshotted_at_configured_number_of_entries(self) -> None:
         self.start(LARGE, snapshot_logs_since_last=ENTRIES)
         self.assertEqual([self.snapshots_during(ENTRIES - 1), self.snapshots_during(1)], [0, 1])
 
-    def test_limit_in_bytes_holds_for_a_large_state(self) -> None:
+    def test_large_state_is_snapshotted_at_configured_byte_limit(self) -> None:
         self.start(LARGE, snapshot_bytes_since_last=5000)
         self.assertEqual(self.snapshots_during(5, 1000), 1)

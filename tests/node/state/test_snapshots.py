@@ -58,7 +58,7 @@ class SnapshotTests(NodeTestCase):
         cluster.result(leader.propose_many([["set", str(n), "x" * 500] for n in range(11)]))
         cluster.result(leader.wait.metrics(lambda m: m.snapshot is not None and m.snapshot.index >= 10, timeout=1.0))
 
-    def test_policy_never_leaves_snapshots_and_purging_to_triggers(self) -> None:
+    def test_snapshot_policy_never_takes_snapshots_only_when_triggered(self) -> None:
         cluster = NodeCluster(self, snapshot_policy="never", snapshot_logs_since_last=1)
         leader = cluster.bootstrap(1)
         cluster.result(leader.propose_many([["time"]] * 20))
@@ -158,7 +158,7 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(node.machine.state, self.leader.machine.state)
         self.assertEqual(node.membership.tombstones, {gone.node_id})
 
-    def test_transfer_to_permanently_busy_receiver_times_out(self) -> None:
+    def test_snapshot_transfer_to_permanently_busy_receiver_times_out(self) -> None:
         """It is abandoned after ``snapshot_timeout``, like one to a receiver that does not respond."""
         node, ended = self.follower, []
         self.cluster.isolate(node)
@@ -266,7 +266,7 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(len(closed), 1)
         self.assertFalse(leader.metrics().stopped)
 
-    def test_snapshot_waits_for_removal_of_failed_one_even_if_abandoned(self) -> None:
+    def test_new_snapshot_waits_until_failed_snapshot_is_removed(self) -> None:
         """Abandoning the waiting snapshot does not cancel the removal, so the next attempt waits for it too."""
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1)
@@ -417,7 +417,7 @@ class ReceiverTests(NodeTestCase):
         self.successResultOf(stopped)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_new_transfer_is_not_started_during_shutdown(self) -> None:
+    def test_new_snapshot_transfer_is_not_started_during_shutdown(self) -> None:
         """The node stops while it is still abandoning the previous transfer (H-64)."""
         executor = HeldExecutor()
         self.patch(self.node._store, "_executor", executor)
@@ -429,7 +429,7 @@ class ReceiverTests(NodeTestCase):
         self.failureResultOf(reply, NodeStopped)
         self.successResultOf(stopped)
 
-    def test_chunk_of_another_transfer_gets_restart_reply(self) -> None:
+    def test_chunk_of_another_snapshot_makes_receiver_request_a_restart(self) -> None:
         """Chunks of different snapshots must never be mixed (A-26, H-64)."""
         self.deliver(manifest=self.manifest)
         self.assertEqual(self.deliver(data=self.data, digest=bytes(32))[0], "restart")

@@ -138,7 +138,7 @@ class FullDiskTests(SynchronousTestCase):
         cluster.settle()
         self.assertEqual(1, len({repr(sorted(state)) for state in cluster.states()}))
 
-    def test_node_that_was_full_first_catches_up_from_entries(self) -> None:
+    def test_node_whose_disk_filled_first_catches_up_without_a_snapshot(self) -> None:
         """The other nodes keep part of their logs, because it has no space for a snapshot (S-10)."""
         settings = self.settings | {"snapshot_logs_since_last": 1000, "max_in_snapshot_log_to_keep": 50}
         cluster = SmallDiskCluster(self, reserve=False, **settings)
@@ -295,7 +295,7 @@ class ThresholdTests(SynchronousTestCase):
         cluster.until(lambda: not node.metrics().full)
         self.assertEqual(1, cluster.result(node.propose(cluster.put(0))))
 
-    def test_freeing_the_reported_number_of_bytes_is_enough(self) -> None:
+    def test_full_node_recovers_when_reported_number_of_bytes_is_freed(self) -> None:
         events = EventLoggingObserver.createWithCleanup(self, globalLogPublisher)  # type: ignore[arg-type]
         cluster = SmallDiskCluster(self, **FullDiskTests.settings)
         node = cluster.bootstrap(1)

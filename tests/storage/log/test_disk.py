@@ -289,7 +289,7 @@ class FullDiskTests(SynchronousTestCase):
                 self.assertEqual(capacity is not None, again.full)
                 result(again.close())
 
-    def test_damage_in_the_reserve_is_harmless(self) -> None:
+    def test_damage_in_the_reserve_file_does_not_affect_the_log(self) -> None:
         """The reserve is zeroed before it is used (S-02)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)

@@ -31,10 +31,10 @@ class ContentTests(SynchronousTestCase):
         self.assertEqual(error.path, "/identity")
         self.assertIn(expected, str(error))
 
-    def test_valid_content_is_read(self) -> None:
+    def test_valid_identity_file_is_read(self) -> None:
         self.assertEqual(read(GOOD), IDENTITY)
 
-    def test_error_names_the_file_and_the_key_of_an_invalid_value(self) -> None:
+    def test_identity_error_names_the_file_and_the_key_of_an_invalid_value(self) -> None:
         for key, value in (
             ("node_id", True),
             ("node_id", -1),
@@ -45,10 +45,10 @@ class ContentTests(SynchronousTestCase):
         ):
             self.assert_refused({**GOOD, key: value}, key)
 
-    def test_error_names_a_missing_or_unknown_key(self) -> None:
+    def test_identity_error_names_a_missing_or_unknown_key(self) -> None:
         for key in GOOD:
             self.assert_refused({name: value for name, value in GOOD.items() if name != key}, key)
         self.assert_refused({**GOOD, "colour": 1}, "colour")
 
-    def test_format_0_is_refused(self) -> None:
+    def test_identity_file_with_format_version_0_is_refused(self) -> None:
         self.assert_refused(GOOD, "format 0", version=0)

@@ -89,7 +89,7 @@ class RunIdFileTests(SynchronousTestCase):
         self.assertGreater(len(kept), 50)
 
     def test_run_ids_of_a_copied_directory_diverge_from_the_original(self) -> None:
-        """However often either is started, neither's run ids continue the other's."""
+        """However often either is started, the run ids of one never descend from those of the other."""
         original = SimulatedFileSystem()
         shared = [self.start(original).run_id for _ in range(3)][-1]
         copy = original.crash("all")
@@ -114,7 +114,7 @@ class RunIdFileTests(SynchronousTestCase):
 class RunIdTests(SynchronousTestCase):
     """Which run id may follow which."""
 
-    def test_run_id_continues_only_its_own_history(self) -> None:
+    def test_run_id_descends_only_from_runs_in_its_own_history(self) -> None:
         a, b, c, x = b"a" * 8, b"b" * 8, b"c" * 8, b"x" * 8
         third = NO_RUN_ID.next(a).next(b).next(c)
         for other, expected in (
@@ -129,8 +129,8 @@ class RunIdTests(SynchronousTestCase):
         ):
             self.assertEqual(expected, third.continues(other), other)
 
-    def test_run_id_continues_any_run_missing_from_its_history(self) -> None:
-        """Else a node whose history was lost could never come back."""
+    def test_run_id_is_assumed_to_descend_from_runs_missing_from_its_history(self) -> None:
+        """Otherwise a node whose history was lost could never rejoin."""
         self.assertTrue(RunId(3, b"c" * 8).continues(RunId(2, b"x" * 8)))
         self.assertTrue(RunId(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(RunId(2, b"x" * 8)))
         self.assertFalse(RunId(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(RunId(1, b"x" * 8)))

@@ -61,7 +61,7 @@ class LifeCycleTests(SynchronousTestCase):
             self.assertEqual(f"{DIRECTORY}/LOCK", error.path)
         opened(self.disk)
 
-    def test_invalid_settings_are_refused(self) -> None:
+    def test_log_store_refuses_invalid_settings(self) -> None:
         self.assertRaises(ConfigError, store, self.disk, segment_bytes=100)
         self.assertRaises(ConfigError, FileLogStore, DIRECTORY, 1, file_system=self.disk)
 
@@ -75,7 +75,7 @@ class WriteTests(SynchronousTestCase):
     def reopened(self) -> tuple[FileLogStore, RecoveredState]:
         return opened(self.disk.crash("none"))
 
-    def test_write_takes_one_write_and_one_sync_of_its_segment(self) -> None:
+    def test_log_write_needs_one_write_call_and_one_sync(self) -> None:
         """Entries, truncation and hard state are written together (J-21, J-22, J-99)."""
         append(self.log, 1, 5)
         self.disk.operations.clear()
@@ -116,7 +116,7 @@ class WriteTests(SynchronousTestCase):
             seen.add(start.last.index)
         self.assertGreater(len(seen), 2)
 
-    def test_cancelled_write_is_still_written(self) -> None:
+    def test_cancelled_write_still_reaches_the_disk(self) -> None:
         """Cancelling only stops the waiting."""
         executor = HeldExecutor()
         log = store(self.disk.crash("all"), executor=executor)
@@ -242,7 +242,7 @@ class ReadTests(SynchronousTestCase):
         for first in range(1, 400, 7):
             append(self.log, first, first + 6)
 
-    def test_any_range_can_be_read(self) -> None:
+    def test_any_range_of_entries_can_be_read(self) -> None:
         for first, last in ((1, 1), (1, 399), (17, 230), (399, 399), (200, 201), (5, 5000)):
             self.assertEqual(list(entries(first, min(last, 399))), result(self.log.read(first, last, 1 << 40)))
         self.assertEqual(list(entries(10, 12)), result(self.log.read(10, 99, 3 * len(entry(10).raw) + 1)))

@@ -88,7 +88,7 @@ class LayoutTests(SnapshotTestCase):
         self.assertEqual(self.load(readers[1]), OLD)
         self.assertEqual(files.list(ROOT), ["4-2", "5-2", "LOCK"])
 
-    def test_directory_is_locked(self) -> None:
+    def test_snapshot_directory_is_locked_against_a_second_store(self) -> None:
         """Two stores would remove each other's unfinished snapshots."""
         files = self.make_disk()
         store = self.opened(files)
@@ -292,7 +292,7 @@ class DamageTests(SnapshotTestCase):
         return error
 
     @pytest.mark.slow
-    def test_every_flipped_byte_is_refused(self) -> None:
+    def test_snapshot_with_any_flipped_byte_is_refused(self) -> None:
         """One bit is flipped in each byte of the manifest and the parts. Reading for a transfer fails too."""
         for name in self.files.list(self.directory):
             path = f"{self.directory}/{name}"
@@ -305,7 +305,7 @@ class DamageTests(SnapshotTestCase):
                 self.assertTrue(0 <= error.offset <= size, f"{path}: {error.offset}")
 
     @pytest.mark.slow
-    def test_every_truncation_is_refused(self) -> None:
+    def test_snapshot_truncated_at_any_length_is_refused(self) -> None:
         for name in self.files.list(self.directory):
             path = f"{self.directory}/{name}"
             for size in range(0, self.files.size(path), self.stride):
@@ -313,7 +313,7 @@ class DamageTests(SnapshotTestCase):
                 files.truncate(path, size)
                 self.assert_refused(files, path)
 
-    def test_appended_bytes_are_refused(self) -> None:
+    def test_snapshot_with_appended_bytes_is_refused(self) -> None:
         for name in self.files.list(self.directory):
             path = f"{self.directory}/{name}"
             files = self.files.crash("all")
@@ -322,14 +322,14 @@ class DamageTests(SnapshotTestCase):
             file.sync()
             self.assert_refused(files, path)
 
-    def test_missing_file_is_refused(self) -> None:
+    def test_snapshot_with_a_missing_file_is_refused(self) -> None:
         """The store must neither fall back to the older snapshot nor start empty (J-90)."""
         for name in self.files.list(self.directory):
             files = self.files.crash("all")
             files.remove(f"{self.directory}/{name}")
             self.assert_refused(files, f"{self.directory}/{name}")
 
-    def test_swapped_parts_are_refused(self) -> None:
+    def test_snapshot_with_swapped_parts_is_refused(self) -> None:
         """Each part is valid, but has the name of the other (S-05)."""
         chunks = (b"a" * 300, b"b" * 300)
         files = self.make_disk()
@@ -450,12 +450,12 @@ class ManifestTests(SynchronousTestCase):
         for data in (b"", b"\x80", encode_manifest(self.manifest()) + b"\x00", encode_manifest(self.manifest())[:-1]):
             self.assertRaises(ValueError, decode_manifest, data)
 
-    def test_error_names_the_key_or_the_later_format(self) -> None:
+    def test_manifest_error_names_the_invalid_key_or_the_newer_format(self) -> None:
         good = _cbor.loads(encode_manifest(self.manifest()))
         for change, expected in (({"time_ms": -1}, "manifest.time_ms"), ({"format": 2, "new": 1}, "format 2 is not")):
             self.assertIn(expected, str(self.assertRaises(ValueError, decode_manifest, _cbor.dumps(good | change))))
 
-    def test_non_canonical_encoding_is_refused(self) -> None:
+    def test_manifest_with_non_canonical_encoding_is_refused(self) -> None:
         """A transfer is identified by the digest of its manifest, so each manifest must have one encoding."""
         good = _cbor.loads(encode_manifest(self.manifest()))
         reordered = _cbor.dumps(dict(reversed(good.items())), canonical=False)

@@ -64,7 +64,7 @@ class ReserveTests(SnapshotTestCase):
         self.save(self.machine_store, point(5), (b"x" * 1000,) * 40)
         self.assertEqual(60 * KIB, self.machine_store.reserved_bytes)
 
-    def test_reserve_survives_a_restart(self) -> None:
+    def test_reserved_disk_space_survives_a_restart(self) -> None:
         """A node that starts on a full disk must not give up the space that it will need."""
         self.reserve(60 * KIB)
         self.leave_free(0)
@@ -99,7 +99,7 @@ class ReserveTests(SnapshotTestCase):
             self.assertLessEqual(store.reserved_bytes, 60 * KIB)
             self.assertIn(self.load(store.reader())[0][:3], (b"old", b"xxx"))
 
-    def test_memory_store_reserves_nothing(self) -> None:
+    def test_memory_store_reserves_no_disk_space(self) -> None:
         store = MemStateMachine({}, lambda state, command: None)
         self.successResultOf(store.open())
         self.successResultOf(store.reserve_space(1000, 0))

@@ -69,12 +69,12 @@ class StoreTests(SynchronousTestCase):
         self.addCleanup(store.close)
         return store
 
-    def test_machine_gets_an_empty_directory_in_the_data_directory(self) -> None:
+    def test_state_machine_gets_empty_working_directory_in_data_directory(self) -> None:
         (self.work / "left" / "behind").mkdir(parents=True)
         self.successResultOf(self.store().open())
         self.assertEqual((self.machine.file.parent, self.machine.found), (self.work, []))
 
-    def test_directory_is_deleted_after_the_machine_has_closed(self) -> None:
+    def test_working_directory_is_deleted_after_state_machine_has_closed(self) -> None:
         closing: Deferred[None] = Deferred()
         self.patch(self.machine, "close", lambda: closing)
         store = self.store()
@@ -113,7 +113,7 @@ class StoreTests(SynchronousTestCase):
         self.successResultOf(store.close())
         self.assertEqual(self.machine.calls, [])
 
-    def test_symbolic_link_is_refused_and_its_target_is_kept(self) -> None:
+    def test_symlinked_working_directory_is_refused_and_its_target_is_kept(self) -> None:
         target = self.data.absolute() / "elsewhere"
         (target / "precious").mkdir(parents=True)
         self.work.symlink_to(target)
@@ -121,7 +121,7 @@ class StoreTests(SynchronousTestCase):
         self.assertIn(str(self.work), failure.getErrorMessage())
         self.assertEqual(os.listdir(target), ["precious"])
 
-    def test_directory_is_left_alone_if_the_machine_needs_none(self) -> None:
+    def test_working_directory_is_untouched_if_state_machine_needs_none(self) -> None:
         (self.work / "precious").mkdir(parents=True)
         store = self.store(FunctionStateMachine({}, lambda state, command: None))
         self.successResultOf(store.open())
@@ -135,7 +135,7 @@ class StoreTests(SynchronousTestCase):
         self.successResultOf(store.close())
         self.assertEqual((self.machine.calls, self.machine.file.parent.exists()), (["open", "close"], False))
 
-    def test_machine_without_the_methods_is_refused(self) -> None:
+    def test_state_machine_without_working_directory_methods_is_refused(self) -> None:
         machine = FunctionStateMachine({}, lambda state, command: None)
         alsoProvides(machine, IWorkingDirectory)
         with self.assertRaisesRegex(TypeError, "does not implement IWorkingDirectory"):
