@@ -16,6 +16,7 @@ from unittest import mock
 
 import attrs
 import cattrs
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -105,6 +106,7 @@ plain_values = st.recursive(
 
 
 class PlainTests(SynchronousTestCase):
+    @pytest.mark.slow
     @settings(max_examples=200)
     @given(plain_values)
     def test_plain_values_round_trip(self, value: Any) -> None:
@@ -117,6 +119,7 @@ class PlainTests(SynchronousTestCase):
         value = {"key": b"\x00\xff", b"raw": [b"", "text"]}
         self.assertEqual(types.decode_response(types.encode_response(value)), value)
 
+    @pytest.mark.slow
     def test_value_with_more_than_65536_items_is_rejected(self) -> None:
         """An empty list takes one byte in a message but 56 in memory. Encoding and decoding have the same limit."""
         largest: list[list[int]] = [[]] * 65_535

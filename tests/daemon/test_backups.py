@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
+import pytest
 from msgspec.structs import astuple, replace
 from twisted.internet.defer import Deferred
 
@@ -57,6 +58,7 @@ class ScheduledBackupTests(NodeTestCase):
     def names(self) -> list[str]:
         return sorted(os.listdir(self.directory))
 
+    @pytest.mark.slow
     def test_only_the_newest_backups_are_kept(self) -> None:
         """The latest one contains all earlier writes, and only the owner can read the directory."""
         backups = self.schedule(self.follower)
@@ -87,6 +89,7 @@ class ScheduledBackupTests(NodeTestCase):
         self.cluster.run(50.0, step=0.05)
         self.assertEqual((taken[0], len(taken)), (1, len(self.names())))
 
+    @pytest.mark.slow
     def test_failed_backup_is_reported_and_deletes_no_old_backup(self) -> None:
         backups = self.schedule(self.leader)
         self.cluster.run(1.0)
@@ -100,6 +103,7 @@ class ScheduledBackupTests(NodeTestCase):
         self.cluster.run(41.0, step=0.05)
         self.assertEqual((backups.problem, len(self.names())), ("", 2))
 
+    @pytest.mark.slow
     def test_backup_dated_in_the_future_does_not_disturb_the_schedule(self) -> None:
         """It was taken while the clock was wrong. It must neither delay later backups nor outlive them."""
         self.clock_offset = 1e9
@@ -143,12 +147,15 @@ class ScheduledBackupTests(NodeTestCase):
         self.cluster.run(25.0, step=0.05)
         self.assertEqual((backups.problem, backups.last and backups.last.file), ("", self.names()[-1]))
 
+    @pytest.mark.slow
     def test_hanging_backup_directory_is_reported(self) -> None:
         self.assert_hang_is_reported("its directory", InlineExecutor, "run")
 
+    @pytest.mark.slow
     def test_hanging_snapshot_is_reported(self) -> None:
         self.assert_hang_is_reported("a snapshot", self.leader, "backup")
 
+    @pytest.mark.slow
     def test_hanging_snapshot_read_is_reported(self) -> None:
         reader = self.cluster.result(self.leader.backup())
         reader.close()

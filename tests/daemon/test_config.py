@@ -11,6 +11,7 @@ from typing import Any
 from unittest import mock
 
 import attrs
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -630,6 +631,7 @@ _VALUES = st.recursive(
 class FuzzTests(DirectoryTestCase):
     """Whatever the file contains, the only possible error is a one-line ``ConfigFileError`` (A-37)."""
 
+    @pytest.mark.slow
     @settings(max_examples=150)
     @given(
         st.sampled_from(["node", "listen", "advertise", "cluster", "raft", "storage", "log", "clients"]),

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, cast
 from unittest import mock
 
+import pytest
 from klein import Klein
 from treq.client import HTTPClient
 from twisted.application.service import MultiService
@@ -282,6 +283,7 @@ class HostIsolationTests(NodeServiceTestCase):
 
 
 class StopTests(NodeServiceTestCase):
+    @pytest.mark.slow
     async def test_stop_works_at_every_step_of_startup(self) -> None:
         """The other member never appears, so startup never completes."""
         cluster = members(2)

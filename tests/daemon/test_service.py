@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import pytest
 from cryptography import x509
 from klein import Klein
 from twisted.internet.error import CannotListenError
@@ -295,6 +296,7 @@ class CollectorTests(SynchronousTestCase):
         self.addCleanup(gc.set_threshold, *thresholds)
         self.addCleanup(gc.callbacks.__setitem__, slice(None), callbacks)
 
+    @pytest.mark.slow
     def test_garbage_collection_never_scans_all_objects_of_a_large_state(self) -> None:
         recovered = [[number] for number in range(1_000_000)]
         seconds = count()  # so that each collection is a long one

@@ -67,6 +67,7 @@ class DecoderTests(SynchronousTestCase):
             with self.subTest(name):
                 self.search(target, damaged(target.seeds()))
 
+    @pytest.mark.slow
     def test_decoders_handle_cbor_with_one_value_replaced(self) -> None:
         for name, target in TARGETS.items():
             if target.cbor_at is not None:

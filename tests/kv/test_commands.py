@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import islice
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.kv_model import Model, Replica, Requests
@@ -15,6 +16,7 @@ from zlayer_consensus.storage import ApplyContext
 
 
 class ModelTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_random_commands_give_the_same_results_as_the_model(self) -> None:
         """Two replicas are compared, also after restoring a snapshot that was written while the state changed."""
         outcomes: Counter[str] = Counter()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.kv_model import Model, Replica, Requests
@@ -76,6 +77,7 @@ class SizeTests(SynchronousTestCase):
         self.apply(Delete(b"1"))
         self.assertEqual((self.replica.machine.compacted_revision, self.length()), (22, 1001))
 
+    @pytest.mark.slow
     def test_replica_restored_from_snapshot_during_trimming_stays_identical(self) -> None:
         self.patch(_history, "_COMPACTED_EVENTS", 1)
         self.patch(_history, "_TRIMMED_EVENTS", 1)

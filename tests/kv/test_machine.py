@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
@@ -230,6 +231,7 @@ class TxnTests(MachineTestCase):
         self.assertEqual((self.value(b"a"), self.value(b"b")), (b"1", None))
         self.assertEqual(self.apply(Put(b"c", b"")), PutResult(self.machine.revision, self.machine.revision, 1))
 
+    @pytest.mark.slow
     def test_transaction_with_only_one_delete_has_a_higher_key_limit(self) -> None:
         for number in range(MAX_DELETED_KEYS + 1):
             self.apply(Put(b"%05d" % number, b""))
@@ -445,6 +447,7 @@ class ReplacedStateTests(SynchronousTestCase):
         """Return the number of steps in which old states are freed."""
         return sum(1 for _ in cleanup)
 
+    @pytest.mark.slow
     def test_old_state_is_still_freed_gradually_after_a_second_restore(self) -> None:
         """Freeing a million keys in one step would block the reactor for 0.1 s."""
         machine, nothing = self.filled(b"old"), list(KeyValueMachine().snapshot())
@@ -454,6 +457,7 @@ class ReplacedStateTests(SynchronousTestCase):
             restored_into(machine, nothing)
         self.assertGreaterEqual(self.steps(machine._cleanup_steps), expected - 2 * len(nothing))
 
+    @pytest.mark.slow
     def test_old_state_and_history_are_freed_while_the_snapshot_loads(self) -> None:
         machine, chunks = self.filled(b"old"), list(self.filled(b"new").snapshot())
         history = machine._store.history

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred
 
 from tests.kits.kv_model import KEYS, Model, Requests, ServiceTestCase
@@ -123,6 +124,7 @@ class ReadTests(ServiceTestCase):
         self.start()
         self.execute(Txn((), tuple(Put(key, key) for key in KEYS)))
 
+    @pytest.mark.slow
     def test_range_read_in_several_steps_is_consistent_despite_concurrent_writes(self) -> None:
         """A read returns the model's keys as of the revision at which it started."""
         self.small_slices()

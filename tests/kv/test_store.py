@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from typing import NamedTuple
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DomainError
@@ -156,6 +157,7 @@ class StoreTests(SynchronousTestCase):
         record = store.get(start, revision)
         self.assertEqual(known(start, record)[1] if record is not None else None, model.states[revision].get(start))
 
+    @pytest.mark.slow
     def test_store_matches_the_model_under_random_changes(self) -> None:
         """Content, ranges, history and digest are compared, also after rollbacks."""
         for seed in range(8):
@@ -443,6 +445,7 @@ class DamagedSnapshotTests(SynchronousTestCase):
 
 
 class OrderedMapTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_map_matches_a_sorted_dict_under_random_changes(self) -> None:
         """There are thousands of keys, so that leaves are split, merged and removed."""
         for seed in range(3):
@@ -503,6 +506,7 @@ print([chunk.hex() for chunk in machine.snapshot()])
 
 
 class DeterminismTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_results_digest_and_snapshot_do_not_depend_on_the_hash_seed(self) -> None:
         """Replicas run in processes with different values of PYTHONHASHSEED (H-80)."""
         outputs = {

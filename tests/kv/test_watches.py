@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock
 from twisted.python.failure import Failure
 
@@ -81,6 +82,7 @@ class WatchTests(ServiceTestCase):
         self.assertEqual((self.service._watches.idle._filed, self.service._watches.idle._lengths), ({}, {}))
         self.assertEqual([call for call in self.cluster.clock.getDelayedCalls() if call.getTime() > 9000], [])
 
+    @pytest.mark.slow
     def test_random_watches_report_the_same_events_as_the_model(self) -> None:
         """Fast and slow readers use all options, with small slices and fragments, while old history is dropped."""
         limits = {"_SCANNED": 3, "_FRAGMENT_BYTES": 250, "MAX_RESULT_BYTES": 200, "_WOKEN_PER_STEP": 2}

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import cbor2
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Meta, structs
@@ -533,6 +534,7 @@ class LaterVersionTests(SynchronousTestCase):
 
 
 class ItemTests(SynchronousTestCase):
+    @pytest.mark.slow
     @quick
     @given(st.recursive(
         st.none() | st.booleans() | st.floats(allow_nan=False, allow_infinity=False) | st.integers(-(1 << 63), MAX_U64)

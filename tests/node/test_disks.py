@@ -6,6 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
@@ -55,6 +56,7 @@ class ChainCluster(DiskCluster):
 
 
 class PowerFailureTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_node_recovers_from_power_failure_at_every_disk_operation(self) -> None:
         """The log and the snapshots must agree, whichever write, rename or removal came last (J-82, J-91)."""
         cluster = ChainCluster(self, 1, snapshot_logs_since_last=6, max_in_snapshot_log_to_keep=2)
@@ -330,6 +332,7 @@ class RestartTests(SynchronousTestCase):
         self.assertEqual(node.machine.state, state)
         self.assertEqual(self.cluster.result(node.propose(["add", "n", 1], session=session, sequence=1)), 1)
 
+    @pytest.mark.slow
     def test_follower_recovers_installed_snapshot_after_power_failure(self) -> None:
         """The snapshot and the log must agree after the restart (H-66)."""
         leader = self.cluster.bootstrap(*IDS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import NodeStopped
@@ -165,6 +166,7 @@ class InterruptionTests(TransferCase):
         self.until_installed(2.0)
         self.assertEqual(min(sent.start for sent in self.sent), sum(sizes[:part]))
 
+    @pytest.mark.slow
     def test_newer_snapshot_replaces_partial_transfer(self) -> None:
         """The parts of the older snapshot are useless, so the receiver deletes them."""
         self.cluster.network.heal()
@@ -213,6 +215,7 @@ class PipelineTests(TransferCase):
         self.transfer((0.001, 0.1))
         self.assertEqual(self.repeated(), 0)
 
+    @pytest.mark.slow
     def test_slow_link_gets_one_chunk_at_a_time(self) -> None:
         """More would share the link, and each of them could be silent for longer than its timeout."""
         self.cluster.step = 0.1

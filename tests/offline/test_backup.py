@@ -8,6 +8,7 @@ import random
 from hashlib import sha256
 from typing import Any
 
+import pytest
 from treq.testing import StubTreq
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IPushProducer
@@ -183,6 +184,7 @@ class RestoreTests(SynchronousTestCase):
                     self.assertEqual(FIRST, self.start(left, each.node_id)[0].last, what)
             self.close()
 
+    @pytest.mark.slow
     def test_interrupted_restore_leaves_nothing(self) -> None:
         """Otherwise a node could start from the first directory, and wait for members that were never created."""
         del self.members[2:]

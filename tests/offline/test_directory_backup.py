@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.backups import CLUSTER, Directory
@@ -244,6 +245,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
         directory.damage(10)
         self.assertRaises(StorageFailed, list, backup.contents(""))
 
+    @pytest.mark.slow
     def test_backup_after_any_lost_sector_has_a_valid_log_and_commit_index(self) -> None:
         """The log is a prefix of one that the node once had, and no entry is wrongly marked as committed."""
         directory = Directory(1, (1, 20), commit=8)

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from typing import Any
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.core_cluster import CoreCluster, member
 from tests.kits.core_scripts import numbers, voters
 from zlayer_consensus.raft import AddLearner, HardState, LogId, LogWrite, Role, VoteRequest
@@ -115,6 +117,7 @@ class CrashTests(TestCase):
             if leaders and len({(node.core.term, node.core.commit_index) for node in members}) == 1:
                 return
 
+    @pytest.mark.slow
     def test_cluster_recovers_from_a_crash_at_any_point_of_an_election_or_write(self) -> None:
         """Each node crashes in turn, with none, one or all of its pending writes on disk (H-01, J-01)."""
         events = self.play(short_script, 0, 1, 0)
@@ -123,6 +126,7 @@ class CrashTests(TestCase):
             for victim in (1, 2, 3):
                 self.play(short_script, at, victim, (0, 1, -1)[(at + victim) % 3])
 
+    @pytest.mark.slow
     def test_cluster_recovers_from_crashes_during_snapshots_and_membership_changes(self) -> None:
         """A node crashes before every fifth event of the script, which also transfers leadership (H-35, H-43, H-66)."""
         events = self.play(long_script, 0, 1, 0)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.core_cluster import CoreCluster
 from tests.kits.core_scripts import add_learners, elected_cluster, vote
 from zlayer_consensus.raft import (
@@ -54,6 +56,7 @@ class ElectionTests(TestCase):
         self.assertEqual(cluster.leaders, {})
         self.assertEqual({node.core.term for node in cluster.nodes.values()}, {0})
 
+    @pytest.mark.slow
     def test_split_votes_end_with_a_leader_despite_similar_timeouts(self) -> None:
         """Four nodes start at the same time, with timeouts that differ only slightly (H-16)."""
         for seed in range(20):

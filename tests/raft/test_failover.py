@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import permutations
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.core_cluster import CoreCluster
 from tests.kits.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest, Role, VoteReply, VoteRequest
@@ -24,6 +26,7 @@ class FailoverTests(TestCase):
         self.assertNotEqual(cluster.leader().id, 1)
         self.assertEqual(cluster.leader().core.term, term + 1)
 
+    @pytest.mark.slow
     def test_failover_takes_one_election_in_any_order_of_failure_detection(self) -> None:
         for size in (3, 5):
             for order in permutations(range(2, size + 1)):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import combinations
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.core_cluster import CoreCluster, member
 from tests.kits.core_scripts import elected_cluster, voters
 from zlayer_consensus.raft import (
@@ -136,6 +138,7 @@ class JointTests(TestCase):
 
 
 class CampaignWithOldConfigurationTests(TestCase):
+    @pytest.mark.slow
     def test_node_with_an_outdated_configuration_never_becomes_a_second_leader(self) -> None:
         """Voters 4 and 5 are added without node 3.
 

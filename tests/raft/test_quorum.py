@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from itertools import chain, combinations, permutations, product
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.core_checks import is_quorum
 from zlayer_consensus.raft import Member, Membership
 from zlayer_consensus.raft._quorum import agreed_index, has_quorum, is_lost
@@ -38,6 +40,7 @@ class QuorumTests(TestCase):
                 rest = frozenset(IDS) - refused
                 self.assertIs(is_lost(membership, refused), not is_quorum(membership, rest), (membership, refused))
 
+    @pytest.mark.slow
     def test_agreed_index_is_the_highest_index_reached_by_a_quorum(self) -> None:
         """This is checked for every configuration and many combinations of match indexes (J-64)."""
         cases = []

@@ -128,6 +128,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual((cluster.wait(proposal), cluster.wait(read), cluster.leader()), (2, 2, leader))
         self.assertEqual(cluster.read(jobs, at=1), ["a"])
 
+    @pytest.mark.slow
     def test_leaders_snapshot_is_installed_only_after_the_migration_has_ended(self) -> None:
         cluster = Cluster(release(), config=zc.ConsensusConfig(max_in_snapshot_log_to_keep=0))
         self.addCleanup(cluster.close)

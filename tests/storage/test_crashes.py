@@ -42,6 +42,7 @@ class FileLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
     def make_log(self, files: SimulatedFileSystem, executor: IExecutor) -> FileLogStore:
         return make_log(files, executor)
 
+    @pytest.mark.slow
     def test_log_recovers_its_state_after_long_random_scripts(self) -> None:
         """Term, vote, truncations and purges are intact after every segment has been replaced (J-02, J-63)."""
         subject = LogSubject(self.make_log)

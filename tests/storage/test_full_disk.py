@@ -55,6 +55,7 @@ def filling() -> Script:
 
 
 class FullDiskCrashTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_log_survives_a_crash_at_any_operation_while_the_disk_fills(self) -> None:
         """The writes continue until the reserve is used up, and each recovery has no free space (S-10, S-11, S-24)."""
         seen = CrashStatistics()

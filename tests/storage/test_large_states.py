@@ -96,6 +96,7 @@ class SplittingTests(SynchronousTestCase):
         with steps_of(step_size):
             self.check(value, Any)
 
+    @pytest.mark.slow
     def test_declared_types_round_trip_with_any_step_size(self) -> None:
         further = [
             (Any, [deque([1, [2, 3]], 7), Counter("abca"), {("a", "b", "c"): [1, 2, 3]}, "x" * 1000]),
@@ -213,6 +214,7 @@ class LargeTests(SynchronousTestCase):
         machine = machine_with([large, large])
         self.assertEqual(restored(machine.fresh(), machine.snapshot()).state, machine.state)
 
+    @pytest.mark.slow
     def test_error_names_a_field_that_the_constructor_would_not_restore(self) -> None:
         indexed = Indexed(jobs())
         indexed.by_name["7"] = Job("other")
@@ -229,6 +231,7 @@ class LargeTests(SynchronousTestCase):
 
 
 class DigestTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_new_fields_with_default_values_do_not_change_the_digest(self) -> None:
         """They make the objects larger, so the state is split at other positions."""
         old, new = machine_with(jobs(), list[Job]), machine_with(jobs(kind=NewJob), list[NewJob])
@@ -250,6 +253,7 @@ class DigestTests(SynchronousTestCase):
 
 
 class VersionTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_snapshot_refuses_values_too_new_for_the_cluster_version(self) -> None:
         for count in (3, MANY):
             old, new = machine_with([], list[Job]), machine_with(jobs(count, NewJob), list[NewJob])

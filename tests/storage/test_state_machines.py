@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
+import pytest
 from hypothesis import given
 from twisted.internet.defer import CancelledError
 from twisted.trial.unittest import SynchronousTestCase
@@ -79,6 +80,7 @@ class FunctionTests(SynchronousTestCase):
         one.state["list"].append(1)
         self.assertEqual((initial, other.state), ({"list": []}, {"list": []}))
 
+    @pytest.mark.slow
     @given(states)
     def test_any_plain_state_survives_a_snapshot_round_trip(self, value: Any) -> None:
         """The types of containers and the order of dictionaries are preserved (H-80)."""

@@ -464,6 +464,7 @@ def test_nondeterministic(consensus_simulation):
 
 
 class FixtureTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_pytest_fixture_passes_a_correct_application_and_explains_a_failure(self) -> None:
         path = Path(self.mktemp()).with_suffix(".py").absolute()
         path.write_text(FIXTURE_TEST, encoding="utf-8")

@@ -126,6 +126,7 @@ class UpgradeTests(SynchronousTestCase):
         plan = Plan.draw(7)
         return run_plan(plan.evolve(faults=(Fault(0.2 * plan.knobs.duration, "upgrade", seed),)))
 
+    @pytest.mark.slow
     def test_new_commands_are_used_once_all_nodes_are_upgraded(self) -> None:
         outcome = self.run_with()
         self.assertEqual(outcome.verdict, "passed", str(outcome))
@@ -142,6 +143,7 @@ class UpgradeTests(SynchronousTestCase):
 class OperationalFaultTests(SynchronousTestCase):
     """Tests for simulated faults that occur in operation but are outside the Raft paper's failure model."""
 
+    @pytest.mark.slow
     def test_exception_in_apply_stops_only_that_node(self) -> None:
         """The rest of the cluster keeps running when apply fails on one node (H-81)."""
         plan = Plan.draw(7)
@@ -150,6 +152,7 @@ class OperationalFaultTests(SynchronousTestCase):
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertGreaterEqual(outcome.counts["stop apply_failed"], 1)
 
+    @pytest.mark.slow
     def test_members_that_lose_their_disks_are_replaced(self) -> None:
         """A member that has forgotten its vote must not vote again under the same identity (H-29, J-11)."""
         plan = Plan.draw(7)
@@ -159,6 +162,7 @@ class OperationalFaultTests(SynchronousTestCase):
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertEqual((outcome.counts["lost disk"], outcome.counts["lost disk replaced"]), (1, 1))
 
+    @pytest.mark.slow
     def test_simulator_runs_and_passes_every_kind_of_trial(self) -> None:
         plan = Plan.draw(7)
         config = ConsensusConfig(_loop_probe_interval_ms=0)
@@ -171,6 +175,7 @@ class OperationalFaultTests(SynchronousTestCase):
             for event in ("false alarms", "fast failover") if trial == "failover" else (trial,):
                 self.assertEqual(outcome.counts.get(f"trial: {event}"), 1, event)
 
+    @pytest.mark.slow
     def test_cluster_survives_dns_hangs_reused_addresses_overload_and_resets(self) -> None:
         plan = Plan.draw(7)
         kinds = ("hanging name", "taken address", "overload", "reset connections")

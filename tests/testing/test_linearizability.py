@@ -67,6 +67,7 @@ class BruteForceTests(SynchronousTestCase):
         for lost in (0.0, 0.15):
             self.compare("string", 400, lost)
 
+    @pytest.mark.slow
     def test_verdicts_on_versioned_keys_match_brute_force(self) -> None:
         for lost in (0.0, 0.15):
             self.compare("versioned", 600, lost)
@@ -140,6 +141,7 @@ class ViolationTests(SynchronousTestCase):
         self.assertGreater(len(found), rounds // 3)
         return found
 
+    @pytest.mark.slow
     def test_stale_reads_are_detected(self) -> None:
         """A read returns the result of an earlier read, although two writes completed between them."""
 

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import attrs
+import pytest
 from twisted.internet.error import AlreadyCalled, AlreadyCancelled
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.trial.unittest import SynchronousTestCase
@@ -198,6 +199,7 @@ class PlanFileTests(SynchronousTestCase):
         change(data)
         return json.dumps(data)
 
+    @pytest.mark.slow
     def test_plans_survive_a_round_trip_through_a_file(self) -> None:
         for seed in range(100):
             plan = Plan.draw(seed)

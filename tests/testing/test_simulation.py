@@ -338,6 +338,7 @@ class CommandLineTests(SynchronousTestCase):
         self.assertEqual(data["counts"], {"crash": {"total": 6, "seeds": 3}})
         self.assertEqual([failure["seed"] for failure in data["failures"]], [3])
 
+    @pytest.mark.slow
     def test_replay_command_for_a_saved_plan_includes_the_scenario(self) -> None:
         path = str(Path(self.mktemp()))
         scenario = "zlayer_consensus.testing.simulation:key_value_store"
@@ -372,6 +373,7 @@ class CommandLineTests(SynchronousTestCase):
             self.assertIn(part, result.output)
         self.assertNotIn("\x1b", result.output)
 
+    @pytest.mark.slow
     def test_plan_option_runs_the_plan_in_a_file(self) -> None:
         path = Path(self.mktemp())
         path.write_text(dump_plan(key_value_store().plan(12)), encoding="utf-8")
@@ -409,6 +411,7 @@ class PoolTests(SynchronousTestCase):
         self.assertEqual([each.verdict for each in outcomes], ["passed", "crash", "passed", "crash"])
         self.assertIn("exit code 7", outcomes[1].text)
 
+    @pytest.mark.slow
     def test_worker_that_hangs_is_killed_and_reported_as_a_crash(self) -> None:
         outcomes = sorted(run_many(iter(range(4)), hang, 2, lambda: False, timeout=3.0), key=lambda each: each.seed)
         self.assertEqual([each.verdict for each in outcomes], ["passed", "crash", "passed", "passed"])

@@ -90,6 +90,7 @@ class FunctionTests(StatesTestCase):
         self.assertEqual(outcome.invariant, "snapshot")
         self.assertIn("state['other'] is the same object as state['one']", outcome.text)
 
+    @pytest.mark.slow
     def test_read_receives_the_state_and_may_return_it_or_raise_a_domain_error(self) -> None:
         def read(state: dict[str, int]) -> dict[str, int]:
             if len(state) % 2:
@@ -115,6 +116,7 @@ class FunctionTests(StatesTestCase):
         self.passes(Scenario(Application({}, tally), commands=keys), (2, 12))
         self.assertGreater(max(seconds), 0)
 
+    @pytest.mark.slow
     def test_while_leader_is_not_run_in_a_simulation(self) -> None:
         """It would propose commands that the simulator has no record of."""
         application: Application = Application({}, tally, while_leader=lambda node, leadership: leadership.propose("z"))
@@ -129,6 +131,7 @@ class FunctionTests(StatesTestCase):
 
 
 class NewStateTests(StatesTestCase):
+    @pytest.mark.slow
     def test_apply_that_returns_a_new_state_fails_with_advice(self) -> None:
         application = Application({"count": 0}, lambda state, _: {"count": state["count"] + 1})
         failed = self.assertRaises(SimulationFailed, simulate, application, commands=keys, seeds=SEEDS)
@@ -144,6 +147,7 @@ class NewStateTests(StatesTestCase):
 
 
 class ClassTests(StatesTestCase):
+    @pytest.mark.slow
     def test_wall_clock_time_stored_in_the_state_is_detected(self) -> None:
         class Stamping(Tally):
             def apply(self, command: Any, context: ApplyContext) -> None:
@@ -153,6 +157,7 @@ class ClassTests(StatesTestCase):
         self.assertEqual(outcome.invariant, "determinism")
         self.assertIn('the snapshot is …b\'{"state": {', outcome.text)
 
+    @pytest.mark.slow
     def test_snapshots_of_equal_states_may_differ(self) -> None:
         class Reordering(Tally):
             async def restore(self, chunks: AsyncIterator[bytes]) -> None:

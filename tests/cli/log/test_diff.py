@@ -12,6 +12,8 @@ import sys
 import tracemalloc
 from typing import Any
 
+import pytest
+
 from tests.cli.log._helpers import ORDERS, Order
 from tests.kits.cli import (
     CliTestCase,
@@ -244,6 +246,7 @@ class DocumentTests(CliTestCase):
 
 
 class ManyEntriesTests(CliTestCase):
+    @pytest.mark.slow
     def test_memory_does_not_grow_with_the_log(self) -> None:
         """The log has more than 12 MiB, but a command keeps only small parts of it in memory."""
         other_directory = self.root / "node-2"

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import pytest
 from zope.interface import implementer
 
 from tests.kits.cli import (
@@ -123,6 +124,7 @@ class VerifyTests(CliTestCase):
             self.assertIn(rule, found["rule"])
             self.newest.write_bytes(data)
 
+    @pytest.mark.slow
     def test_segment_of_the_wrong_size_is_reported_as_corrupt(self) -> None:
         """This includes a file that ends exactly between two records, where no checksum fails."""
         for path in (self.segments[0], self.newest):
@@ -396,6 +398,7 @@ class RunningTests(CliTestCase):
 
         return DataDirectory(str(self.data), files=Purging(), sleep=lambda _seconds: None)
 
+    @pytest.mark.slow
     def test_segment_purged_while_it_is_read_is_not_reported_as_damage(self) -> None:
         other = DataDirectory(str(self.data))
         commands: list[Callable[[DataDirectory, Output], ExitCode]] = [

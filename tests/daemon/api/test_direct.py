@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.internet.address import IPv4Address
@@ -333,6 +334,7 @@ def _requests(draw: Any) -> bytes:
 
 
 class RandomTests(DirectTestCase):
+    @pytest.mark.slow
     @settings(max_examples=60)
     @given(st.lists(_requests(), min_size=1, max_size=5), st.lists(st.integers(0, 400), max_size=4), st.booleans())
     def test_random_requests_get_same_response_on_fast_and_standard_paths(

@@ -11,6 +11,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+import pytest
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 from hpack import Encoder
@@ -158,6 +159,7 @@ class CallTests(Http2TestCase):
         self.assertEqual(self.site.calls, 1)
         self.assert_nothing_is_held()
 
+    @pytest.mark.slow
     def test_incomplete_message_times_out_but_an_idle_stream_does_not(self) -> None:
         unary, partial, silent = (self.client.call(path, end=False) for path in ("/t/Echo", "/t/Chat", "/t/Chat"))
         partial.send_raw(framed(bytes(100))[:5])
@@ -441,6 +443,7 @@ class FloodTests(Http2TestCase):
             each for id_ in count(1, 2) for each in (headers_frame(id_), frame.WindowUpdateFrame(id_, overflow))
         )
 
+    @pytest.mark.slow
     def test_exceeding_the_stream_limit_closes_the_connection(self) -> None:
         self.assert_flood_is_stopped(
             (headers_frame(id_) for id_ in count(1, 2)), ErrorCodes.PROTOCOL_ERROR, max_frames=1001

@@ -194,6 +194,7 @@ class AdmissionTests(RouteTestCase):
         self.assertEqual(self.site.admission.refused, 0)
         self.assertEqual({wire.value()[9:12] for wire in wires}, {b"401"})
 
+    @pytest.mark.slow
     def test_unauthenticated_clients_do_not_take_all_connections(self) -> None:
         """This also holds for public routes, and for clients at the operator's address."""
         for start in (b"GET /v1/members", b"GET /health"):
@@ -201,6 +202,7 @@ class AdmissionTests(RouteTestCase):
                 self.send(self.request_bytes(start) * 10)
             self.assert_operator_is_served()
 
+    @pytest.mark.slow
     def test_requests_to_public_paths_do_not_use_up_data_request_slots(self) -> None:
         for start in (b"POST /v3/auth/authenticate", b"GET /ui/missing"):
             for _ in range(self.site.limits.connections):

@@ -8,6 +8,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from aioquic.quic.congestion.cubic import CubicCongestionControl
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -100,6 +101,7 @@ class SharingTests(SynchronousTestCase):
     def test_bandwidth_is_shared_fairly_with_cubic(self) -> None:
         self.assert_fair([(OURS, 0), (CUBIC, 0)], 45, rate=20e6)
 
+    @pytest.mark.slow
     def test_bandwidth_is_shared_fairly_whichever_flow_starts_first(self) -> None:
         self.assert_fair([(OURS, 0), (CUBIC, 5)], 45)
         self.assert_fair([(OURS, 5), (CUBIC, 0)], 45)

@@ -10,6 +10,7 @@ from random import Random
 from typing import Any
 from unittest import mock
 
+import pytest
 from twisted.internet import reactor
 from twisted.internet.task import Clock
 from twisted.trial.unittest import TestCase
@@ -40,6 +41,7 @@ class LossTests(SimulatedCase):
             self.network.run(0.5)
         self.assertEqual(len(self.service.arrived), 8)
 
+    @pytest.mark.slow
     def test_most_calls_take_one_round_trip_under_load_and_loss(self) -> None:
         """At 200 calls per second and 3% loss, this holds for nine calls in ten."""
         caller, network = self.connect(), self.network

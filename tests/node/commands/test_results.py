@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import ApplyFailed, ConsensusError, DomainError, OutcomeUnknown, ResultUnavailable
@@ -173,6 +174,7 @@ class ConversionTests(ResultTestCase):
             self.assert_healthy()
             self.assertEqual(self.cluster.states()[0]["jobs"], [{"ours": 1}] * count)
 
+    @pytest.mark.slow
     def test_result_with_too_many_items_is_unavailable(self) -> None:
         """A node that has forwarded a command decodes the result in one turn of the event loop."""
         for propose in self.ways():

@@ -7,6 +7,7 @@ from decimal import Decimal
 from itertools import pairwise
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer_only
 
@@ -119,6 +120,7 @@ class FiringTests(TimersTestCase):
 
 
 class FailureTests(TimersTestCase):
+    @pytest.mark.slow
     def test_elections_delay_timer_by_only_a_few_seconds(self) -> None:
         """The leader records the elapsed time regularly. Otherwise each new leader would restart the 30 seconds."""
         self.start_cluster()
@@ -149,6 +151,7 @@ class FailureTests(TimersTestCase):
         self.assertEqual(self.fired[1], self.fired[2])
         self.assertEqual(self.fired[1], self.fired[3])
 
+    @pytest.mark.slow
     def test_timer_restored_from_snapshot_fires_on_new_leader(self) -> None:
         leader = self.start_cluster(max_in_snapshot_log_to_keep=0)
         self.set("a", 20_000)
@@ -187,6 +190,7 @@ class FailureTests(TimersTestCase):
 
 
 class MistakeTests(TimersTestCase):
+    @pytest.mark.slow
     def test_timer_that_stays_due_is_reported(self) -> None:
         lines, leader = log_lines(self), self.start_cluster(lambda: function_machine(on_timer=lambda *_: None))
         started = self.set("a", 0)

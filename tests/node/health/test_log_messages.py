@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
+import pytest
 from twisted.internet.defer import Deferred, fail
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -75,6 +76,7 @@ class QuorumTests(LogTestCase):
         (message,) = self.logged("node 4 has had no quorum")
         self.assertIn(f"Missing: node {self.leader.node_id} at {self.leader.address}, which led last", message)
 
+    @pytest.mark.slow
     def test_ten_minutes_without_quorum_produce_only_a_few_log_lines(self) -> None:
         survivor = self.follower
         self.lose_majority(survivor)
@@ -281,6 +283,7 @@ class WaitingTests(SynchronousTestCase):
     def waits(self, node_id: int) -> list[str]:
         return [line for line in self.lines if f"node {node_id} has waited for" in line]
 
+    @pytest.mark.slow
     def test_bootstrap_logs_which_initial_members_it_waits_for(self) -> None:
         """After a few seconds, the log names the missing member and the error of the last attempt."""
         cluster = NodeCluster(self)

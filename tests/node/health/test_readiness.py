@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, ClassVar
 
+import pytest
 from twisted.internet.defer import Deferred
 
 from zlayer_consensus.raft import HeartbeatRequest, ReadIndexRequest
@@ -117,6 +118,7 @@ class ReadinessTests(NodeTestCase):
         self.assertLessEqual(sent[ReadIndexRequest], 2 * 21)
         self.assertLessEqual(sent[HeartbeatRequest], 2 * 5 * 21)
 
+    @pytest.mark.slow
     def test_rolling_restart_that_waits_for_readiness_keeps_quorum(self) -> None:
         """Writes keep committing under load, although each restarted member has much to catch up on."""
         cluster = self.cluster

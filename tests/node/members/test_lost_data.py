@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
+import pytest
+
 from zlayer_consensus.errors import BootstrapMismatch, MembershipRefused, NodeRemoved
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemLogStore
@@ -234,6 +236,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
 class SeveralLostTests(ReplaceLostTestCase):
     ids = (1, 2, 3, 4, 5)
 
+    @pytest.mark.slow
     def test_two_members_that_lost_their_data_are_replaced_one_at_a_time(self) -> None:
         """The second waits until the first is a voter again."""
         one, two = (node.node_id for node in self.cluster.followers()[:2])
@@ -252,6 +255,7 @@ class SeveralLostTests(ReplaceLostTestCase):
         for each in waiting:
             self.cluster.result(each)
 
+    @pytest.mark.slow
     def test_second_member_is_replaced_although_member_lists_are_outdated(self) -> None:
         """Every configuration file still lists the first member by its old id."""
         one, two = sorted(node.node_id for node in self.cluster.followers())[:2]

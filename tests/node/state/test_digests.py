@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any, ClassVar
 from unittest.mock import Mock
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
@@ -269,6 +270,7 @@ class ComparisonTests(DigestCase):
         self.compare()
         self.assertIsInstance(self.cause(wrong), StateDiverged)
 
+    @pytest.mark.slow
     def test_only_diverged_member_stops_despite_lost_and_duplicated_messages(self) -> None:
         self.cluster.network.default.loss = self.cluster.network.default.duplicate = 0.2
         for _ in range(5):
@@ -320,6 +322,7 @@ class KeptDigestsTests(DigestCase):
         self.assertNotIn(wrong, self.kept(node))
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
 
+    @pytest.mark.slow
     def test_only_the_latest_digests_are_kept(self) -> None:
         for _ in range(MAX_DIGESTS + 2):
             self.work(1)

@@ -82,6 +82,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         for disk in cluster.disks.values():
             disk.capacity = min(disk.capacity or 0, disk.used())
 
+    @pytest.mark.slow
     def test_deleting_large_values_makes_cluster_writable_again(self) -> None:
         cluster = self.filled(SmallDiskCluster, 1000)
         self.delete_all(cluster)
@@ -102,10 +103,12 @@ class NoFreeSpaceTests(SynchronousTestCase):
 
             self.delete_all(cluster, lambda cluster=cluster: self.take_free_space(cluster))  # type: ignore[misc]
 
+    @pytest.mark.slow
     def test_deletions_succeed_if_state_is_smaller_than_low_space_bytes(self) -> None:
         cluster = self.filled(SmallDiskCluster, 1000, snapshot=False, low_space_bytes=1_000_000)
         self.delete_all(cluster, lambda: self.take_free_space(cluster))
 
+    @pytest.mark.slow
     def test_deletions_on_full_disk_succeed_while_refused_writes_are_retried(self) -> None:
         cluster = self.filled(SmallDiskCluster, 100)
         cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
@@ -125,6 +128,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         cluster.run(5.0)
         self.assertEqual((100, [True] * 20), (min(asked, 100), deleted))
 
+    @pytest.mark.slow
     def test_burst_of_deletions_larger_than_reserve_succeeds(self) -> None:
         cluster = self.filled(SmallDiskCluster, 100)
         cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
@@ -134,6 +138,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         self.assertEqual([False] * 400, cluster.outcome(gatherResults(burst, consumeErrors=True), 60.0))
         self.assertEqual([False] * 3, [node.metrics().stopped for node in cluster.nodes.values()])
 
+    @pytest.mark.slow
     def test_deleting_transaction_larger_than_reserve_is_refused(self) -> None:
         """The largest single deletion is still accepted."""
         cluster = self.filled(SmallDiskStoreCluster, 100)
@@ -144,6 +149,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         cluster.error(service.execute(ANYBODY, large), OutOfSpace)
         cluster.result(service.execute(ANYBODY, Delete(b"a" * MAX_KEY_BYTES, b"b" * MAX_KEY_BYTES)))
 
+    @pytest.mark.slow
     def test_full_followers_accept_first_entry_of_new_leader(self) -> None:
         """Otherwise nothing could be committed or purged, and no space would be freed."""
         cluster = self.filled(SmallDiskCluster, 100)
@@ -158,6 +164,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         new_leader = cluster.leader({node.node_id for node in others})
         self.assertIs(True, cluster.outcome(new_leader.propose(["delete", "k1"], frees_space=True, timeout=60.0), 60.0))
 
+    @pytest.mark.slow
     def test_deletion_waiting_for_space_fails_at_its_deadline(self) -> None:
         """A write that frees no space is refused immediately, even behind the waiting deletion."""
         cluster = self.filled(SmallDiskCluster, 100)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any, ClassVar
 
+import pytest
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
@@ -133,6 +134,7 @@ class ReplacingTests(NodeTestCase):
         for each in waiting:
             self.successResultOf(each)
 
+    @pytest.mark.slow
     def test_no_digests_are_reported_during_restore(self) -> None:
         """An incomplete state would be mistaken for a diverged one (J-92)."""
         self.start_restore()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any, ClassVar
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import (
@@ -321,6 +322,7 @@ class SessionTests(NodeTestCase):
             self.assertIn("no longer keeps it", str(cluster.error(waiting, ResultUnavailable)))
             self.assertEqual(cluster.result(node.propose(["add", "n", 1], session=session, sequence=41)), one)
 
+    @pytest.mark.slow
     def test_wrong_wall_clock_does_not_affect_session_expiry(self) -> None:
         """One write is made with a clock that is wrong by hours or centuries."""
         for error in (2 * 3600.0, 300 * 365 * 86_400.0, -300 * 365 * 86_400.0):
@@ -336,6 +338,7 @@ class SessionTests(NodeTestCase):
             self.cluster.error(leader.propose(["set", "a", 3], session=idle, sequence=1), SessionExpired)
             self.cluster.result(leader.propose(["set", "a", 3], session=used, sequence=2))
 
+    @pytest.mark.slow
     def test_sessions_do_not_expire_during_an_outage(self) -> None:
         """No client could use its session while the cluster had no quorum."""
         session = self.cluster.result(self.leader.register_session())

@@ -91,6 +91,7 @@ class FullDiskTests(SynchronousTestCase):
             self.assertFalse(full.metrics().full)
             self.assertEqual(11, cluster.result(full.read_state(lambda state: len(state))))
 
+    @pytest.mark.slow
     def test_full_node_gets_new_snapshot_if_existing_one_is_too_large(self) -> None:
         """The existing snapshot predates the deletions, so the leader takes another although none is due (S-10)."""
         settings = self.settings | {"snapshot_logs_since_last": 10_000, "snapshot_timeout": 1000.0}
@@ -110,6 +111,7 @@ class FullDiskTests(SynchronousTestCase):
             cluster.result(leader.propose(["delete", f"k{number}"]))
         cluster.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 60.0)
 
+    @pytest.mark.slow
     def test_cluster_with_all_disks_full_recovers_by_deleting(self) -> None:
         """Snapshots and purging free the space, without a restart or any other action (S-10, S-11)."""
         cluster = self.cluster
@@ -159,6 +161,7 @@ class FullDiskTests(SynchronousTestCase):
         self.assertTrue(cluster.nodes[first].metrics().full)
         self.assertEqual(230, cluster.result(cluster.nodes[first].read_state(lambda state: len(state))))
 
+    @pytest.mark.slow
     def test_node_without_space_for_needed_snapshot_counts_as_full(self) -> None:
         """Entries would fit, but it needs the snapshot first. With a second full node, writes are refused (S-10)."""
         cluster = SmallDiskCluster(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
@@ -225,6 +228,7 @@ class FullDiskTests(SynchronousTestCase):
             cluster.run(1.0, 0.1)
             self.assertTrue(node.metrics().full)
 
+    @pytest.mark.slow
     def test_incoming_snapshot_waits_until_there_is_space(self) -> None:
         """The leader keeps offering it, and the receiver logs that once (S-11, A-26)."""
         cluster = self.cluster
@@ -264,6 +268,7 @@ class ThresholdTests(SynchronousTestCase):
         cluster.make(1)
         return cluster.leader()
 
+    @pytest.mark.slow
     def test_restart_does_not_change_whether_node_is_full(self) -> None:
         cluster = SmallDiskCluster(self, **FullDiskTests.settings | {"snapshot_logs_since_last": 10_000})
         node = cluster.bootstrap(1)
@@ -282,6 +287,7 @@ class ThresholdTests(SynchronousTestCase):
             self.assertEqual(found[-1], node.metrics().full, free)
         self.assertEqual({True, False}, set(found))
 
+    @pytest.mark.slow
     def test_default_settings_work_on_small_file_system(self) -> None:
         """The disk is filled, all keys are deleted, and writes then succeed again."""
         cluster = SmallDiskCluster(self)

@@ -6,6 +6,7 @@ import random
 from typing import cast
 from unittest import mock
 
+import pytest
 from twisted.internet.task import Clock
 from twisted.logger import ILogObserver, LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
@@ -214,6 +215,7 @@ class FullDiskTests(SynchronousTestCase):
         append(log, last + 1, last + 300)
         self.assertEqual(last + 300, opened(disk.crash("none"), reserve_bytes=RESERVE)[1].last.index)
 
+    @pytest.mark.slow
     def test_log_on_a_full_disk_keeps_working_if_it_is_purged(self) -> None:
         """It reuses the purged space, and survives a power failure at any operation (S-10)."""
         disk = SimulatedFileSystem()

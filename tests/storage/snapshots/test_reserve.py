@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.kits.snapshots import ROOT, SnapshotTestCase, point
 from zlayer_consensus.storage import FileStateMachine, MemStateMachine
 from zlayer_consensus.testing import SimulatedFileSystem
@@ -83,6 +85,7 @@ class ReserveTests(SnapshotTestCase):
         self.reserve(70 * KIB)
         self.assertEqual(70 * KIB, self.files.size(RESERVE))
 
+    @pytest.mark.slow
     def test_store_opens_after_a_crash_at_any_change_of_the_reserve(self) -> None:
         """The reserve may have any size, and the snapshots are intact (S-24)."""
         self.save(self.machine_store, point(5), (b"old",))

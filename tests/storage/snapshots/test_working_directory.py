@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import alsoProvides, implementer
@@ -153,6 +154,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.restart(1)
         self.assertEqual(cluster.read(Counter.value), 7)
 
+    @pytest.mark.slow
     def test_simulator_runs_a_machine_with_a_working_directory(self) -> None:
         machines: list[Counter] = []
 
