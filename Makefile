@@ -48,7 +48,10 @@ unit: venv ## Run the tests of `make test` alone, on all cores: make unit TESTS=
 	@$(PYTEST) -m "not slow" $(TESTS)
 
 coverage: venv ## Report which branches the tests of `make test` never take: make coverage TESTS=tests/raft
-	@$(PYTEST) -m "not slow" --cov --cov-report=term-missing:skip-covered $(TESTS)
+	@$(BIN)/coverage erase
+	@$(BIN)/coverage run -m pytest --quiet --no-header --numprocesses auto --dist worksteal -m "not slow" $(TESTS)
+	@$(BIN)/coverage combine --quiet
+	@$(BIN)/coverage report --show-missing --skip-covered
 
 test-slow: venv ## Run the other tests: the slow ones, and those that need root, Linux, a browser or a system package
 	@$(PYTEST) -m slow $(TESTS)
