@@ -40,7 +40,8 @@ from zlayer_consensus.storage.log.record import (
     encode_operation,
     encode_record,
 )
-from zlayer_consensus.storage.log.segment import SEGMENT_HEADER, decode_header, encode_header
+from zlayer_consensus.storage.log.segment import SEGMENT_HEADER, decode_header, encode_header, segment_name
+from zlayer_consensus.storage.log.verify import full_replay
 from zlayer_consensus.testing import SimulatedFileSystem
 
 
@@ -334,6 +335,27 @@ class SegmentFileTests(DamageTestCase):
         disk = copied(self.disk)
         disk.corrupt(self.paths[2], 0, disk.read(self.paths[3], 0, SMALL))
         self.assertEqual(self.paths[2], self.assert_refused(disk).path)
+
+    def test_segment_that_does_not_continue_the_previous_one_is_refused(self) -> None:
+        """Its header is valid by itself, as that of a copy of the directory that has gone on separately would be."""
+        before, header = (decode_header(self.disk.read(path, 0, SEGMENT_HEADER)) for path in self.paths[1:3])
+        for changed in (
+            header._replace(previous_end=header.previous_end - RECORD_HEADER),
+            header._replace(chain=header.chain ^ 1),
+            header._replace(last=header.last._replace(term=header.last.term + 1)),
+        ):
+            disk = copied(self.disk)
+            disk.corrupt(self.paths[2], 0, encode_header(changed))
+            self.assertEqual(self.paths[1], self.assert_refused(disk).path)
+            self.assertRaises(StorageCorrupt, full_replay, disk, self.paths[1], before, changed, None)
+        full_replay(self.disk, self.paths[1], before, header, None)
+
+    def test_two_segments_with_the_same_number_are_refused(self) -> None:
+        disk = copied(self.disk)
+        seq = decode_header(disk.read(self.paths[1], 0, SEGMENT_HEADER)).seq
+        disk.rename(self.paths[2], f"{WAL}/{segment_name(seq, 399)}")
+        disk.sync_dir(WAL)
+        self.assertIn(f"there is another segment {seq}", str(self.assert_refused(disk)))
 
     def test_stale_content_of_a_reused_segment_file_is_reported_as_corruption(self) -> None:
         """If writes are lost, some or all of the file's earlier content shows through (S-06)."""
