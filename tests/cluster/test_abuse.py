@@ -106,7 +106,6 @@ END = request("GET", "/end", {"Connection": "close"})
 class AbuseTests(SynchronousTestCase):
     cluster: ClassVar[ForkedCluster]
     ports: ClassVar[dict[str, int]]
-    slow: ClassVar[list[socket.socket]]
     certificates: ClassVar[str]
     contexts: ClassVar[dict[str, ssl.SSLContext]] = {}
     """TLS contexts, by the name in the caller's certificate."""
@@ -145,13 +144,6 @@ class AbuseTests(SynchronousTestCase):
         cls.cluster.kill(1)
         cls.cluster.restart(1)
         cls.wait_ready()
-        # The deadline of these unfinished requests passes while other tests run.
-        cls.slow = [cls.connect(listener) for listener in ("peer", "client", "client")]
-        head = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nSlow: "
-        body = request("PUT", "/v1/kv/slow", {"Content-Length": "9999"})
-        for connection, start in zip(cls.slow, (head, head, body), strict=True):
-            cls.addClassCleanup(connection.close)
-            connection.sendall(start)
 
     @classmethod
     def wait_ready(cls) -> None:
@@ -698,7 +690,13 @@ class AbuseTests(SynchronousTestCase):
 
     def test_slow_request_gets_408_at_its_deadline(self) -> None:
         """Sending more bytes of the headers or the body does not extend the deadline (A-14)."""
-        for connection in self.slow:
+        slow = [self.connect(listener) for listener in ("peer", "client", "client")]
+        head = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nSlow: "
+        body = request("PUT", "/v1/kv/slow", {"Content-Length": "9999"})
+        for connection, start in zip(slow, (head, head, body), strict=True):
+            self.addCleanup(connection.close)
+            connection.sendall(start)
+        for connection in slow:
             while not select.select([connection], [], [], 0.2)[0]:
                 connection.sendall(b"x")
             self.assertEqual(connection.recv(65536)[:13], b"HTTP/1.1 408 ")
