@@ -435,7 +435,7 @@ def _requests(site: LimitedSite) -> Iterator[Metric]:
     )
     yield _counter(
         "etcd_network_client_grpc_received_bytes_total",
-        "Bytes that clients have sent. etcd's clients use gRPC, ours HTTP.",
+        "Bytes that clients have sent, with any protocol.",
         site.received,
     )
     yield _counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of responses to clients.", site.sent)
