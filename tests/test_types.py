@@ -119,6 +119,16 @@ class PlainTests(SynchronousTestCase):
         value = {"key": b"\x00\xff", b"raw": [b"", "text"]}
         self.assertEqual(types.decode_response(types.encode_response(value)), value)
 
+    def test_max_values_limits_encoding_and_decoding_of_requests(self) -> None:
+        limited = declare_raft_types(list[int], max_values=10)
+        self.assertEqual(limited.decode_request(limited.encode_request([1] * 5)), [1] * 5)
+        self.assertRaises(ConversionError, limited.encode_request, [1] * 50)
+        self.assertRaises(ConversionError, limited.decode_request, declare_raft_types().encode_request([1] * 50))
+
+    def test_max_values_out_of_range_is_refused(self) -> None:
+        for limit in (0, 65_537):
+            self.assertRaises(ValueError, declare_raft_types, max_values=limit)
+
     @pytest.mark.slow
     def test_value_with_more_than_65536_items_is_rejected(self) -> None:
         """An empty list takes one byte in a message but 56 in memory. Encoding and decoding have the same limit."""

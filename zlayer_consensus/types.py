@@ -158,11 +158,14 @@ def declare_raft_types(
         none. An exception in ``apply`` stops every member, unless exceptions are results.
     :param client_queries: the queries that clients may send: a :class:`Query` class or a union of them; by default
         none. Changing either of the two needs no new version.
-    :param max_values: a lower limit on the values in a request or query. Converting 65,536 blocks a node for about
-        0.1 s. It also applies to entries in the log, so never reduce it for an existing cluster.
+    :param max_values: the maximum number of values in a request or query, from 1 to 65,536. Converting 65,536 blocks a
+        node for about 0.1 s. The limit also applies to entries in the log, so never reduce it for an existing cluster.
     :param configure: called with each ``cattrs.Converter``, to register hooks that convert further types to plain
         values and back. Changes of such a type or of its hooks are not detected.
     :raises TypeError: if a type cannot be converted; the text names the field. Also if ``client_commands`` or
         ``client_queries`` has other types than these.
+    :raises ValueError: if ``max_values`` is out of range.
     """
-    return RaftTypes(request, response, client_commands, client_queries, min(max_values, MANY_ITEMS), configure)
+    if not 1 <= max_values <= MANY_ITEMS:
+        raise ValueError(f"max_values must be from 1 to {MANY_ITEMS}, not {max_values!r}")
+    return RaftTypes(request, response, client_commands, client_queries, max_values, configure)
