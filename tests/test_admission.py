@@ -94,7 +94,7 @@ class TimeBudgetTests(SynchronousTestCase):
         self.assertTrue(self.budget.may_start(urgent=True))
 
     def test_work_that_queues_more_work_does_not_starve_the_reactor(self) -> None:
-        """This holds even if the clock does not advance, as in simulations."""
+        """Work that is queued by other work waits for the next reactor turn, even if the clock does not advance."""
 
         def again() -> None:
             self.done.append("x")
@@ -169,7 +169,9 @@ class RefusalLogTests(SynchronousTestCase):
         self.assertEqual(lines[-1], (100, "refused: no token (29 more since the last such line)"))
 
 
-class SmallHolderTests(SynchronousTestCase):
+class BufferEvictionTests(SynchronousTestCase):
+    """Which buffers are evicted when small and large ones together exceed the memory limit."""
+
     def setUp(self) -> None:
         self.admission = Admission(TimeBudget(Clock()), {}, 1 << 20)
         self.lost: list[int] = []
@@ -187,10 +189,11 @@ class SmallHolderTests(SynchronousTestCase):
         for size in sizes:
             self.admission.keep(Buffer(size), size)
 
-    def test_small_buffer_is_not_evicted_by_large_ones(self) -> None:
+    def test_large_buffers_are_evicted_before_an_older_small_one(self) -> None:
+        """An ordinary request that waits for its turn must not be lost to a few large, unread responses."""
         self.hold(1000, 600_000, 600_001, 600_002)
         self.assertEqual((self.lost, self.admission.kept), ([600_000, 600_001], 601_002))
 
-    def test_small_buffers_are_evicted_to_make_room_for_a_large_one(self) -> None:
+    def test_small_buffers_are_evicted_for_a_large_one_if_they_take_over_half_the_memory(self) -> None:
         self.hold(*[1000] * 1000, 400_000)
         self.assertEqual(set(self.lost), {1000})

@@ -29,7 +29,7 @@ from . import DOCS, ROOT
 EXAMPLES = ROOT / "examples"
 
 
-class PagesTests(SynchronousTestCase):
+class ExamplesInDocumentationTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.pages = "\n".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
         self.examples = {path.name: path.read_text(encoding="utf-8") for path in EXAMPLES.iterdir() if path.is_file()}
@@ -46,7 +46,7 @@ class PagesTests(SynchronousTestCase):
         self.assertEqual(shown | named, set(self.examples))
 
 
-class StoreServiceTests(SynchronousTestCase):
+class StoreServiceExampleTests(SynchronousTestCase):
     def test_watch_reports_the_deletion_when_the_lease_expires(self) -> None:
         main = runpy.run_path(str(EXAMPLES / "store_service.py"))["main"]
         with Cluster(APPLICATION, 1) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
@@ -54,8 +54,8 @@ class StoreServiceTests(SynchronousTestCase):
         self.assertEqual(printed.getvalue(), "workers/a is gone\n")
 
 
-class MoveAccountsTests(SynchronousTestCase):
-    def test_exported_accounts_can_be_loaded_twice_into_a_database(self) -> None:
+class MoveAccountsExampleTests(SynchronousTestCase):
+    def test_loading_exported_accounts_twice_gives_the_same_accounts_as_the_original(self) -> None:
         names = runpy.run_path(str(EXAMPLES / "move_accounts.py"))
         accounts, file = {f"account {n}": n for n in range(1200)}, io.StringIO()
         with Cluster(Application(accounts, lambda state, command: None), 1) as old:
@@ -76,7 +76,7 @@ class MoveAccountsTests(SynchronousTestCase):
             self.assertEqual(new.read(lambda db: db.execute("SELECT * FROM accounts ORDER BY cents").fetchall()), rows)
 
 
-class ThreeCoresTests(SynchronousTestCase):
+class ThreeCoresExampleTests(SynchronousTestCase):
     def test_cores_elect_one_leader_and_commit_the_proposed_entry(self) -> None:
         printed = io.StringIO()
         with contextlib.redirect_stdout(printed):
@@ -91,16 +91,16 @@ class ThreeCoresTests(SynchronousTestCase):
         self.assertIn(f"node {leaders[0].leader_id} leads in term 1", printed.getvalue())
 
 
-class SimulationTests(SynchronousTestCase):
+class SimulationExampleTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_seat_application_passes_the_simulator(self) -> None:
-        """A run in which too little happens is not counted as passed, so one such run is allowed."""
+        """Three of four runs must pass, because a run in which too little happens does not count as passed."""
         names = runpy.run_path(str(EXAMPLES / "simulation.py"))
         report = names["simulate"](names["scenario"], seeds=range(1, 5))
         self.assertGreaterEqual(report.verdicts["passed"], 3)
 
 
-class LeasesTests(SynchronousTestCase):
+class LeasesExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.leases = runpy.run_path(str(EXAMPLES / "leases.py"))["leases"]
 
@@ -119,7 +119,7 @@ class LeasesTests(SynchronousTestCase):
         self.assertGreater(report.verdicts["passed"], 6)
 
 
-class RemindersTests(SynchronousTestCase):
+class RemindersExampleTests(SynchronousTestCase):
     def test_reminder_is_sent_by_the_new_leader_after_a_crash(self) -> None:
         reminders = runpy.run_path(str(EXAMPLES / "reminders.py"))["reminders"]
         with Cluster(reminders) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
@@ -131,7 +131,7 @@ class RemindersTests(SynchronousTestCase):
         self.assertEqual(sorted(printed.getvalue().splitlines()), ["due: tea", "due: tea", sent])
 
 
-class JobsTests(SynchronousTestCase):
+class JobsExampleTests(SynchronousTestCase):
     def test_commands_results_and_state_survive_encoding_unchanged(self) -> None:
         names = runpy.run_path(str(EXAMPLES / "jobs.py"))
         machine, types = names["jobs"].make_machine(), names["jobs"].types
@@ -150,7 +150,7 @@ class JobsTests(SynchronousTestCase):
         self.assertEqual(machine.state.last_done.maxlen, 100)
 
 
-class NumbersTests(ClientTestCase):
+class NextNumberExampleTests(ClientTestCase):
     def test_concurrent_callers_get_different_numbers(self) -> None:
         next_number = runpy.run_path(str(EXAMPLES / "next_number.py"))["next_number"]
         numbers = [Deferred.fromCoroutine(next_number(self.client)) for _ in range(3)]
@@ -158,11 +158,11 @@ class NumbersTests(ClientTestCase):
         self.assertEqual(sorted(map(self.successResultOf, numbers)), [1, 2, 3])
 
 
-class RefusalsTests(SynchronousTestCase):
+class RefusalsExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.names = runpy.run_path(str(EXAMPLES / "refusals.py"))
 
-    def test_overdraft_or_nonpositive_amount_is_refused_and_changes_nothing(self) -> None:
+    def test_transfer_of_too_much_or_a_nonpositive_amount_is_refused_and_changes_nothing(self) -> None:
         machine = FunctionStateMachine({"anna": 100}, self.names["transfer"])
 
         def transfer(cents: int) -> Any:

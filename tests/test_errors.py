@@ -89,7 +89,7 @@ class ErrorTests(SynchronousTestCase):
             if kind.__module__.startswith("zlayer_consensus."):
                 self.assertIn(kind.code, known, f"{kind} belongs in zlayer_consensus/errors.py")
 
-    def test_constructor_parameters_of_errors_are_attributes(self) -> None:
+    def test_every_error_exposes_its_constructor_arguments_as_attributes(self) -> None:
         """An error that is sent to another node is reconstructed there from its attributes."""
         samples = {
             "bool": True,
@@ -105,15 +105,15 @@ class ErrorTests(SynchronousTestCase):
             error = kind(*(samples.get(each.annotation) for each in parameters))
             self.assertLessEqual({each.name for each in parameters}, error.attributes().keys(), kind)
 
-    def test_only_outcome_unknown_has_status_504(self) -> None:
+    def test_outcome_unknown_is_the_only_error_with_http_status_504(self) -> None:
         self.assertEqual(["outcome_unknown"], [kind.code for kind in error_classes() if kind.http_status == 504])
 
-    def test_session_errors_are_definite_failures(self) -> None:
-        """They describe only the refused retry. The caller has to find out what an earlier attempt did."""
+    def test_session_errors_declare_that_the_request_did_not_happen(self) -> None:
+        """A session error describes only the refused retry. The caller has to find out what an earlier attempt did."""
         for kind in (SessionExpired, SessionSequenceStale, SessionSequenceReused):
             self.assertFalse(kind.may_have_happened, kind)
 
-    def test_peer_refusals_are_definite_failures(self) -> None:
+    def test_peer_refusals_declare_that_the_request_did_not_happen(self) -> None:
         for kind in error_classes():
             if issubclass(kind, PeerRefused):
                 self.assertFalse(kind.may_have_happened, kind)
@@ -124,7 +124,7 @@ class DocumentationTests(SynchronousTestCase):
         text = PAGE.read_text(encoding="utf-8")
         self.assertTrue(text.endswith(table()), "docs/errors.rst is out of date: run python -m tests.test_errors")
 
-    def test_http_api_page_gives_the_correct_status_for_each_error(self) -> None:
+    def test_http_api_page_gives_each_error_the_status_that_its_class_declares(self) -> None:
         text = (DOCS / "http-api.rst").read_text(encoding="utf-8")
         known = {kind.code: kind.http_status for kind in error_classes()}
         rows = re.findall(r"   \* - ([0-9, ]+)\n     - (``.*)\n", text)

@@ -47,6 +47,8 @@ def load(name: str) -> Any:
 
 
 class FromPartsTests(SynchronousTestCase):
+    """``examples/from_parts.py``, run as a process."""
+
     def setUp(self) -> None:
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
@@ -73,7 +75,7 @@ class FromPartsTests(SynchronousTestCase):
         self.check_run(text.replace('Put("greeting", "hello")', 'Put("other", "key")'), 2)
 
 
-class CounterTests(SynchronousTestCase):
+class CounterExampleTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_processes_share_the_counter_and_continue_after_one_is_killed(self) -> None:
         directory = tempfile.TemporaryDirectory()
@@ -164,7 +166,7 @@ class Machine:
             each.closeStdin()
 
 
-class SchedulerTests(SynchronousTestCase):
+class SchedulerExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
         program = load("scheduler")
         self.cluster = NodeCluster(self)
@@ -257,13 +259,13 @@ class SchedulerTests(SynchronousTestCase):
             self.start(node_id)
 
 
-class SqlTests(SynchronousTestCase):
+class SqlExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.program = load("sql")
         self.cluster = Cluster(self.program.database, 1)
         self.addCleanup(self.cluster.close)
 
-    def test_error_in_a_statement_is_a_result_and_changes_nothing(self) -> None:
+    def test_invalid_statement_raises_domain_error_and_rolls_back_the_whole_command(self) -> None:
         self.cluster.propose([["CREATE TABLE t (id)", []]])
         for wrong in (["nonsense", []], ["COMMIT", []], ["SELECT ?", []], 7):
             self.assertRaises(zc.DomainError, self.cluster.propose, [["INSERT INTO t VALUES (?)", [1]], wrong])
@@ -274,8 +276,8 @@ class SqlTests(SynchronousTestCase):
         self.assertRaises(sqlite3.Error, self.cluster.query, self.program.Select("CREATE TABLE t (id)"))
 
 
-class SeatsTests(SynchronousTestCase):
-    def test_seats_are_held_sold_and_released_across_the_migration(self) -> None:
+class SeatsExampleTests(SynchronousTestCase):
+    def test_seats_held_before_a_migration_can_be_bought_or_expire_after_it(self) -> None:
         program = load("seats")
         first = SqliteApplication(
             program.apply,
@@ -302,7 +304,7 @@ class SeatsTests(SynchronousTestCase):
         self.assertEqual(customers, ["anna", "anna", None])
 
 
-class SessionsTests(SynchronousTestCase):
+class SessionsExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.program = load("sessions")
 

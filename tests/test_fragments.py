@@ -145,7 +145,7 @@ KNOWN = {
 
 class FragmentsTests(SynchronousTestCase):
     def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
-        """A fragment may use what the ones before it on the same page have defined."""
+        """The fragments of each page run in order, against mocks that check the signature of every call."""
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))
         for page, line, code in fragments():
             with self.subTest(page, line=line):

@@ -98,7 +98,7 @@ class PluginTests(SynchronousTestCase):
         self.assertEqual(printed.strip(), "['zlayer_consensus.daemon.service']")
 
 
-class LoadingTests(SynchronousTestCase):
+class CommandImportTests(SynchronousTestCase):
     def test_key_value_commands_do_not_import_the_node(self) -> None:
         """Scripts run these commands often, and importing the node takes longer than most requests."""
         printed = run_python(
@@ -113,7 +113,7 @@ class LoadingTests(SynchronousTestCase):
         self.assertEqual({name for name in loaded if name[0] != "_"} - light, set())
 
     def test_no_command_imports_modules_that_only_a_running_node_needs(self) -> None:
-        """This includes the commands that read a configuration file, a log or a backup."""
+        """Even the commands that read a configuration file, a log or a backup do not import the node."""
         printed = run_python(
             "import sys\n"
             "from importlib import import_module\n"
@@ -136,7 +136,7 @@ class ConventionTests(SynchronousTestCase):
             self.assertNotRegex(path.read_text(encoding="utf-8"), by_name, path.name)
 
     def test_public_modules_classes_and_functions_have_docstrings(self) -> None:
-        """Private modules are included, because their packages re-export their public names."""
+        """Private modules are checked too, because their packages re-export their public names."""
         missing = []
         for path, tree in modules(PACKAGE).items():
             if not ast.get_docstring(tree):

@@ -17,7 +17,7 @@ from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 WITHOUT_LINUX = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/kits/without_linux"), str(ROOT)])}
 
 
-class ProductTests(ProcessesTestCase):
+class WithoutLinuxFeaturesTests(ProcessesTestCase):
     cluster_type = LocalCluster  # a forked node would have imported its modules before anything is hidden
 
     def python(self, *arguments: str, directory: str | None = None) -> subprocess.CompletedProcess[str]:
@@ -30,7 +30,8 @@ class ProductTests(ProcessesTestCase):
         for program in ("import os; os.fdatasync", "import select; select.epoll", "open('/proc/self/stat')"):
             self.assertRegex(self.python("-c", program).stderr, "AttributeError|FileNotFoundError")
 
-    async def test_node_and_commands_work_without_linux_only_features(self) -> None:
+    async def test_node_serves_clients_and_restarts_without_linux_only_features(self) -> None:
+        """The ``backup`` and ``doctor`` commands and the blocking client also run without these features."""
         cluster = self.new_cluster(environment=WITHOUT_LINUX)
         cluster.start(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
@@ -58,7 +59,7 @@ class ProductTests(ProcessesTestCase):
 
 class MakefileTests(SynchronousTestCase):
     def test_makefile_needs_only_posix_tools(self) -> None:
-        """Python and its tools are replaced by programs that do nothing, and no other program is on PATH."""
+        """The main targets succeed with only a few POSIX tools on PATH, and stubs for Python and its tools."""
         directory = Path(self.mktemp()).resolve()
         tools, environment = directory / "tools", directory / "venv"
         tools.mkdir(parents=True)
@@ -73,6 +74,6 @@ class MakefileTests(SynchronousTestCase):
         self.assertEqual((done.returncode, done.stderr), (0, ""))
 
     def test_makefile_uses_no_features_newer_than_gnu_make_3_81(self) -> None:
-        """That is the version that macOS ships."""
+        """macOS ships GNU Make 3.81."""
         newer = r"(?m)--output-sync|--trace|\.ONESHELL|\.SHELLFLAGS|\$\((file|let|intcmp) |^\w+ *(!|::)=|&:"
         self.assertNotRegex((ROOT / "Makefile").read_text(encoding="utf-8"), newer)

@@ -6,7 +6,7 @@ from twisted.web.http import HTTPChannel
 from .private_names import private_names
 
 
-class RuleTests(SynchronousTestCase):
+class PrivateNameCheckerTests(SynchronousTestCase):
     def found(self, source: str) -> list[str]:
         return [name for _, name in private_names(source, {"HTTPChannel": HTTPChannel})]
 

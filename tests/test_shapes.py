@@ -54,6 +54,8 @@ class NamedTree:
 
 
 class ShapeTests(SynchronousTestCase):
+    """A shape describes how a declared type is encoded, so that two versions of the type can be compared."""
+
     def test_shape_survives_a_round_trip_through_cbor(self) -> None:
         for kind in (Any, bytes, Put | Delete, *(kind for kind, _ in KINDS_AND_VALUES)):
             shape = codec(kind).shape
@@ -77,7 +79,8 @@ class ShapeTests(SynchronousTestCase):
         output = subprocess.check_output([sys.executable, "-c", program], env=environment, cwd=root, text=True)
         self.assertEqual(output.strip(), every_shape())
 
-    def test_changes_that_keep_the_encoding_keep_the_shape(self) -> None:
+    def test_shape_is_unchanged_by_type_changes_that_do_not_affect_the_encoding(self) -> None:
+        """Examples are reordering fields, union members or enum members, and renaming the class of a field."""
         for old, new in (
             (record(a=int, b=str), record(b=str, a=int)),
             (Hit | Reset | None, None | Reset | Hit),
@@ -91,7 +94,8 @@ class ShapeTests(SynchronousTestCase):
         one, other = (codec(kind).encode(kind(a=1, b="")) for kind in (old, new))
         self.assertEqual(one, other)
 
-    def test_name_of_the_state_class_is_not_part_of_the_state_shape(self) -> None:
+    def test_renaming_the_state_class_is_not_reported_as_a_change(self) -> None:
+        """Of the two differences between the classes, only the new field is reported."""
         old, new = (FunctionStateMachine(kind([]), lambda state, command: None) for kind in (Tree, NamedTree))
         self.assertEqual(changes(old.state_shape, new.state_shape, "state"), [Change("state.name is new", True)])
 
@@ -100,7 +104,9 @@ def every_shape() -> str:
     return repr([codec(kind).shape for kind in (Put | Delete, *(kind for kind, _ in KINDS_AND_VALUES))])
 
 
-class CompatibleTests(SynchronousTestCase):
+class CompatibleChangeTests(SynchronousTestCase):
+    """Changes to a declared type after which existing values keep their encoding."""
+
     def check(self, old: Any, new: Any, sentence: str, values: tuple[Any, Any], too_new: Any, path: str) -> None:
         """``values`` is one value in both versions; ``too_new`` is one that only the new version has."""
         self.assertEqual(between(old, new), [Change(sentence, True)])
@@ -176,7 +182,7 @@ class CompatibleTests(SynchronousTestCase):
             self.assertEqual(codec(kind).find_incompatibility(value, codec(kind).shape), "", kind)
 
 
-class IncompatibleTests(SynchronousTestCase):
+class IncompatibleChangeTests(SynchronousTestCase):
     def test_each_incompatible_change_is_reported_with_its_path(self) -> None:
         for old, new, sentence in (
             (record(a=int, b=(int, 0)), record(a=int), "request.Hit.b was removed"),

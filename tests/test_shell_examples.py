@@ -94,7 +94,7 @@ def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str
 
 @pytest.mark.slow
 @skipIf(MISSING, MISSING)
-class PagesTests(SynchronousTestCase):
+class DocumentedCommandTests(SynchronousTestCase):
     """Each test runs the commands of some pages, one page after the other, on the same machine."""
 
     def follow(self, *pages: str, before: str = "", meanwhile: Mapping[str, str] | None = None) -> None:
@@ -118,13 +118,13 @@ class PagesTests(SynchronousTestCase):
         self.assertFalse(problems, "".join(problems))
         self.assertEqual(len(printed), len(typed) + 2, printed[-1])
 
-    def test_quickstart_commands_work(self) -> None:
+    def test_quickstart_commands_print_the_documented_output(self) -> None:
         self.follow("quickstart", before=f"cp {ROOT}/examples/embedding.py .")
 
-    def test_installation_and_deployment_commands_work(self) -> None:
+    def test_installation_and_deployment_commands_print_the_documented_output(self) -> None:
         self.follow("install", "deploy", "security", before=INIT)
 
-    def test_backup_and_maintenance_commands_work(self) -> None:
+    def test_backup_and_maintenance_commands_print_the_documented_output(self) -> None:
         status = """
             zconsensus snapshot
             zconsensus transfer node-3
@@ -180,7 +180,7 @@ class PagesTests(SynchronousTestCase):
             },
         )
 
-    def test_recovery_commands_work_after_a_majority_is_lost(self) -> None:
+    def test_recovery_commands_print_the_documented_output_after_a_majority_is_lost(self) -> None:
         """Of three nodes, one is lost, and one is damaged. Only the third has the last write in an intact log."""
         disaster = r"""
             export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
@@ -217,8 +217,8 @@ class PagesTests(SynchronousTestCase):
         """
         self.follow("examples", "node", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
 
-    def test_readme_commands_work_when_pasted_unchanged(self) -> None:
-        """The programs are saved under the names in the README, and no waits or retries are added."""
+    def test_readme_commands_succeed_when_pasted_unchanged(self) -> None:
+        """A reader who saves the README's programs and pastes its commands needs no extra waits or retries."""
         machines = Machines()
         self.addCleanup(machines.close)
         text = PAGES["README"].read_text(encoding="utf-8")
@@ -240,9 +240,9 @@ class PagesTests(SynchronousTestCase):
                 self.assertRegex(source, f'"{page}("| before )')
 
 
-class OptionsTests(SynchronousTestCase):
+class DocumentedOptionTests(SynchronousTestCase):
     def test_documented_commands_and_options_exist(self) -> None:
-        """This includes commands that are only mentioned in the text, or are too slow to run."""
+        """Every command in the documentation exists, even if it is only mentioned in the text or is too slow to run."""
         makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
         for page, path in PAGES.items():
             text = path.read_text(encoding="utf-8")

@@ -105,7 +105,9 @@ plain_values = st.recursive(
 )
 
 
-class PlainTests(SynchronousTestCase):
+class PlainValueTests(SynchronousTestCase):
+    """Encoding of built-in and standard library values, which need no declared class."""
+
     @pytest.mark.slow
     @settings(max_examples=200)
     @given(plain_values)
@@ -146,7 +148,8 @@ class PlainTests(SynchronousTestCase):
         with self.assertRaisesRegex(ConversionError, "more than 65536 items"):
             declare_raft_types().own_response({str(key): [key] for key in range(22_000)})
 
-    def test_standard_library_types_round_trip_with_their_behavior(self) -> None:
+    def test_standard_library_values_round_trip_without_losing_type_or_settings(self) -> None:
+        """For example, a decoded deque keeps its maximum length, and a decoded Counter returns 0 for a missing key."""
         types = declare_raft_types()
         hour = datetime.timezone(datetime.timedelta(hours=1))
         queue = deque([1, 2, 3], 3)
@@ -218,6 +221,8 @@ class PlainTests(SynchronousTestCase):
         self.assertEqual(types.decode_response(types.encode_response(deep)), deep)
 
     def test_request_at_the_depth_limit_can_be_stored_in_a_nested_state(self) -> None:
+        """Requests may be nested only 40 deep, which leaves 24 levels for the state that stores them."""
+
         def nested(depth: int, value: Any) -> Any:
             return nested(depth - 1, [value]) if depth else value
 
@@ -263,7 +268,7 @@ class PlainTests(SynchronousTestCase):
             self.assertRaises(ConversionError, types.decode_request, _cbor.dumps(plain))
 
 
-class BytesTests(SynchronousTestCase):
+class BytesRequestTests(SynchronousTestCase):
     def test_bytes_requests_are_passed_through_without_encoding(self) -> None:
         types = declare_raft_types(request=bytes)
         value = b"\xff not CBOR"
@@ -276,7 +281,7 @@ class BytesTests(SynchronousTestCase):
             self.assertRaises(ConversionError, types.encode_request, value)
 
 
-class ClassTests(SynchronousTestCase):
+class DeclaredClassTests(SynchronousTestCase):
     def test_instances_of_declared_classes_round_trip(self) -> None:
         types = typed()
         for value in (
@@ -289,7 +294,7 @@ class ClassTests(SynchronousTestCase):
             self.assertEqual((again, type(again)), (value, type(value)))
         self.assertIsNone(types.decode_response(types.encode_response(None)))
 
-    def test_order_of_a_dict_is_kept(self) -> None:
+    def test_dict_keeps_its_key_order_after_a_round_trip(self) -> None:
         types = typed()
         again = types.decode_request(types.encode_request(Put(b"", b"", (), {3: "x", 1: "y", 2: "z"})))
         self.assertEqual(list(again.by_id), [3, 1, 2])
@@ -429,12 +434,14 @@ def round_trip(kind: Any, value: Any) -> Any:
 
 
 class ExactTypeTests(SynchronousTestCase):
-    def test_every_supported_kind_of_type_round_trips(self) -> None:
+    """A value is decoded with exactly the type that it had, or is rejected."""
+
+    def test_value_of_every_supported_type_round_trips(self) -> None:
         for kind, value in KINDS_AND_VALUES:
             self.assertEqual(repr(round_trip(kind, value)), repr(value))
 
     def test_field_value_is_either_rejected_or_round_trips_exactly(self) -> None:
-        """Every value is tried with every type, in a field."""
+        """No combination of a field's declared type and a sample value leads to a silent conversion."""
         for kind, _ in KINDS_AND_VALUES:
             cls = holder(kind)
             types = declare_raft_types(response=cls)
@@ -446,7 +453,7 @@ class ExactTypeTests(SynchronousTestCase):
                 else:
                     self.assertEqual(repr(types.decode_response(data).x), repr(value), kind)
 
-    def test_set_or_dict_in_place_of_a_scalar_is_refused_without_being_built(self) -> None:
+    def test_decoder_refuses_a_set_or_dict_in_a_scalar_field_without_building_it(self) -> None:
         """Building a set from items with colliding hashes would take quadratic time."""
         for kind in (str, int | None, Right):
             cls = holder(kind)
@@ -481,7 +488,7 @@ class ExactTypeTests(SynchronousTestCase):
         self.assertEqual(round_trip(Chain, chain), chain)
         self.assertRaises(ConversionError, round_trip, Chain, Chain(0, chain))
 
-    def test_encoding_an_ordinary_class_does_not_decode_it_again(self) -> None:
+    def test_instance_of_an_ordinary_class_is_encoded_without_a_trial_decoding(self) -> None:
         for kind, value in ((Put, Put(b"", b"")), (Delete, Delete(b"")), (Point, Point(1)), (Private, Private(1))):
             types = declare_raft_types(kind)
             with mock.patch.object(_cbor, "loads", side_effect=AssertionError):
@@ -541,13 +548,16 @@ class ConstructorTests(SynchronousTestCase):
         changed.x = -1
         self.assert_checked(kind, kind(1), changed, "'x' must be > 0")
 
-    def test_changed_field_that_is_not_a_constructor_parameter_is_rejected(self) -> None:
+    def test_value_is_rejected_if_a_field_with_init_false_was_modified(self) -> None:
+        """Decoding calls the constructor, which would reset the field to its default."""
         kind = holder(int, init=False, default=0)
         changed = kind()
         changed.x = 1
         self.assert_checked(kind, kind(), changed)
 
-    def test_changed_attribute_that_is_not_a_field_is_rejected(self) -> None:
+    def test_value_is_rejected_if_an_attribute_that_is_not_a_field_was_modified(self) -> None:
+        """Only fields are encoded, so the modification would be lost."""
+
         @dataclasses.dataclass
         class Unannotated:
             n: int
@@ -584,6 +594,7 @@ class ConstructorTests(SynchronousTestCase):
         self.assertEqual((value.double, round_trip(Cached, value).double), (2, 2))
 
     def test_class_with_a_required_init_var_is_rejected(self) -> None:
+        """An ``InitVar`` is not stored, so decoding could not pass it to the constructor."""
         kind = holder(dataclasses.InitVar[int])
         self.assertIn("'x'", str(self.assertRaises(ConversionError, round_trip, kind, kind(1))))
 
@@ -599,7 +610,9 @@ class ConstructorTests(SynchronousTestCase):
         self.assertEqual(types.decode_request(types.encode_request(value)), value)
 
 
-class DefaultTests(SynchronousTestCase):
+class FieldDefaultTests(SynchronousTestCase):
+    """A field that has its default value is left out of the encoding."""
+
     def written(self, kind: Any, value: Any) -> bool:
         """Assert that the value round-trips in a :func:`holder`, and return whether its field was encoded."""
         types = declare_raft_types(kind)
@@ -627,6 +640,7 @@ class DefaultTests(SynchronousTestCase):
             self.assertIsNot(round_trip(cls, cls()).x, round_trip(cls, cls()).x)
 
     def test_field_with_nonempty_default_factory_is_always_encoded_and_required(self) -> None:
+        """A factory may return another value on another node, so decoding must not depend on it."""
         kind = holder(int, default_factory=mock.Mock(side_effect=AssertionError))
         self.assertTrue(self.written(kind, 0))
         missing = _cbor.dumps({"Holder": {}})
@@ -642,7 +656,7 @@ class DefaultTests(SynchronousTestCase):
         registry.append(1)
         self.assertEqual(types.decode_request(types.encode_request(kind([]))).x, [])
 
-    def test_a_default_of_the_wrong_type_is_refused_when_it_is_used(self) -> None:
+    def test_default_of_the_wrong_type_is_refused_only_when_a_value_uses_it(self) -> None:
         kind = holder(int, default=None)
         self.assertTrue(self.written(kind, 1))
         self.assertIn("response.x", str(self.assertRaises(ConversionError, round_trip, kind, kind())))

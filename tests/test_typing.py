@@ -63,7 +63,7 @@ def define() -> None:
     Application(Basket(), change, types=declare_raft_types(request=str))  # type: ignore[arg-type]
 
 
-class RecipeTests(SynchronousTestCase):
+class MakeMachineTests(SynchronousTestCase):
     def test_each_state_machine_gets_its_own_copy_of_the_initial_state(self) -> None:
         initial = Basket(["tea"])
         application = Application(initial, change, types=TYPES)

@@ -22,7 +22,7 @@ class ValidateTests(SynchronousTestCase):
     def error(self, plain: Any) -> str:
         return str(self.assertRaises(ValueError, validate, plain, Header, "header"))
 
-    def test_valid_value_is_returned_as_its_type(self) -> None:
+    def test_valid_plain_data_is_converted_to_the_declared_type(self) -> None:
         found = validate({"data": b"x", "rows": [[(1 << 64) - 1, "text"]]}, Header)
         self.assertEqual(found, Header(b"x", (Row((1 << 64) - 1, "text"),)))
         self.assertIs(type(found.rows[0]), Row)
@@ -30,7 +30,7 @@ class ValidateTests(SynchronousTestCase):
     def test_base64_text_is_not_accepted_as_bytes(self) -> None:
         self.assertEqual(self.error({"data": "eA=="}), "header.data: expected `bytes`, got `str`")
 
-    def test_error_has_the_path_of_a_nested_value(self) -> None:
+    def test_error_message_gives_the_path_of_an_invalid_nested_value(self) -> None:
         error = self.error({"data": b"", "rows": [[1, ""], [True, ""]]})
         self.assertEqual(error, "header.rows[1][0]: expected `int`, got `bool`")
 
@@ -44,4 +44,5 @@ class ValidateTests(SynchronousTestCase):
         self.assertLess(len(error), 300)
 
     def test_validation_rule_inside_an_unsupported_container_raises_type_error(self) -> None:
+        """``Row`` has a rule for its text, and ``validate`` cannot apply rules to the values of a dict."""
         self.assertRaises(TypeError, validate, {}, dict[str, Row])

@@ -26,6 +26,8 @@ FREQUENT_SNAPSHOTS = {**kill_all.RAFT, "snapshot_logs_since_last": 100, "max_in_
 
 @pytest.mark.slow
 class ScenarioTests(TestCase):
+    """Short runs of the acceptance scenarios, each of which raises an exception if a guarantee is violated."""
+
     # Seconds. Each test takes less than 20 on an idle machine, but much longer on a busy one.
     timeout = 600
 
@@ -55,15 +57,15 @@ class ScenarioTests(TestCase):
         await kill_all.KillAll(self.harness(FREQUENT_SNAPSHOTS), rounds=1, writers=6, acks=200).run()
 
     async def test_suspended_follower_does_not_disrupt_the_leader_when_it_resumes(self) -> None:
-        """Its election timer has expired by then, but it must not raise the term (H-10)."""
+        """A follower whose election timer expired while it was suspended must not raise the term (H-10)."""
         await StoppedFollower(self.harness(LONG_TIMEOUTS), seconds=4).run()
 
     async def test_suspended_leader_serves_no_stale_reads_when_it_resumes(self) -> None:
-        """It does not know yet that another node has become the leader and accepted writes."""
+        """A leader that resumes does not know yet that another node has become the leader and accepted writes."""
         await StoppedLeader(self.harness(SHORT_TIMEOUTS), seconds=4).run()
 
     async def test_lagging_and_new_nodes_catch_up_by_snapshot(self) -> None:
-        """The entries that they need have been purged on every other node."""
+        """A node needs a snapshot if every other node has purged the entries that it lacks."""
         await CatchUp(self.harness(settings(600)), entries=600, writers=12, keys=5).run()
 
     async def test_snapshots_under_write_load_cause_no_leader_change(self) -> None:
@@ -77,12 +79,14 @@ class ScenarioTests(TestCase):
         harness = self.harness({**interrupted_transfer.RAFT, "_snapshot_chunk_bytes": 8 << 10})
         await interrupted_transfer.InterruptedTransfer(harness, keys=5_000, stopped=2.0).run()
 
-    async def test_clients_get_correct_responses_despite_forwarding_limits_and_failures(self) -> None:
-        """This covers every node, oversized proposals, retries after a leader crash, and a wiped node (H-29, S-19)."""
+    async def test_requests_are_forwarded_limited_in_size_and_applied_once_despite_failures(self) -> None:
+        """
+        Clients use every node, send oversized proposals, retry after a leader crash, and ask a wiped node (H-29, S-19).
+        """
         await responses.run(self.harness(responses.RAFT))
 
     async def test_nodes_with_full_disks_serve_reads_and_recover_when_keys_are_deleted(self) -> None:
-        """No node has to be restarted to recover (S-10, S-11)."""
+        """A cluster recovers from full disks without a restart of any node (S-10, S-11)."""
         harness = self.harness(full_disks.RAFT)
         try:
             disks = full_disks.SmallDisks(harness.cluster.directory, 3, 16 << 20)

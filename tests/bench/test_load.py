@@ -13,7 +13,7 @@ _REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 
 
 @pytest.mark.slow
-class SendTests(SynchronousTestCase):
+class LoadGeneratorTests(SynchronousTestCase):
     def load(self, packets: Sequence[bytes], requests: int = 1) -> Load:
         """Send requests on one connection to a server that responds to each with these packets."""
         listener = socket.create_server(("127.0.0.1", 0))
@@ -49,20 +49,20 @@ class SendTests(SynchronousTestCase):
         server.join()
         self.assertEqual(sorted(seen), requests)
 
-    def test_responses_with_a_content_length_are_counted(self) -> None:
+    def test_one_latency_is_recorded_for_each_response_with_a_content_length(self) -> None:
         load = self.load([b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nbody"], requests=3)
         self.assertEqual((len(load.latencies), load.refused.total()), (3, 0))
 
-    def test_responses_split_across_packets_are_counted_once(self) -> None:
+    def test_one_latency_is_recorded_for_each_response_split_across_packets(self) -> None:
         load = self.load([b"HTTP/1.1 200 OK\r\nConte", b"nt-Length: 4\r\n\r\nbo", b"dy"], requests=3)
         self.assertEqual((len(load.latencies), load.refused.total()), (3, 0))
 
-    def test_chunked_responses_are_counted_once(self) -> None:
+    def test_one_latency_is_recorded_for_each_chunked_response(self) -> None:
         head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
         load = self.load([head, b"4\r\nbody\r\n0\r", b"\n\r\n"], requests=3)
         self.assertEqual((len(load.latencies), load.refused.total()), (3, 0))
 
-    def test_closed_connection_counts_as_a_request_without_a_response(self) -> None:
+    def test_request_is_recorded_with_status_0_if_the_server_closes_without_responding(self) -> None:
         load = self.load([], requests=2)
         self.assertEqual((load.latencies, load.refused), ([], {0: 1}))
 

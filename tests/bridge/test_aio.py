@@ -31,7 +31,7 @@ def block_until(function: Callable[[], object]) -> None:
 
 
 @in_event_loop
-async def test_keys_leases_and_elections_work(client: aio.Client) -> None:
+async def test_aio_client_writes_leased_keys_revokes_the_lease_and_wins_an_election(client: aio.Client) -> None:
     async with client.lease() as lease:
         await asyncio.gather(*(client.put(f"k{number}", "", lease=lease.id) for number in range(3)))
         assert [each.key async for each in client.scan()] == [b"k0", b"k1", b"k2"]
@@ -66,7 +66,7 @@ async def test_cancelled_read_of_a_watch_loses_no_event(client: aio.Client) -> N
 
 
 @in_event_loop
-async def test_cancellation_leaves_no_lock_behind(client: aio.Client) -> None:
+async def test_cancelled_task_releases_a_lock_that_it_is_acquiring_holding_or_waiting_for(client: aio.Client) -> None:
     async def hold(lock: aio.Lock) -> None:
         async with lock:
             await asyncio.Event().wait()

@@ -12,7 +12,7 @@ from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus.errors import ClientClosed, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
 
 
-def test_keys_are_written_read_and_scanned(client: blocking.Client) -> None:
+def test_blocking_client_writes_reads_scans_and_deletes_keys(client: blocking.Client) -> None:
     keys = [b"k%03d" % number for number in range(70)]
     assert assert_type(client.txn(success=[kv.Put(key, "é") for key in keys]), kv.TxnResult).succeeded
     found = assert_type(client.get("k000"), kv.KeyValue | None)
@@ -23,12 +23,12 @@ def test_keys_are_written_read_and_scanned(client: blocking.Client) -> None:
         client.put("key", 5)  # type: ignore[arg-type]
 
 
-def test_wrong_arguments_are_refused_by_the_constructor() -> None:
+def test_constructor_refuses_a_single_string_instead_of_a_list_of_endpoints() -> None:
     with pytest.raises(TypeError, match="not one string"):
         blocking.Client("127.0.0.1:1")
 
 
-def test_threads_share_a_client_and_a_lock_excludes_them(client: blocking.Client) -> None:
+def test_lock_is_mutually_exclusive_between_threads_that_share_a_client(client: blocking.Client) -> None:
     def count(_: int) -> None:
         with client.lock("counter") as lock:
             found = client.get("count")
@@ -70,6 +70,7 @@ def test_lock_is_no_longer_held_after_its_ttl_even_if_the_reactor_is_blocked(cli
 
 
 def test_closing_the_client_does_not_release_a_lock_in_use(address: str, client: blocking.Client) -> None:
+    """Another thread may still be doing the work that the lock protects, so the lock is left to expire."""
     with blocking.Client([address]) as holder:
         lock = holder.lock("lock", ttl=60).acquire()
     assert not lock.held
@@ -79,7 +80,7 @@ def test_closing_the_client_does_not_release_a_lock_in_use(address: str, client:
         holder.get("key")
 
 
-def test_release_from_another_thread_ends_the_wait_for_a_lock(client: blocking.Client) -> None:
+def test_release_from_another_thread_cancels_a_pending_acquire_of_the_same_lock_object(client: blocking.Client) -> None:
     with client.lock("lock"), client.watch("lock/", prefix=True) as watch, ThreadPoolExecutor(1) as pool:
         waiter = client.lock("lock")
         waiting = pool.submit(waiter.acquire)

@@ -143,7 +143,9 @@ def test_invoice_scripts_issue_unique_numbers_despite_leader_failure(deployment:
         assert (script.communicate(timeout=TIMEOUT)[0], script.returncode) == ("", 0)
 
 
-def test_fastapi_with_an_embedded_node_loses_no_acknowledged_write(deployment: Deployment) -> None:
+def test_fastapi_with_an_embedded_node_loses_no_acknowledged_write_despite_leader_failure(
+    deployment: Deployment,
+) -> None:
     for n, port in enumerate(deployment.web_ports, 1):
         deployment.nodes.append(
             deployment.run("-m", "uvicorn", "fastapi_counter:app", "--port", port, "--no-access-log", NODE=str(n))
@@ -177,8 +179,10 @@ def test_fastapi_with_an_embedded_node_loses_no_acknowledged_write(deployment: D
 
 
 @pytest.mark.parametrize("options", [[], ["--preload"]], ids=["plain", "preload"])
-def test_flask_under_gunicorn_applies_each_request_once(deployment: Deployment, options: list[str]) -> None:
-    """A hold that was applied twice would be refused, because its seat is taken."""
+def test_flask_under_gunicorn_applies_each_request_once_despite_leader_failure(
+    deployment: Deployment, options: list[str]
+) -> None:
+    """Each request holds a different seat, so one that was applied twice would find its seat taken and fail."""
     deployment.nodes, port = [deployment.run("seats.py", n) for n in (1, 2, 3)], deployment.web_ports[0]
     server = deployment.run(
         "-m", "gunicorn", "--workers", 4, "--bind", f"127.0.0.1:{port}", *options, "flask_seats:app"

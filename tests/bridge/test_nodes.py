@@ -89,7 +89,7 @@ def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path
             node.start()
 
 
-def test_start_raises_the_cause_of_its_failure(tmp_path: Path) -> None:
+def test_start_raises_if_the_address_or_the_data_directory_is_in_use(tmp_path: Path) -> None:
     cluster = members()
     with blocking.Node(1, cluster, tmp_path, ITEMS):
         with pytest.raises(zc.AddressInUse):
@@ -108,7 +108,7 @@ def test_mutating_results_or_changes_does_not_affect_the_state(node: blocking.No
     assert node.read_state(list) == [[1]]
 
 
-def test_read_from_a_state_machine_class_returns_a_copy(tmp_path: Path) -> None:
+def test_read_state_returns_a_copy_if_the_application_is_a_state_machine_class(tmp_path: Path) -> None:
     application: zc.Application = zc.Application(Machine)
     with blocking.Node(1, members(), tmp_path, application) as node:
         node.read_state(lambda machine: machine.items).append("from the read")
@@ -124,6 +124,7 @@ def test_blocking_call_from_a_function_that_the_node_runs_is_an_error(node: bloc
 def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
     node: blocking.Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """When the buffer of changes overflows, ``SnapshotRestored`` tells the subscriber that it has missed some."""
     monkeypatch.setattr(bridge, "_MAX_CHANGES", 2)
     changes = node.changes()
     with pytest.raises(zc.DomainError):
@@ -160,7 +161,7 @@ def test_failed_node_reports_the_cause_in_every_later_call(tmp_path: Path) -> No
                 call()
 
 
-def test_leader_work_runs_in_a_thread_until_leadership_ends(node: blocking.Node) -> None:
+def test_while_leader_function_can_propose_until_it_is_stopped_or_the_node_shuts_down(node: blocking.Node) -> None:
     steps: SimpleQueue[object] = SimpleQueue()
 
     def work(given: blocking.Node, leadership: blocking.Leadership) -> None:
@@ -181,7 +182,7 @@ def test_leader_work_runs_in_a_thread_until_leadership_ends(node: blocking.Node)
     assert steps.get_nowait() == "refused", "the shutdown waits for the work"
 
 
-def test_leader_work_that_raises_is_reported_and_restarted(node: blocking.Node) -> None:
+def test_while_leader_function_that_raises_is_reported_and_restarted(node: blocking.Node) -> None:
     calls = threading.Semaphore(0)
 
     def faulty(_node: object, _leadership: object) -> None:
@@ -222,7 +223,7 @@ def test_aio_start_that_is_cancelled_stops_the_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_aio_leader_work_is_cancelled_when_the_majority_is_lost(tmp_path: Path) -> None:
+def test_aio_while_leader_coroutine_is_cancelled_when_the_majority_is_lost(tmp_path: Path) -> None:
     async def main() -> None:
         cluster, caller = members(2), asyncio.get_running_loop()
         steps: asyncio.Queue[Any] = asyncio.Queue()

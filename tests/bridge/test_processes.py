@@ -70,7 +70,9 @@ def test_forked_child_can_use_the_client_but_not_inherited_locks_or_watches(
     assert output_of(program, address) == ["True", "0", *["True"] * 4, "0", "b'by/child' b'by/parent' True"]
 
 
-def test_program_ends_without_close_and_its_lock_is_left_to_expire(address: str, client: blocking.Client) -> None:
+def test_program_can_exit_without_closing_its_client_and_leaves_its_lock_to_expire(
+    address: str, client: blocking.Client
+) -> None:
     program = """
         def wait():
             with client.lock("lock", ttl=600):

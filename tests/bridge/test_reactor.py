@@ -12,8 +12,8 @@ from twisted.python import threadable
 from zlayer_consensus._bridge.reactor import private_reactor
 
 
-class CallTests(TestCase):
-    def test_call_returns_the_result_of_a_deferred_from_another_thread(self) -> None:
+class PrivateReactorCallTests(TestCase):
+    def test_call_runs_the_function_in_another_thread_and_returns_the_result_of_its_deferred(self) -> None:
         reactor = private_reactor()
         self.assertNotEqual(
             reactor.call(lambda: deferLater(reactor, 0.001, threading.get_ident)), threading.get_ident()
@@ -28,7 +28,8 @@ class CallTests(TestCase):
         with self.assertRaisesRegex(RuntimeError, "cannot make a blocking call"):
             reactor.call(lambda: reactor.call(int))
 
-    def test_cancellation_cancels_a_pending_call_and_undoes_a_complete_one(self) -> None:
+    def test_cancelling_acall_cancels_a_pending_deferred_or_passes_a_ready_result_to_the_undo_callback(self) -> None:
+        """A result that the cancelled task will never see, such as an acquired lock, must not be leaked."""
         reactor, seen = private_reactor(), list[str]()
 
         async def main() -> None:

@@ -73,8 +73,7 @@ class BackupCommandTests(CliTestCase):
         self.assertIn("whole", self.run_program("backup", "--verify", self.path).stdout)
         self.assertEqual(["state.backup"], os.listdir(self.root))
 
-    def test_backup_to_standard_output_reports_on_standard_error(self) -> None:
-        """No file is created."""
+    def test_backup_to_standard_output_prints_messages_to_standard_error_and_creates_no_file(self) -> None:
         for form, text in (((), "as of entry 70"), (("--json",), '"index":70')):
             found = self.run_program("backup", "--endpoints", self.url, "-", *form)
             self.assertEqual(self.good, found.stdout_bytes)
@@ -184,11 +183,11 @@ class BackupCommandTests(CliTestCase):
         found = self.back_up(exit_code=2, url=self.url.replace("//", "//me:secret@"))
         self.assertNotIn("secret", found.output)
 
-    def test_malformed_http_response_is_reported_as_an_ordinary_error(self) -> None:
+    def test_malformed_http_response_fails_the_backup_with_a_message_and_leaves_no_file(self) -> None:
         StubHandler.announced = "many"  # type: ignore[assignment]
         self.assert_fails("many")
 
-    def test_temporary_file_of_an_interrupted_backup_is_replaced(self) -> None:
+    def test_backup_replaces_the_temporary_file_left_by_an_interrupted_backup(self) -> None:
         for left in (b"", self.good[:5], self.good + b"x"):
             Path(f"{self.path}.tmp").write_bytes(left)
             self.back_up()
@@ -219,7 +218,7 @@ class BackupCommandTests(CliTestCase):
         self.assertEqual("precious", precious.read_text())
 
     def test_concurrent_backup_to_the_same_file_is_refused(self) -> None:
-        """The other backup may still be writing, or may have just renamed its temporary file."""
+        """A backup is refused while another one is writing the temporary file, or has just renamed it."""
         temporary = f"{self.path}.tmp"
         with open(temporary, "wb") as other:
             fcntl.flock(other, fcntl.LOCK_EX)
@@ -277,7 +276,8 @@ class RestoreCommandTests(CliTestCase):
         self.assertEqual((1_800_000_000_500, "63" * 16), (entry["time_ms"], entry["restore"]["old_cluster"]))
         self.assertIn("RESTORE from a backup", self.run_program("log", "dump", self.out / "node-1").stdout)
 
-    def test_restore_warns_if_the_clock_is_behind_the_backup(self) -> None:
+    def test_restore_warns_if_the_clock_is_earlier_than_the_time_of_the_backup(self) -> None:
+        """With such a clock, the new cluster could reissue revisions of the old one."""
         with mock.patch("time.time", lambda: 1_600_000_000.0):
             self.assertIn("clock is behind", self.restore("--member", "1=a:7001,a:8001").output)
 
@@ -292,7 +292,7 @@ class RestoreCommandTests(CliTestCase):
         self.assertFalse(self.out.exists())
 
     def test_empty_output_directory_name_is_refused(self) -> None:
-        """An unset shell variable must not select the root directory."""
+        """An unset shell variable in ``--out`` must not make the restore write to the root directory."""
         self.run_program("restore", self.path, "--out", "", "--member", "1=a:1,a:2", exit_code=2)
 
     def test_invalid_members_are_refused(self) -> None:
@@ -323,15 +323,14 @@ class RestoreCommandTests(CliTestCase):
         restored = self.restore("--member", "1=a:7001,a:8001")
         self.assertIn("application of the old cluster, shop", restored.stderr)
 
-    def test_verify_refuses_a_backup_that_cannot_be_restored(self) -> None:
-        """The checksums of these files are correct, but their contents are malformed."""
+    def test_verify_and_restore_refuse_a_malformed_backup_with_correct_checksums(self) -> None:
         for parts in ((b"junk" * 10,), (frame(b"a") + b"rest",), ()):
             self.path.write_bytes(Parts(*parts).file())
             self.run_program("backup", "--verify", self.path, exit_code=5)
             self.assertNotIn("Traceback", self.restore("--member", "1=a:7001,a:8001", exit_code=5).output)
 
     def test_restore_refuses_a_backup_that_changes_after_verification(self) -> None:
-        """The file may still be being copied, for example."""
+        """A backup can change during a restore, for example if it is still being copied to the machine."""
         good = Parts(frame(bytes(50_000))).file()
         for changed in (good[:-100], good[:-100] + b"x" * 100):
             self.path.write_bytes(good)

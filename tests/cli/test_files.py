@@ -55,7 +55,7 @@ class SpecialFileTests(CliTestCase):
         (self.root / "kept").rename(path)
 
     def test_named_pipe_in_the_data_directory_is_refused(self) -> None:
-        """Opening the pipe would block forever."""
+        """A command that opened a named pipe in place of a regular file would block forever."""
         make_log(self.data, 60)
         save_snapshot(self.data, 40)
         self.assert_pipe_is_refused(

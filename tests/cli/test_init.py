@@ -125,7 +125,7 @@ class InitTests(CliTestCase):
             },
         )
 
-    def test_joining_node_gets_its_id_and_the_address_to_join(self) -> None:
+    def test_configuration_of_a_joining_node_has_its_id_and_the_address_to_join(self) -> None:
         self.init("a=10.0.0.1")
         self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7")
         config = self.config("b")
@@ -133,7 +133,7 @@ class InitTests(CliTestCase):
         self.assertIn("exists already; move it away, or renew", self.init("a=10.0.0.1", exit_code=2))
 
     def test_joining_nodes_get_ids_that_were_never_used(self) -> None:
-        """The folder of a removed member may be gone, but its id stays taken."""
+        """An id is not assigned again, even if the folder of the node that had it was deleted."""
         join = ("--join", "127.0.0.1:7001")
         self.init("a", "b")
         self.assertIn("zconsensus member add d 127.0.0.1:7004 ", self.init("c", "d", *join))
@@ -164,8 +164,8 @@ class InitTests(CliTestCase):
                 host = hosts[1][1:] or "127.0.0.1"
                 self.assertIn(f"b: members at {host}:{ports[0]}, clients at {host}:{ports[1]}\n", printed)
 
-    def test_joining_node_requires_the_same_tokens(self) -> None:
-        """Otherwise anyone could use the cluster through the new node."""
+    def test_joining_node_is_configured_with_the_existing_client_tokens_and_new_ones(self) -> None:
+        """Without the cluster's tokens, a new node would let anyone use the cluster."""
         self.init("a=10.0.0.1", "--token", "shop:read=shop/")
         join = ("--join", "10.0.0.1:7001", "--first-id", "7")
         self.assertIn("shop has a token already", self.init("b=10.0.0.2", *join, "--token", "shop", exit_code=2))
@@ -178,7 +178,7 @@ class InitTests(CliTestCase):
             self.assertEqual(client and [client.may_somewhere(right) for right in Right], rights)
 
     def test_join_is_refused_in_a_directory_without_the_ca(self) -> None:
-        """The node would otherwise get a certificate that no member trusts, and no client tokens."""
+        """A node set up without the cluster's CA would get a certificate that no member trusts, and no tokens."""
         printed = self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7", exit_code=2)
         self.assertIn(f"{self.root / 'cluster' / 'authority'}': does not exist; name the directory", printed)
         self.assertFalse((self.root / "cluster").exists())

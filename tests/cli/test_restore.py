@@ -57,7 +57,7 @@ class BackupDirectoryTests(CliTestCase):
         self.back_up()
         self.assertEqual(fingerprint(self.data), before)
 
-    def test_backup_and_verify_report_the_entries_that_were_left_out(self) -> None:
+    def test_backup_and_verify_report_the_entries_left_out_because_of_damage(self) -> None:
         damage(self.data, 21)
         text = self.back_up().stdout
         self.assertIn("no snapshot; entries up to 19 are known to be committed", text)
@@ -161,7 +161,7 @@ class RestoreSurvivorsTests(CliTestCase):
             self.restore("--node", "a", input="y\n")
         self.assertTrue((self.out / "a" / "data").exists())
 
-    def test_restore_suggests_a_plain_restart_if_a_majority_is_intact(self) -> None:
+    def test_restore_suggests_restarting_the_old_nodes_if_a_majority_is_intact(self) -> None:
         self.files.append(self.survivor(3, 30, 1))
         printed = self.restore("--node", "a", exit_code=2).stderr
         self.assertRegex(printed, r"intact survivors \(1, 2, 3\) are a majority.*simply start them")
@@ -182,8 +182,8 @@ class RestoreSurvivorsTests(CliTestCase):
         config = self.of_kind("entry", "dump", self.out / "beta" / "data", "--type", "config")[-1]["config"]
         self.assertEqual([each["peer"] for each in config["members"]], ["127.0.0.1:7101", "127.0.0.1:7102"])
 
-    def test_restore_refuses_existing_folder_without_mentioning_certificates(self) -> None:
-        """The folder may have the last copy of the data, and a new certificate would not help."""
+    def test_restore_refuses_an_existing_node_folder_and_advises_moving_it(self) -> None:
+        """The folder may hold the last copy of the data. Unlike ``init``, restore does not suggest a certificate."""
         (self.out / "a").mkdir(parents=True)
         printed = self.restore("--node", "a", "--yes", exit_code=2).output
         self.assertIn(f"exists already; move it out of {self.out}, and do not delete it", printed)
@@ -199,8 +199,8 @@ class RestoreSurvivorsTests(CliTestCase):
         before, after = (tomllib.loads((each / "node.toml").read_text()) for each in (old, self.out / "a"))
         self.assertEqual(after, before | {"cluster": before["cluster"] | {"existing": True}})
 
-    def test_files_written_by_init_are_replaced_atomically(self) -> None:
-        """A power failure would leave an overwritten file empty, and the restore could not be repeated."""
+    def test_restore_atomically_replaces_the_files_that_init_wrote(self) -> None:
+        """A power failure could leave a file empty if it were overwritten in place, preventing another restore."""
         self.run_program("init", self.out, "a=10.0.0.1", "--token", "shop")
         (self.out / "a").rename(self.root / "old")
         with (self.out / "last-id").open() as last_id, (self.out / "clients.toml").open() as clients:

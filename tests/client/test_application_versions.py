@@ -74,7 +74,7 @@ def test_newer_client_is_refused_only_if_it_sets_an_unknown_field() -> None:
         assert call(address, NEW, NEW.Add()).count == call(address, NEW, NEW.Get()).count == 1
 
 
-def test_client_of_another_application_is_refused_even_if_its_types_fit() -> None:
+def test_client_of_another_application_is_refused_even_if_its_types_match() -> None:
     with served(OLD.application) as address:
         for value in (OLD.Add(), OLD.Get()):
             with pytest.raises(RequestRefused, match="application 'seats', but the cluster runs 'app'"):

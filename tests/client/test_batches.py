@@ -62,7 +62,7 @@ class BatchTests(StoreTestCase):
         found, put, missing = self.result(gatherResults(calls))
         self.assertEqual((found.key, put.version, missing, self.sizes()), (b"first", 1, None, [1, 3]))
 
-    def test_concurrent_callers_keep_sharing_batches(self) -> None:
+    def test_hundred_reads_by_twenty_concurrent_callers_need_at_most_eleven_requests(self) -> None:
         async def work() -> None:
             for _ in range(5):
                 await self.client.get(b"first")
@@ -131,7 +131,10 @@ class BatchTests(StoreTestCase):
         self.assertEqual(repeated._replace(timeout_ms=0), deletion._replace(timeout_ms=0))
 
     def test_retry_refused_by_the_command_check_has_unknown_outcome(self) -> None:
-        """The refusal has the same reason as a real result, but the first attempt may still be applied."""
+        """
+        A refusal of the retry is not a definite failure, because the first attempt may still be applied. This holds
+        even if the refusal has a reason that ``apply`` could also give.
+        """
 
         def refuse(_node_id: int, _command: bytes) -> None:
             raise DomainError("key_not_found")
@@ -144,6 +147,7 @@ class BatchTests(StoreTestCase):
         self.assertIn("a repetition ended with", str(self.error(OutcomeUnknown, writing)))
 
     def test_concurrent_writes_per_session_never_exceed_the_session_window(self) -> None:
+        """While one write is pending, its session is used for only 63 more. The other writes still succeed."""
         held = self.hold(lambda command: command.key == b"slow")
         slow = self.client.put(b"slow", b"")
         results = self.result(gatherResults([self.client.put(b"a", b"") for _ in range(600)]), 2)

@@ -31,7 +31,9 @@ from zlayer_consensus.errors import (
 )
 
 
-class ClusterTests(ClientTestCase):
+class AdministrationTests(ClientTestCase):
+    """Tests for the calls that report status, change the membership and transfer leadership."""
+
     def test_client_pinned_to_one_member_sends_requests_only_there(self) -> None:
         two = self.client.at(TWO)
         self.assertEqual(self.result(two.status()).node_id, 2)
@@ -79,7 +81,7 @@ class ClusterTests(ClientTestCase):
 
 
 class FailOverTests(ClientTestCase):
-    def test_leader_is_found_from_any_member(self) -> None:
+    def test_client_given_only_a_follower_switches_to_the_leader_once_it_is_reachable(self) -> None:
         self.node.leader_id = 2
         client = self.make(THREE)
         self.cluster.down = {TWO}  # unreachable from this client only
@@ -115,7 +117,7 @@ class FailOverTests(ClientTestCase):
         self.assertEqual(self.addresses(), [ONE, ONE, TWO, TWO, TWO])
 
     def test_client_fails_over_from_a_leader_that_has_no_quorum(self) -> None:
-        """The old leader still responds and calls itself the leader, but commits nothing."""
+        """A leader without a quorum still responds but commits nothing, so the client must try another member."""
         self.result(self.client.put(b"a", b""))
         self.cluster.foreign = {ONE}
         self.cluster.other.cluster_id, self.cluster.other.failure = self.node.cluster_id, OutcomeUnknown("no quorum")
@@ -135,7 +137,7 @@ class FailOverTests(ClientTestCase):
         self.assertEqual(self.result(writing, 0.5).version, 1)
 
     def test_read_without_a_leader_fails_with_not_leader(self) -> None:
-        """The only running member waits for a leader. It must respond before the client's own timeout."""
+        """A member that waits for a leader must give up before the client's timeout, so the caller learns the cause."""
         self.cluster.down = {TWO, THREE}
 
         def read_state(_read: Any, timeout: float | None = None, **_options: Any) -> Deferred[Any]:
@@ -174,7 +176,7 @@ class FailOverTests(ClientTestCase):
         self.assertEqual(self.result(self.client.at("10.0.0.4:8000").get(b"a")).version, 2)
 
     def test_membership_change_with_unknown_outcome_is_not_retried(self) -> None:
-        """It has no session, so a retry could fail only because the first attempt succeeded."""
+        """A membership change has no session, so a retry could be refused just because the first attempt succeeded."""
         self.cluster.losing_responses = {ONE}
         self.error(OutcomeUnknown, self.client.remove_member(3))
         self.assertEqual(len(self.addresses()), 1)
@@ -210,7 +212,7 @@ class FailOverTests(ClientTestCase):
         self.assertIn("not one string", str(self.assertRaises(TypeError, ConsensusClient, self.clock, "a:1")))
 
     def test_error_suggests_tls_if_the_node_closes_a_plain_connection(self) -> None:
-        """A node that expects TLS closes such a connection."""
+        """A node that expects TLS closes a plain connection without a response, so missing TLS is a likely cause."""
         agent = Mock(
             spec=["request"], request=lambda *_, **__: fail(ResponseNeverReceived([Failure(ConnectionDone())]))
         )
@@ -259,7 +261,7 @@ class OtherClusterTests(ClientTestCase):
         self.assertEqual((set(self.addresses()), self.cluster.statuses), ({TUNNEL}, 1))
 
     def test_client_refuses_a_cluster_that_replaced_the_original(self) -> None:
-        """This happens after a restore. Only a new client may use the new cluster."""
+        """After a restore, the same address serves a cluster with a new id. Only a new client may use that cluster."""
         self.result(self.client.put(b"a", b""))
         self.cluster.foreign.add(TUNNEL)
         for _ in range(2):
@@ -269,14 +271,14 @@ class OtherClusterTests(ClientTestCase):
         self.assertEqual(self.cluster.other.applied, 0)
         self.assertEqual(self.result(self.make(TUNNEL).put(b"a", b"")).version, 1)
 
-    def test_explicit_cluster_id_selects_the_right_cluster(self) -> None:
+    def test_client_with_explicit_cluster_id_skips_addresses_of_another_cluster(self) -> None:
         client = self.make(ONE, TUNNEL, cluster_id=self.node.cluster_id.hex())
         self.result(client.put(b"a", b""))
         self.assertEqual(self.cluster.other.applied, 0)
         self.assertRaises(ValueError, self.make, ONE, cluster_id="production")
 
     def test_node_without_a_cluster_serves_status_but_no_reads(self) -> None:
-        """Such a node has no keys, and may later join any cluster."""
+        """A node that has not joined a cluster has no keys, so a read from it would wrongly report a key as missing."""
         self.cluster.other.cluster_id = b""
         client = self.make(ONE)
         error = self.error(ClusterUnreachable, client.get(b"a", stale=True), 10)
@@ -331,7 +333,7 @@ class SlowClusterTests(ClientTestCase):
         self.node.hold = True
         self.error(OutcomeUnknown, self.client.transfer(2, timeout=2), 2.05)
 
-    def test_timeout_above_server_limit_is_accepted(self) -> None:
+    def test_call_succeeds_if_its_timeout_exceeds_the_maximum_that_nodes_accept(self) -> None:
         self.assertEqual(self.result(self.client.transfer(2, timeout=3600)), 2)
 
 
@@ -377,7 +379,7 @@ class SessionTests(ClientTestCase):
         self.wait(1)
         self.assertEqual(sorted(self.result(each).version for each in writes), list(range(1, 501)))
 
-    def test_expired_session_is_renewed(self) -> None:
+    def test_write_registers_a_new_session_if_the_old_one_has_expired(self) -> None:
         self.result(self.client.put(b"a", b"1"))
         self.node.sessions.clear()
         self.assertEqual(self.result(self.client.put(b"a", b"2")).version, 2)

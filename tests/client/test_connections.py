@@ -115,7 +115,7 @@ class SlowLinkTests(SynchronousTestCase):
         self.protocol.dataReceived(b"HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n")
         self.assertIn("302, and was not from a node", str(self.failureResultOf(reading, ClusterUnreachable).value))
 
-    def test_invalid_response_body_gives_a_write_an_unknown_outcome(self) -> None:
+    def test_write_fails_with_outcome_unknown_if_the_response_body_is_invalid(self) -> None:
         for body in (b"<html>", b"\0\0\0\1\1", encode_frame([Reply(1, RESULT, b"", 0)]), b""):
             self.setUp()
             writing = self.client.put(b"a", b"", timeout=0.05)
@@ -163,7 +163,10 @@ class DroppedConnectionTests(TestCase):
         self.assertEqual((await writing).version, 21)
 
     async def test_one_timeout_also_discards_idle_connections_to_other_members(self) -> None:
-        """Otherwise the call would wait on each dead connection in turn, with a doubled timeout, and fail."""
+        """
+        A NAT may drop all connections at once. If the client kept them, a call would wait on each in turn, with a
+        doubled timeout, and fail.
+        """
         node, clock = FakeNode(), Clock()
         relays = [self.relay_to(node), self.relay_to(node)]
         client = ConsensusClient(reactor, [each.address for each in relays], discover=False, clock=clock)
@@ -177,8 +180,8 @@ class DroppedConnectionTests(TestCase):
 
 
 class SocketTests(TestCase):
-    async def test_upload_that_the_node_never_reads_does_not_count_as_sent(self) -> None:
-        """With its default buffer size, the kernel would accept the whole value at once."""
+    async def test_upload_that_the_node_never_reads_fails_as_not_sent(self) -> None:
+        """With the default send buffer, the kernel would accept the whole request, which would then appear sent."""
         listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         clock = Clock()

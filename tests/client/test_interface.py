@@ -71,7 +71,7 @@ class KeyTests(StoreTestCase):
             self.assertEqual(self.result(client.range(key)).kvs[0].value, key[::-1])
         self.assertEqual((self.keys(), self.keys(b"\xff")), (keys, keys[-2:]))
 
-    def test_range_scan_and_delete_prefix_handle_thousands_of_keys(self) -> None:
+    def test_range_scan_and_delete_prefix_cover_all_of_thousands_of_matching_keys(self) -> None:
         self.patch(_machine, "MAX_DELETED_KEYS", 2000)
         keys = self.fill(2100)
         self.result(self.client.put(b"l", b""))
@@ -154,8 +154,8 @@ class KeyTests(StoreTestCase):
         self.delay_results(Delete, None, count=1)
         self.error(OutcomeUnknown, self.client.delete(b"b"))
 
-    def test_refusal_of_a_write_means_unknown_outcome_only_on_a_retry(self) -> None:
-        """The first attempt is in the leader's log, but not yet applied, when the retry is refused."""
+    def test_refused_write_raises_outcome_unknown_only_if_it_was_a_retry(self) -> None:
+        """When a retry is refused, the first attempt may be in the leader's log and be applied later."""
         client = self.make(self.leader, alone=True)
         self.result(client.put(b"a", b"old"))
         checks = itertools.count()
@@ -232,7 +232,7 @@ class WatchTests(StoreTestCase):
         self.assertEqual([each.kv.key for each in self.result(watch.read())], keys[3:])
 
     def test_closing_a_watch_does_not_advance_its_revision_past_unread_events(self) -> None:
-        """A later watch that starts after ``revision`` would miss them."""
+        """A caller resumes from ``watch.revision``, and would miss the unread events if it had moved past them."""
         for _ in range(3):
             self.result(self.other.put(b"k", b""))
         watches = [self.result(self.client.watch(b"k", start_revision=2).start()) for _ in range(2)]
@@ -251,7 +251,7 @@ class WatchTests(StoreTestCase):
         self.result(self.other.delete_prefix(b"k"))
         self.assertEqual([each.kv.key for each in self.result(watch.read())], [b"k%d" % each for each in range(7)])
 
-    def test_key_history_limits_can_be_changed(self) -> None:
+    def test_resize_history_returns_the_new_history_limits(self) -> None:
         result = self.result(self.client.execute(ResizeHistory(2000, 1 << 20)))
         self.assertEqual(result, HistoryResult(1, 2000, 1 << 20, 1))
 
@@ -283,8 +283,8 @@ class WatchTests(StoreTestCase):
 
 
 class LeaseTests(StoreTestCase):
-    def test_lease_has_no_id_before_its_grant(self) -> None:
-        """With the id 0, a put would make a key that never expires."""
+    def test_reading_lease_id_before_the_grant_raises_runtime_error(self) -> None:
+        """If the id were 0 before the grant, a put with that id would create a key that never expires."""
         self.assertRaises(RuntimeError, lambda: self.client.lease(2).id)
 
     def test_lease_is_renewed_until_its_block_ends(self) -> None:
@@ -306,7 +306,8 @@ class LeaseTests(StoreTestCase):
 
         self.assertIn("was revoked", str(self.error(LeaseLost, run(), 1.5)))
 
-    def test_remaining_lease_time_counts_from_the_first_keepalive_attempt(self) -> None:
+    def test_retried_keepalive_extends_the_lease_from_the_time_of_its_first_attempt(self) -> None:
+        """The cluster may have applied the first attempt, so measuring from a retry would overstate the time left."""
         lease = self.result(self.client.lease(9).grant())
         self.delay_results(kv.KeepAlive, None, count=5)
         self.wait(2.5)
@@ -314,8 +315,8 @@ class LeaseTests(StoreTestCase):
         self.cluster.until(lambda: lease.remaining > before)
         self.assertLess(lease.remaining, 0.9 * 9 - 0.1)
 
-    def test_lease_is_lost_even_if_the_event_loop_was_blocked(self) -> None:
-        """No timer has fired yet, and a late keepalive response must not revive the lease."""
+    def test_lease_that_expires_while_the_event_loop_is_blocked_is_lost_at_once(self) -> None:
+        """``alive`` must be false before any timer has fired, and a late keepalive reply must not revive the lease."""
         lease = self.result(self.client.lease(9).grant())
         self.delay_results(kv.KeepAlive, 0.5)
         self.wait(3.2)
@@ -383,7 +384,8 @@ class LockTests(StoreTestCase):
         self.error(DeadlineExceeded, self.client.lock(b"x", timeout=1).acquire())
         self.result(self.other.lock(b"x").acquire(), 0.5)
 
-    def test_failed_release_is_retried(self) -> None:
+    def test_lock_released_during_a_partition_becomes_free_once_the_partition_heals(self) -> None:
+        """The client keeps retrying the release, so others need not wait for the lease to expire."""
         lock = self.acquire(self.make(alone=True), ttl=600)
         self.cluster.isolate(self.home)
         self.result(lock.release(), 11)
@@ -433,7 +435,8 @@ class LockTests(StoreTestCase):
         self.assertEqual((lock.held, len(self.leader.machine)), (False, 2))
         self.assertGreater(self.result(rival, 2).token, lock.token)
 
-    def test_lost_lock_is_not_renewed(self) -> None:
+    def test_lock_lost_through_late_keepalive_replies_can_be_acquired_by_another_client(self) -> None:
+        """The client must stop renewing the lease of a lost lock, or the lock would never become free."""
         lock = self.acquire(self.client, ttl=2)
         self.delay_results(kv.KeepAlive, 5)
         self.assertIsInstance(self.result(lock.when_ended()), LockLost)
@@ -464,8 +467,8 @@ class LockTests(StoreTestCase):
         self.result(self.other.delete(lock.key))
         self.assertIsInstance(self.result(lock.when_ended(), 1), LockLost)
 
-    def test_lock_waiter_notices_key_deleted_before_it_joined_the_shared_watch(self) -> None:
-        """The watch that the first waiter has opened reports the deletion before the second waits for it."""
+    def test_lock_waiter_gets_lock_lost_if_its_key_is_deleted_before_it_joins_the_shared_watch(self) -> None:
+        """Waiters of one client share a watch, which may report a deletion before the affected waiter listens to it."""
         holder = self.acquire(self.other)
         _, first = self.enqueue(self.client)
         for remembered in (1000, 0):
@@ -516,7 +519,7 @@ class LockTests(StoreTestCase):
         self.assertIsInstance(self.successResultOf(observing), CancelledError)
 
     def test_work_queue_example_completes_each_job_once(self) -> None:
-        """One worker hangs in a job and loses its connection."""
+        """If a worker hangs in a job and loses its connection, another worker must complete that job."""
         example = runpy.run_path(str(ROOT / "examples" / "work_queue.py"))
         stuck: list[bytes] = []
 
@@ -538,7 +541,7 @@ class LockTests(StoreTestCase):
             each.addErrback(lambda _: None).cancel()
 
 
-class LocalTests(StoreTestCase):
+class InProcessClientTests(StoreTestCase):
     def test_thread_example_holds_the_lock_until_the_thread_has_ended(self) -> None:
         in_thread = runpy.run_path(str(ROOT / "examples" / "lock_thread.py"))["in_thread"]
         thread, events = Deferred[None](), list[Any]()
@@ -643,7 +646,7 @@ class ConnectionLimitTests(StoreTestCase):
     def open_watches(self) -> int:
         return sum(each.is_watch and each.is_open for each in self.connections)
 
-    def test_contenders_for_one_lock_share_a_watch(self) -> None:
+    def test_holder_and_waiters_of_one_lock_share_a_single_watch_connection(self) -> None:
         holder = self.result(self.client.lock(b"x").acquire())
         waiters = [self.client.lock(b"x").run(lambda lock: succeed(lock.token)) for _ in range(20)]
         self.wait(1)
@@ -714,7 +717,7 @@ class ConnectionLimitTests(StoreTestCase):
         self.assertEqual([holder.held, *(lease.alive for lease in leases)], [True] * 3)
 
     def test_close_fails_all_calls_that_wait_for_a_connection(self) -> None:
-        """There are more of them than Python allows nested calls."""
+        """More calls are waiting than Python's recursion limit, so ``close`` must not fail them recursively."""
         reads = [self.client.get(b"a") for _ in range(1100)]
         self.result(self.client.close())
         for each in reads:

@@ -104,6 +104,8 @@ END = request("GET", "/end", {"Connection": "close"})
 
 @pytest.mark.slow
 class AbuseTests(SynchronousTestCase):
+    """After each attack, ``tearDown`` checks that the node has kept its state and still accepts a write."""
+
     cluster: ClassVar[ForkedCluster]
     ports: ClassVar[dict[str, int]]
     certificates: ClassVar[str]
@@ -257,7 +259,7 @@ class AbuseTests(SynchronousTestCase):
     # Authentication and authorization
 
     def test_request_without_valid_token_gets_401(self) -> None:
-        """The response is sent without reading the body (A-01)."""
+        """The node refuses an unauthenticated request without waiting for its body (A-01)."""
         right = TOKENS["demo"]
         for value in ("", f"Bearer {right}x", f"Bearer {right[:-1]}", f"Basic {right}", "Bearer \xe9"):
             self.assert_refused(401, request("GET", "/v1/status", {"Authorization": value}), listener="client")
@@ -266,7 +268,10 @@ class AbuseTests(SynchronousTestCase):
             self.assert_refused(401, put, listener="client")
 
     def test_peer_without_member_certificate_cannot_connect(self) -> None:
-        """The peer has no certificate, a client's certificate, one from another CA, or no TLS at all (A-02, A-03)."""
+        """
+        The peer listener refuses a caller with no certificate, a client's certificate or one from another CA. Neither
+        listener serves HTTP without TLS (A-02, A-03).
+        """
         other = Path(self.certificates, "other")
         if not other.exists():
             CertificateAuthority(str(other)).issue({"node-1": []})
@@ -291,7 +296,7 @@ class AbuseTests(SynchronousTestCase):
     # Attacks that need only one client or one message
 
     def test_node_stays_responsive_when_clients_never_read_responses(self) -> None:
-        """Each client requests a page of 4 MB a hundred times in one packet."""
+        """Clients that pipeline a hundred requests for 4 MB each and read nothing must not block other clients."""
         for key in range(4):
             self.assertEqual(self.put(f"large{key}", bytes(1_000_000)).status, 200)
         self.writes = 4
@@ -303,8 +308,8 @@ class AbuseTests(SynchronousTestCase):
         for connection in connections:
             connection.close()
 
-    def test_bodies_with_a_million_values_are_refused(self) -> None:
-        """Decoding several such JSON or CBOR bodies at once would exhaust the memory."""
+    def test_bodies_with_too_many_values_are_refused(self) -> None:
+        """Decoding several JSON or CBOR bodies with about a million values each would exhaust the node's memory."""
         txn = b'{"compare":[' + b"{}," * 600_000 + b"{}]}"
         append = self.message(REQUESTS["append"], b"\x9a\x00\xff\xff\xff" + b"\x80" * 0xFFFFFF)[: 8 << 20]
         connections = []
@@ -387,7 +392,10 @@ class AbuseTests(SynchronousTestCase):
             self.assert_refused(412, append.replace(b"Content-Length: 0", length))
 
     def test_oversized_chunked_body_is_refused(self) -> None:
-        """The chunks are large, or tiny, or announced as huge but never sent (A-11)."""
+        """
+        A chunked body cannot bypass the size limit, whether its chunks are large or tiny. Announcing a huge chunk that
+        never arrives does no harm either (A-11).
+        """
         head = self.message(REQUESTS["vote"], b"").replace(b"Content-Length: 0", b"Transfer-Encoding: chunked")
         self.assert_refused(413, head + b"8000\r\n%s\r\n" % bytes(0x8000) * 4)
         self.assert_refused(400, head + b"1\r\nx\r\n" * 20_000)
@@ -411,7 +419,7 @@ class AbuseTests(SynchronousTestCase):
             )
 
     def test_idle_connections_do_not_lock_out_other_clients(self) -> None:
-        """Each listener gets two thousand connections that never start the TLS handshake (A-15)."""
+        """A listener still serves requests after 2,000 connections that never start the TLS handshake (A-15)."""
         for listener in self.ports:
             idle = []
             for _ in range(20):
@@ -446,8 +454,9 @@ class AbuseTests(SynchronousTestCase):
         self.assertEqual(self.get("/v1/kv/part").status, 404)
 
     def test_malformed_cbor_body_gets_400(self) -> None:
-        """The bodies are truncated, padded, deeply nested, self-referencing, or have invalid fields (A-18, A-19, A-20,
-        A-21, A-27).
+        """
+        The node refuses a body that is truncated, padded, deeply nested or self-referencing, or that has invalid fields
+        (A-18, A-19, A-20, A-21, A-27).
         """
         vote = REQUESTS["vote"]
         good = encode_request(self.envelope, vote, 1)[1]
@@ -489,7 +498,7 @@ class AbuseTests(SynchronousTestCase):
         self.assert_refused(400, self.message(VoteRequest(MAX_TERM + 1, NO_LOG, 1)))
 
     def test_messages_from_older_term_change_nothing(self) -> None:
-        """The reply contains the current term (A-25)."""
+        """The node ignores a message from an older term, and replies with its current term (A-25)."""
         old = self.term - 1
         chunk = structs.replace(REQUESTS["snapshot"], term=old, last=LogId(old, 1 << 30))
         assert isinstance(chunk, SnapshotChunk)
@@ -500,7 +509,10 @@ class AbuseTests(SynchronousTestCase):
         self.assertEqual(self.send("peer", self.message(TimeoutNowRequest(old)))[0].status, 200)
 
     def test_inconsistent_snapshot_chunks_are_not_installed(self) -> None:
-        """A non-member sends the chunks as the leader of the next term. Afterwards the node is elected again (A-26)."""
+        """
+        A non-member that poses as the next leader cannot replace the node's data with snapshot chunks that are out of
+        order or do not match their manifest (A-26).
+        """
         self.assertEqual(self.put("kept", b"value").status, 200)
         found: list[Any] = ["stale"]
         while "stale" in found:  # the node was elected again before everything had arrived
@@ -639,7 +651,7 @@ class AbuseTests(SynchronousTestCase):
             return probe.connect_ex(address) == 0
 
     def test_unknown_session_and_reused_sequence_number_are_refused(self) -> None:
-        """Repeating the same command under the same sequence number is allowed (A-31)."""
+        """A sequence number may be repeated only with the same command, as in a retry (A-31)."""
 
         def write(session: int, value: bytes) -> Response:
             return self.put("key", value, **{"X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"})
@@ -651,7 +663,7 @@ class AbuseTests(SynchronousTestCase):
         self.writes = 4  # the unknown session is refused before the log
 
     def test_invalid_membership_change_gets_409(self) -> None:
-        """The requests remove the last voter, reuse an id or an address, and promote an unknown node (A-32)."""
+        """The node refuses to remove the last voter, reuse an id or an address, or promote an unknown node (A-32)."""
         own = f"127.0.0.1:{self.ports['peer']}"
         self.assert_refused(409, request("DELETE", "/v1/members/1", {}), listener="client")
         for status, body in ((409, {"id": 1, "peer_address": "a:1"}), (409, {"id": 5, "peer_address": own})):
@@ -659,7 +671,7 @@ class AbuseTests(SynchronousTestCase):
         self.assertEqual(self.post("/v1/members/5/promote", {}).status, 409)
 
     def test_cross_site_browser_requests_are_refused(self) -> None:
-        """The attacks are DNS rebinding, a request from another origin, and a form submission (A-33)."""
+        """A web page cannot reach the API by DNS rebinding, a cross-origin request or a form submission (A-33)."""
         for status, headers in (
             (421, JSON | {"Host": "attacker.example"}),
             (403, JSON | {"Origin": "http://attacker.example"}),
@@ -668,7 +680,7 @@ class AbuseTests(SynchronousTestCase):
             self.assert_refused(status, request("POST", "/v1/sessions", headers, b"{}"), listener="client")
 
     def test_control_characters_in_requests_do_not_reach_the_log(self) -> None:
-        """They could forge log lines or control the operator's terminal (A-34)."""
+        """Control characters could forge log lines or control the operator's terminal (A-34)."""
         path = "/raft/\x1b[31m%0aforged"
         self.send("peer", request("POST", path, {"X-ZLayer-From": "\x1b[31m"}, b""))
         self.send("client", request("GET", path, {}))
@@ -678,7 +690,10 @@ class AbuseTests(SynchronousTestCase):
         self.assertIsNone(re.search("^forged", text, re.MULTILINE))
 
     def test_node_survives_requests_with_one_corrupted_byte(self) -> None:
-        """Client writes are left out, because a corrupted write may still be valid (A-37)."""
+        """
+        A corrupted request must not change the node's state or log a traceback, as ``tearDown`` checks. Client writes
+        are left out, because a corrupted write may still be valid (A-37).
+        """
         for listener in self.ports:
             for seed in TARGETS[f"{listener}-http"].seeds():
                 if listener == "client" and not seed.startswith(b"GET"):

@@ -35,7 +35,7 @@ CHECK_ALIVE = (
 
 
 @pytest.mark.slow
-class CommandTests(ProcessesTestCase):
+class LockAndWatchCommandTests(ProcessesTestCase):
     async def setUp(self) -> None:  # type: ignore[override]
         self.cluster = self.new_cluster()
         self.cluster.start(1)
@@ -131,7 +131,7 @@ class CommandTests(ProcessesTestCase):
         self.finish(rival, 1)
 
     async def test_command_ends_before_next_holder_starts_if_lock_process_is_killed_or_stopped(self) -> None:
-        """The guard process ends the command, since the lock process cannot."""
+        """A killed or stopped ``zconsensus lock`` cannot end its command, so a separate guard process does."""
         for number, exit_code in ((signal.SIGKILL, -signal.SIGKILL), (signal.SIGSTOP, 16)):
             process = self.start_holder(IGNORES_SIGTERM, "--ttl", "3")
             self.assertEqual(subprocess.call(["sh", "-c", CHECK_ALIVE], cwd=self.directory), 0)
@@ -229,8 +229,10 @@ class CommandTests(ProcessesTestCase):
 
 
 class GuardTests(ProcessesTestCase):
+    """Tests for the guard process, which runs the command of ``zconsensus lock`` and ends it if the lock is lost."""
+
     def test_guard_does_not_start_command_after_the_deadline(self) -> None:
-        """The caller may have been stopped just before it started the guard."""
+        """If ``zconsensus lock`` was suspended just before it started the guard, the lock may already be lost."""
         ours, theirs = socket.socketpair()
         with ours, theirs:
             arguments = [str(theirs.fileno()), str(_guard.now() + 10), "10", "echo", "ran"]

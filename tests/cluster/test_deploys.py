@@ -105,6 +105,10 @@ class DeployTests(ProcessesTestCase):
         await self.assert_ann_has_the_seat()
 
     async def test_incompatible_release_is_refused_after_sigkill_but_starts_after_sigterm(self) -> None:
+        """
+        After SIGKILL, the new release replays the log and computes a different state, so it must stop. After SIGTERM,
+        it starts from the snapshot taken at shutdown and does not replay the old commands.
+        """
         await self.start_cluster(3)
         await self.stop_nodes(signal.SIGKILL, 1, 2, 3)
         await self.assert_refused("careless", 1, 2, 3)

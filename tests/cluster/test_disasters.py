@@ -112,7 +112,10 @@ class CopiedDirectoryTests(DisasterTestCase):
         return cluster.nodes[number].last_log_line()
 
     async def test_node_with_copied_data_directory_is_refused_and_no_write_is_lost(self) -> None:
-        """The copy starts first, at another address, and then the leader is killed three times."""
+        """
+        Two processes with one identity could vote twice. The copy must exit even if it starts before the original, and
+        all writes must survive three changes of leader.
+        """
         cluster = await self.start_cluster(3)
         keys = [f"first-{n}" for n in range(5)]
         await self.put(cluster, 1, keys)
@@ -136,7 +139,7 @@ class CopiedDirectoryTests(DisasterTestCase):
         self.assertIn("is a copy, or was brought back from an earlier time", await self.wait_refused(cluster, number))
 
     async def test_node_with_outdated_copy_of_its_data_directory_is_refused(self) -> None:
-        """The node still starts on its current directory afterwards."""
+        """A node on an old copy has forgotten what it acknowledged. It can still start on its current directory."""
         cluster = await self.start_cluster(3)
         await self.put(cluster, 1, ["old"])
         cluster.kill(3)
@@ -203,7 +206,7 @@ class DamagedNodeTests(DisasterTestCase):
         cluster.kill(next(node_id for node_id in cluster.nodes if node_id not in (victim, leader)))
         await self.put(cluster, leader, ["counted"])
 
-    async def test_member_with_a_damaged_record_is_replaced(self) -> None:
+    async def test_member_with_a_damaged_record_refuses_to_start_and_can_be_replaced(self) -> None:
         """A flipped bit is not mistaken for an unfinished write (S-02)."""
 
         def flip_bit(data: Path) -> None:
@@ -214,8 +217,8 @@ class DamagedNodeTests(DisasterTestCase):
         cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(20)]
         await self.replace_member(cluster, await self.damage_follower(cluster, keys, flip_bit), keys)
 
-    async def test_member_that_lost_its_log_files_can_be_replaced(self) -> None:
-        """Only the node's identity is left in its data directory (S-08)."""
+    async def test_member_that_lost_its_log_files_refuses_to_start_and_can_be_replaced(self) -> None:
+        """A node that has its identity but no log has lost data, so it must not start with an empty log (S-08)."""
 
         def delete_segments(data: Path) -> None:
             for path in segments(data):
@@ -224,7 +227,7 @@ class DamagedNodeTests(DisasterTestCase):
         cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(20)]
         await self.replace_member(cluster, await self.damage_follower(cluster, keys, delete_segments), keys)
 
-    async def test_member_with_a_damaged_snapshot_is_replaced(self) -> None:
+    async def test_member_with_a_damaged_snapshot_refuses_to_start_and_can_be_replaced(self) -> None:
         """The log has been compacted, so the node cannot rebuild its state without the snapshot (S-16)."""
 
         def flip_bit(data: Path) -> None:
@@ -238,10 +241,11 @@ class DamagedNodeTests(DisasterTestCase):
         await self.replace_member(cluster, await self.damage_follower(cluster, keys, flip_bit), keys)
 
 
-class ForgottenWritesTests(DisasterTestCase):
+class LostAcknowledgedWritesTests(DisasterTestCase):
     async def test_leader_reports_and_repairs_follower_that_lost_acknowledged_entries(self) -> None:
-        """The disk loses all recent writes except the start counter. The follower catches up again, but does not count
-        towards a quorum (S-23).
+        """
+        A follower whose disk has lost acknowledged entries is sent them again, but no longer counts towards a quorum.
+        Its start counter is intact here, so it is not refused as an outdated copy (S-23).
         """
         cluster = await self.start_cluster(3)
         await self.put(cluster, 1, ["old"])
@@ -346,7 +350,10 @@ class BackupTests(DisasterTestCase):
             self.later += 1
 
     async def test_cluster_restored_from_backup_has_all_earlier_writes(self) -> None:
-        """The new cluster also repeats no revision, and refuses the nodes of the old cluster."""
+        """
+        A backup taken under load contains every write acknowledged before it. The restored cluster repeats no revision,
+        and refuses the nodes of the old cluster.
+        """
         old = await self.start_cluster(3)
         before = [f"before-{n}" for n in range(20)]
         await self.put(old, 1, before[:10])

@@ -32,7 +32,7 @@ if __name__ == "__main__":
 """
 
 
-class WorkerTests(SynchronousTestCase):
+class WorkerProcessTests(SynchronousTestCase):
     def setUp(self) -> None:
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
@@ -71,7 +71,7 @@ class WorkerTests(SynchronousTestCase):
         self.assertEqual(self.run_until("spawn", signal.SIGTERM), 0)
 
 
-class LockTests(SynchronousTestCase):
+class FileLockTests(SynchronousTestCase):
     def test_child_process_cannot_release_the_lock_of_its_parent(self) -> None:
         """A forked child may run the parent's cleanup code when it exits."""
         program = (

@@ -85,7 +85,7 @@ class MemberTests(ProcessesTestCase):
         self.assertEqual(await self.wait_exit(cluster, removed), 8, removed.last_log_line())
 
     async def test_address_change_is_refused_if_member_is_not_reachable_there(self) -> None:
-        """A wrong address, also the leader's, would cost the majority when another member restarts."""
+        """With a wrong address for any member, the cluster would lose its majority when another member restarts."""
         cluster = await self.start_cluster()
         leader = await cluster.leader()
         one, other = (node for node in cluster.nodes.values() if node.node_id != leader)
@@ -120,9 +120,10 @@ class MemberTests(ProcessesTestCase):
             cluster.restart(node_id)
         await self.assert_healthy(cluster)
 
-    async def test_member_that_was_down_starts_with_updated_member_list(self) -> None:
-        """Another member was replaced meanwhile. ``--check`` accepts the file too, although it spells the hosts
-        differently.
+    async def test_member_that_missed_a_membership_change_rejoins_with_an_updated_configuration_file(self) -> None:
+        """
+        The file lists a member that the node's log does not know yet, and spells the hosts differently. Both
+        ``--check`` and the node must accept it.
         """
         cluster = await self.start_cluster()
         leader = await cluster.leader()

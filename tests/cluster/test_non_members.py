@@ -63,7 +63,7 @@ class NonMemberTests(TestCase):
         )
 
     async def test_votes_and_heartbeats_from_non_member_change_nothing(self) -> None:
-        """The node also keeps accepting proposals."""
+        """A non-member cannot change the node's term, vote or leader, or stop it from accepting proposals."""
         await self.start_node()
         before = self.state()
         far, last = self.node.metrics().term + (1 << 32) + 1, LogId(2, 99)

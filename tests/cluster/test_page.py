@@ -211,8 +211,8 @@ class PageTests(ProcessesTestCase):
         })()""")
         self.assertGreaterEqual(margin, 5)
 
-    def test_page_shows_cluster_state_and_survives_the_loss_of_its_node(self) -> None:
-        """The page also asks for the token, plots the history from before it was opened, and fits on a phone."""
+    def test_page_shows_cluster_state_and_switches_to_another_node_when_its_node_is_killed(self) -> None:
+        """One browser session covers the whole page, including the token prompt, the plots and the phone layout."""
         self.open(1)
         leader = self.leader()
         self.assertEqual(self.text("members").count("follower"), 2)

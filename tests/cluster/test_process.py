@@ -70,7 +70,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertFalse((node.directory / "twistd.pid").exists())
 
     def test_node_keeps_data_across_sigterm_and_restart(self) -> None:
-        """After the graceful shutdown, twistd lets the signal end the process."""
+        """The return code is -SIGTERM, because twistd lets the signal end the process after a graceful shutdown."""
         node = self.node()
         for value in (b"one", b"two"):
             with node.running() as process:
@@ -89,7 +89,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertIn("node 1 has stopped", node.output.read_text())
 
     def test_repeated_signals_do_not_interrupt_graceful_shutdown(self) -> None:
-        """An idle client connection makes the shutdown last for a second."""
+        """An idle client connection prolongs the shutdown, so that the later signals arrive while it is in progress."""
         node = self.node()
         with node.running() as process, socket.create_connection(("127.0.0.1", node.client)):
             self.assertEqual(node.get("/health")[0], 200)
@@ -99,8 +99,8 @@ class ProcessTests(SynchronousTestCase):
         self.assertIn("node 1 has stopped", node.output.read_text())
         self.assertNotIn("Traceback", node.output.read_text() + node.errors.read_text())
 
-    def test_node_works_when_standard_output_is_a_full_pipe(self) -> None:
-        """Logging must not block starting, serving or stopping."""
+    def test_node_starts_serves_and_stops_when_standard_output_is_a_full_pipe(self) -> None:
+        """Logging must not block the node, even if nobody reads its output."""
         node = self.node()
         os.mkfifo(node.output)
         reads = os.open(node.output, os.O_RDONLY | os.O_NONBLOCK)
@@ -117,7 +117,7 @@ class ProcessTests(SynchronousTestCase):
         with node.running():
             self.assertEqual(node.get("/v1/kv/key"), (200, b"value"))
 
-    def test_half_closed_connection_and_absolute_url_are_supported(self) -> None:
+    def test_node_responds_to_request_with_absolute_url_on_a_half_closed_connection(self) -> None:
         node = self.node()
         with node.running():
             written = node.exchange(
@@ -172,7 +172,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(process.returncode, -signal.SIGTERM)
 
     def test_node_warns_if_it_is_not_reachable_at_its_advertised_addresses(self) -> None:
-        """The node finds out by connecting to itself, and keeps running."""
+        """A node tests its advertised addresses by connecting to them. If that fails, it warns but keeps running."""
         node = self.node()
         peer, client = free_ports(2)
         text = (node.directory / "node.toml").read_text(encoding="utf-8")
@@ -207,7 +207,9 @@ class ProcessTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_read_only_file_system_exits_with_6_and_changes_nothing(self) -> None:
-        """The kernel remounts a file system read-only after a disk error (S-20)."""
+        """
+        A file system may become read-only after a disk error. The data is intact once it is writable again (S-20).
+        """
         node, mount_point = self.node(), mount(self, 1 << 30)
         node.data.symlink_to(mount_point)
         with node.running():
@@ -233,7 +235,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertEqual(node.fingerprint(), before)
 
     def test_node_missing_from_configured_members_exits_with_2(self) -> None:
-        """The configuration file has no address for the node that owns the data directory."""
+        """A node cannot start if the configuration file has no address for the id in its data directory."""
         node = self.node()
         with node.running():
             pass
@@ -333,8 +335,7 @@ class ProcessTests(SynchronousTestCase):
         node.write(1, data_dir="/proc/none/data")
         self.assert_refused(node.run(), 6, "/proc/none/data")
 
-    def test_custom_application_serves_its_routes_and_keeps_its_state(self) -> None:
-        """The configuration names the application by its import path."""
+    def test_configured_application_serves_its_routes_and_keeps_its_state_across_a_restart(self) -> None:
         node = self.node()
         node.write(1, application="tests.kits.application:counter")
         with node.running():

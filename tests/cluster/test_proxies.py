@@ -71,7 +71,7 @@ class ProxyTests(ProcessesTestCase):
         self.addCleanup(client.close)
         return client
 
-    async def test_clients_work_through_proxies_and_survive_leader_failure(self) -> None:
+    async def test_writes_scans_and_backups_succeed_through_proxies_and_writes_survive_leader_failure(self) -> None:
         (self.directory / "main.conf").write_text(NGINX_MAIN)
         clients = {
             b"haproxy": self.start_proxy("haproxy.cfg", HAPROXY, "-db", "-f", "haproxy.cfg"),

@@ -45,7 +45,7 @@ class TlsTests(ProcessesTestCase):
 
     @pytest.mark.slow
     async def test_revoked_certificate_is_refused_and_its_open_stream_is_closed(self) -> None:
-        """Until the node reads the revocation list, the certificate works under an unknown node id."""
+        """Revocation must also end connections that were opened while the certificate was still valid."""
         from twisted.internet import reactor
 
         cluster = self.new_cluster()

@@ -15,8 +15,8 @@ VALUE = bytes(500_000)
 
 
 class TransportTests(ProcessesTestCase):
-    async def test_members_with_different_transports_replicate_and_count_bytes(self) -> None:
-        """Two members use HTTP and one uses streams, as during a rolling change. Each member leads once."""
+    async def test_members_with_different_transports_replicate_and_report_their_traffic_in_metrics(self) -> None:
+        """During a rolling change, some members use HTTP and others streams. Any of them must be able to lead."""
         cluster, transports = self.new_cluster(), {1: "http", 2: "http", 3: "stream"}
         cluster.prepare(3)
         for node_id, transport in transports.items():

@@ -52,7 +52,10 @@ class Writer:
 @pytest.mark.slow
 class UpgradeTests(ProcessesTestCase):
     async def test_every_write_succeeds_exactly_once_during_rolling_restart(self) -> None:
-        """Clients write to all nodes. Afterwards a member loses its disk and is replaced automatically."""
+        """
+        No write fails while the members restart in turn. Each key's version equals its number of acknowledged writes,
+        even on a member that has since lost its disk and been replaced.
+        """
         cluster = self.new_cluster({"replace_lost": True})
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)

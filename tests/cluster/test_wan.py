@@ -23,7 +23,7 @@ def packet(target: int = 2, protocol: int = socket.IPPROTO_TCP) -> bytes:
 
 
 class RouterTests(SynchronousTestCase):
-    def test_router_applies_delay_rate_and_queue_limit(self) -> None:
+    def test_router_delays_packets_limits_their_rate_and_drops_them_when_the_queue_is_full(self) -> None:
         """A packet takes a second to send, and each path has its own queue."""
         router = Router()
         router.link = Link(round_trip=10, rate=8000, queue=2)
@@ -76,7 +76,7 @@ class WanTests(ProcessesTestCase):
             await cluster.sleep(0.2)
         self.fail(f"there are not four connections with BBR at both ends: {ends}")
 
-    async def test_node_warns_once_and_works_if_system_refuses_bbr(self) -> None:
+    async def test_node_warns_once_and_still_accepts_writes_if_system_refuses_bbr(self) -> None:
         cluster = await self.start(Link(round_trip=0.002), "lock cubic")
         await cluster.client().put(b"key", b"value")
         log = Path(cluster.nodes[1].log_path).read_text("utf-8")

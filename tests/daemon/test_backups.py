@@ -60,7 +60,7 @@ class ScheduledBackupTests(NodeTestCase):
 
     @pytest.mark.slow
     def test_only_the_newest_backups_are_kept(self) -> None:
-        """The latest one contains all earlier writes, and only the owner can read the directory."""
+        """Two backups remain, the newest contains all writes, and only the owner can read the directory."""
         backups = self.schedule(self.follower)
         self.cluster.run(25.0, step=0.05)
         first = self.names()
@@ -104,8 +104,8 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertEqual((backups.problem, len(self.names())), ("", 2))
 
     @pytest.mark.slow
-    def test_backup_dated_in_the_future_does_not_disturb_the_schedule(self) -> None:
-        """It was taken while the clock was wrong. It must neither delay later backups nor outlive them."""
+    def test_backup_dated_in_the_future_neither_delays_nor_outlives_later_backups(self) -> None:
+        """A backup gets a date in the future if it is taken while the wall clock is wrong."""
         self.clock_offset = 1e9
         backups = self.schedule(self.leader)
         self.cluster.run(25.0, step=0.05)
@@ -118,7 +118,7 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertNotIn(wrong, self.names())
 
     def test_backup_is_skipped_if_it_would_fill_the_data_disk(self) -> None:
-        """The backup directory shares the disk, and the node would otherwise run out of space."""
+        """A backup on the same disk as the data directory must not take the space that the node needs."""
         original = self.leader.metrics
         self.patch(self.leader, "metrics", lambda: replace(original(), needed_bytes=1 << 60))
         backups = self.schedule(self.leader)
@@ -172,7 +172,7 @@ class ScheduledBackupTests(NodeTestCase):
         return reader
 
     def test_missing_parent_directory_is_reported_and_not_created(self) -> None:
-        """Its volume may not be mounted, and the backups would go to the wrong disk."""
+        """A missing parent may be an unmounted volume, so creating it would put the backups on the wrong disk."""
         backups = self.schedule(self.leader, os.path.join(self.directory, "daily"))
         self.cluster.run(1.0)
         self.assertIn("No such file or directory", backups.problem)

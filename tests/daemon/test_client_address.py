@@ -43,8 +43,8 @@ class ClientAddressCheckTests(SynchronousTestCase):
     def test_no_problem_is_reported_if_the_address_reaches_this_node(self) -> None:
         self.assertEqual(self.check(200, json.dumps({"id": 1, "incarnation": "aa"}).encode()), "")
 
-    def test_address_check_works_when_clients_need_tokens(self) -> None:
-        """The node issues itself a token that can only read the status."""
+    def test_address_check_identifies_the_node_when_clients_need_tokens(self) -> None:
+        """The node authenticates with a token that it issues to itself, and that has no rights."""
         node, clients = FakeNode(), Clients()
         clients.add(Client("somebody", {}), certificate="somebody")
         token = clients.issue_token(Client("this node", {}))
@@ -61,7 +61,7 @@ class ClientAddressCheckTests(SynchronousTestCase):
         self.assertEqual(self.check(200, body), "node 2 responds there")
 
     def test_another_kind_of_server_at_the_address_is_reported(self) -> None:
-        """This could be a node's peer listener, for example."""
+        """A 404 for the status path comes from something other than a client listener, such as a peer listener."""
         self.assertEqual(self.check(404, b"nothing here"), "another kind of server responds there")
 
     def test_responses_that_may_come_from_a_proxy_are_not_reported(self) -> None:

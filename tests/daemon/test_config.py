@@ -48,7 +48,7 @@ def certificates(case: SynchronousTestCase, *members: str) -> str:
     return temporary.name
 
 
-class AcceptedTests(SynchronousTestCase):
+class ValidConfigurationTests(SynchronousTestCase):
     def test_bootstrap_configuration_is_parsed_with_defaults(self) -> None:
         config = parse(BOOTSTRAP)
         self.assertEqual(config.node_id, 1)
@@ -79,7 +79,7 @@ class AcceptedTests(SynchronousTestCase):
             self.assertEqual(getattr(config.consensus, field.name), value)
 
     def test_member_names_given_as_arguments_are_kept(self) -> None:
-        """This also holds for a node that joins later."""
+        """Both an initial member and a joining node take their names from the ``InitialMember`` arguments."""
         members = [InitialMember(n, f"127.0.0.1:{n}", f"127.0.0.1:{n + 10}", f"db{n}") for n in (1, 2)]
         self.assertEqual(initial_members(config_from_arguments(1, members, "d", None, [], {}, embedded=False)), members)
         joining = config_from_arguments(2, members[1:], "d", None, ["127.0.0.1:1"], {}, embedded=False)
@@ -93,21 +93,21 @@ class AcceptedTests(SynchronousTestCase):
         config = first_start(BOOTSTRAP, node={"name": "db2", "data_dir": "d"}, cluster__members=rows)
         self.assertEqual((config.name, config.node_id, config.peer_address), ("db2", 2, "2:1"))
 
-    def test_members_and_join_can_be_combined(self) -> None:
-        """All nodes can then share one member list, whether or not a joining node is in it yet."""
+    def test_cluster_members_and_cluster_join_can_both_be_set(self) -> None:
+        """Allowing both lets all nodes share one member list, whether or not a joining node is in it yet."""
         config = first_start(BOOTSTRAP, cluster__join=["d:1"])
         self.assertEqual((config.join, len(config.members)), (("d:1",), 3))
 
-    def test_existing_option_makes_node_join_instead_of_bootstrap(self) -> None:
-        """A node without data must not bootstrap a cluster, even if it is the only listed member."""
+    def test_node_joins_instead_of_bootstrapping_when_cluster_existing_is_true(self) -> None:
+        """With ``cluster.existing = true``, a node must not bootstrap, even if it is the only listed member."""
         config = first_start(BOOTSTRAP, cluster__existing=True)
         self.assertEqual((config.existing, config.join), (True, ("b:7001", "c:7001")))
         single = [{"id": 1, "peer": "a:7001", "client": "a:8001"}]
         config = first_start(BOOTSTRAP, cluster={"existing": True, "members": single})
         self.assertEqual((config.existing, config.join), (True, ()))
 
-    def test_errors_that_only_affect_a_first_start_are_deferred(self) -> None:
-        """A node that already belongs to a cluster reads these settings from its data directory."""
+    def test_errors_that_only_affect_a_first_start_are_recorded_instead_of_raised(self) -> None:
+        """A node that already belongs to a cluster reads its id and the members from its data directory."""
         own = {"peer": "x:1", "client": "x:2"}
         cases: tuple[dict[str, Any], ...] = ({"node__id": None}, {"node__id": 9}, {"cluster": {}}, {})
         for changes in cases:
@@ -139,14 +139,14 @@ class AcceptedTests(SynchronousTestCase):
         self.assertEqual(config.consensus, ConsensusConfig())
 
     def test_sample_configuration_shows_the_defaults(self) -> None:
-        """Uncommenting every key does not change the configuration."""
+        """Uncommenting the keys of the sample, from ``[raft]`` onwards, does not change the configuration."""
         lines = sample_config().splitlines()
         begin = lines.index("[raft]")
         enabled = [line.removeprefix("# ") if " = " in line else line for line in lines[begin:]]
         self.assertEqual(parse("\n".join(lines[:begin] + enabled)), parse(sample_config()))
 
 
-class RefusedTests(SynchronousTestCase):
+class InvalidConfigurationTests(SynchronousTestCase):
     """Each refusal names the file, the key, the value and the rule, on one line."""
 
     def assert_refused(self, key: str, value: str | None, rule: str, text: str = BOOTSTRAP, **changes: Any) -> None:
@@ -174,7 +174,7 @@ class RefusedTests(SynchronousTestCase):
         self.assertNotIn("log_cache_bytes", error.rule)
 
     def test_fraction_is_refused_for_an_integer_setting(self) -> None:
-        """This must still work after other code has resolved the annotations, which modifies the class."""
+        """The type check must not depend on whether ``attrs.resolve_types`` has already modified the class."""
         attrs.resolve_types(ConsensusConfig)
         self.assert_refused("raft.heartbeat_interval_ms", "1.5", "must be an integer", raft__heartbeat_interval_ms=1.5)
         self.assertEqual(parse(BOOTSTRAP, raft__rpc_timeout=7.5).consensus.rpc_timeout, 7.5)
@@ -293,7 +293,7 @@ class RefusedTests(SynchronousTestCase):
         )
 
     def test_duplicate_addresses_are_refused(self) -> None:
-        """A peer address and a client address cannot be the same either."""
+        """Addresses must be unique across all members, and a peer address must differ from every client address."""
         rows = [{"id": 1, "peer": "a:1", "client": "a:2"}, {"id": 2, "peer": "A:1", "client": "b:2"}]
         self.assert_refused("cluster.members[2].peer", '"A:1"', "members[1].peer", cluster__members=rows)
         rows[1].update(peer="b:1", client="a:1")
@@ -360,7 +360,7 @@ class ListenerTests(SynchronousTestCase):
         self.assertIn("listens on IPv4 only, and others are told [::1]:7001", line)
         self.assertIn("'tcp6:7001:interface=\\:\\:1', or 'tcp6:7001'", line)
 
-    def test_suggested_ipv6_endpoints_are_accepted(self) -> None:
+    def test_ipv6_listener_with_ipv6_address_is_accepted_without_a_warning(self) -> None:
         for endpoint in ("tcp6:7001:interface=\\:\\:1", "tcp6:7001", "tcp:7001:interface=\\:\\:", "tcp6:port=7001"):
             config = parse(JOIN, listen__peer=endpoint, advertise__peer="[::1]:7001", cluster__join=["[::1]:1"])
             self.assertEqual(config.warnings, ())
@@ -404,7 +404,7 @@ class ListenerTests(SynchronousTestCase):
         )
 
     def test_interface_name_that_resolves_to_loopback_gives_a_warning(self) -> None:
-        """Hosts files often map the machine's own name to 127.0.1.1. This shows only when the port is bound."""
+        """Hosts files often map the machine's own name to 127.0.1.1, which the node sees only after binding."""
         for bound, line in (("127.0.1.1", "tcp:1:interface=db1 listens at 127.0.1.1"), ("10.0.0.1", None), ("", None)):
             found = loopback_warning("tcp:1:interface=db1", bound, "db1:1")
             self.assertEqual(found and found.partition(",")[0], line)
@@ -498,8 +498,8 @@ class TlsTests(SynchronousTestCase):
             config = parse(JOIN, tls__client=named, clients=self.known_clients())
             self.assertEqual(config.certificates.keys(), {"client"})
 
-    def test_certificate_without_the_client_address_gives_a_warning(self) -> None:
-        """Clients would reject it, unless they all connect through a proxy."""
+    def test_certificate_that_does_not_name_the_advertised_client_host_gives_a_warning(self) -> None:
+        """Clients reject a certificate for another host. It is not an error, because they may all use a proxy."""
         [warning] = parse(JOIN, tls__client=self.files("node-4")).warnings
         self.assertIn('node-4/certificate.pem": does not name d, the host', warning)
         named = parse(JOIN, tls__client=self.files("node-4"), advertise__client="localhost:8001")
@@ -533,7 +533,7 @@ class FileTests(DirectoryTestCase):
         self.assertNotIn("\n", str(error))
 
     def test_data_dir_is_relative_to_the_configuration_file(self) -> None:
-        """It must not depend on the working directory, which twistd changes."""
+        """The data directory must not depend on the working directory, which twistd changes."""
         path = self.write(BOOTSTRAP.encode())
         self.addCleanup(os.chdir, os.getcwd())
         os.chdir(self.directory)
@@ -553,7 +553,7 @@ class FileTests(DirectoryTestCase):
             self.assert_refused(self.write(content), rule)
 
     def test_huge_numbers_and_deep_nesting_are_refused(self) -> None:
-        """tomllib takes minutes to parse some of them, and Python refuses to format others."""
+        """tomllib takes minutes to parse some such files, and Python refuses to format very large integers."""
         for text, rule in (
             (b"1" * 5000, "more than 1000 digits (at line 3)"),
             (b"0x" + b"f" * 5000, "node.x: is not a 64-bit integer"),

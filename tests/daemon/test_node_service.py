@@ -131,7 +131,7 @@ class NodeServiceTestCase(TestCase):
 
 class ClusterTests(NodeServiceTestCase):
     async def test_three_services_form_a_cluster_in_one_process(self) -> None:
-        """Each has its own state, status and metrics. A stopped member can be created again."""
+        """Each service has its own state, status and metrics, and a new service can replace a stopped one."""
         cluster = members(3)
         services = [self.service(cluster, each.node_id) for each in cluster]
         await self.ready(*services)
@@ -208,7 +208,7 @@ class HostIsolationTests(NodeServiceTestCase):
         self.assertLess(json.loads(status)["clients"]["limit"], 500, "the host keeps half of the descriptors")
 
     async def test_service_does_not_use_the_reactor_thread_pool(self) -> None:
-        """The pool may be full of threads that wait for the node."""
+        """The host's thread pool may be full of threads that wait for the node, so using it could deadlock."""
         cluster = members(1)
         with mock.patch.object(reactor, "getThreadPool", side_effect=AssertionError):
             await self.ready(self.service(cluster))
@@ -236,7 +236,10 @@ class HostIsolationTests(NodeServiceTestCase):
         self.assertEqual([name for name, in_reactor in touched if in_reactor], [])
 
     async def test_service_has_no_side_effects_before_it_starts(self) -> None:
-        """twistd may still fork. The node already exists, so subscribers can see it load its data."""
+        """twistd may fork before the start, so a new service must not create files, threads, timers or sockets.
+
+        Its node already exists, so that a subscriber can see it load its data.
+        """
         cluster, threads = members(1), set(threading.enumerate())
         service = self.service(cluster)
         self.assertEqual((os.listdir(self.directory), reactor.getDelayedCalls()[1:]), ([], []))
@@ -284,8 +287,8 @@ class HostIsolationTests(NodeServiceTestCase):
 
 class StopTests(NodeServiceTestCase):
     @pytest.mark.slow
-    async def test_stop_works_at_every_step_of_startup(self) -> None:
-        """The other member never appears, so startup never completes."""
+    async def test_stop_during_startup_releases_the_ports_and_the_data_directory(self) -> None:
+        """The second member never starts, so the node is not yet ready whenever the service is stopped."""
         cluster = members(2)
         for turns in (0, 1, 2, 4, 8, 16, 200):
             service = self.service(cluster)
@@ -411,13 +414,13 @@ class FailureTests(NodeServiceTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
         self.assert_released(cluster[0])
 
-    async def test_invalid_resource_stops_the_service(self) -> None:
+    async def test_service_stops_if_the_application_does_not_return_a_web_resource(self) -> None:
         broken: Any = lambda _: None  # noqa: E731
         service = self.service(members(1), application=zc.Application({}, increment, resource=broken))
         self.assertIn("must return a web resource", str(await self.failure(service)))
 
     async def test_volume_mounted_after_startup_stops_the_service(self) -> None:
-        """The next start will then find the data."""
+        """A node that started on an empty mount point stops when data appears there, so that a restart loads it."""
         self.patch(_node_service, "_REFRESH_SECONDS", 0.01)
         service = self.service(members(2))
         service.startService()
@@ -490,7 +493,7 @@ class MountTests(NodeServiceTestCase):
             self.assertEqual((await http_request(base + path, method, token))[0], status, (method, path, token))
         self.assertEqual((await http_request(f"{base}/v1/snapshot", "POST", "operator", json={}))[0], 200)
 
-    async def test_web_page_application_and_api_work_below_the_mount_point(self) -> None:
+    async def test_web_page_application_and_api_are_served_below_the_mount_point(self) -> None:
         service = self.service(members(1, clients=False), listen={"allow_anonymous": True})
         base = self.mount(service)
         await self.ready(service)

@@ -88,7 +88,7 @@ class Program:
             process.wait()
 
 
-class FirstProgramTests(SynchronousTestCase):
+class ReadmeExampleTests(SynchronousTestCase):
     def program(self) -> Program:
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
@@ -101,7 +101,7 @@ class FirstProgramTests(SynchronousTestCase):
         self.assertIn(f"```python\n{text}```", (ROOT / "README.md").read_text(encoding="utf-8"))
 
     @pytest.mark.slow
-    def test_counter_example_counts_reports_errors_and_stops_cleanly(self) -> None:
+    def test_counter_example_replicates_an_increment_reports_errors_and_stops_cleanly(self) -> None:
         program = self.program()
         first, second, third = (program.start(number) for number in (1, 2, 3))
         self.assertEqual(program.request_until_ok(1, "POST"), "1")
@@ -145,7 +145,7 @@ class FirstProgramTests(SynchronousTestCase):
 
 class MainTests(SynchronousTestCase):
     def test_node_exits_with_the_error_when_main_fails(self) -> None:
-        """Otherwise, a supervisor would keep a process that does only half of its work."""
+        """If the node kept running without ``main``, a supervisor would not notice the failure."""
         ended = self.run_program(
             "import gc, sys\n"
             "async def main(node):\n"
@@ -160,7 +160,7 @@ class MainTests(SynchronousTestCase):
         self.assertIn("Traceback", ended.stdout)
         self.assertIn("the application's main has failed: LookupError: no such machine", ended.stderr)
 
-    def test_timers_and_while_leader_callback_run(self) -> None:
+    def test_run_calls_the_while_leader_and_on_timer_functions_of_the_application(self) -> None:
         ended = self.run_program(
             "import signal\n"
             "async def lead(node, leadership):\n"

@@ -190,7 +190,7 @@ class OptionsTests(SynchronousTestCase):
             line = self.assert_refused("--config", self.write(application=f"{module}:application"), "--check")
             self.assertIn(problem, line)
 
-    def test_invalid_resource_is_refused(self) -> None:
+    def test_resource_function_that_raises_or_returns_no_resource_is_refused(self) -> None:
         def klein(node: Any) -> Any:
             return Klein()
 
@@ -242,7 +242,7 @@ class OptionsTests(SynchronousTestCase):
 
 
 class ExitCodeTests(SynchronousTestCase):
-    def test_each_error_has_its_exit_code(self) -> None:
+    def test_explain_maps_each_error_to_its_exit_code(self) -> None:
         """The project's errors declare their codes (docs/errors.rst), and other errors are mapped to one."""
         expected: list[tuple[BaseException, int]] = [
             (ConfigFileError("f", "k", 1, "rule"), 2),
@@ -280,7 +280,7 @@ class ClockTests(SynchronousTestCase):
             self.assertIs(monotonic_source(), time.monotonic)
 
     def test_reactor_time_is_continuous_and_ignores_clock_steps(self) -> None:
-        """If the time jumped at installation, calls that are already scheduled would run decades late."""
+        """If installing the monotonic clock made the time jump, calls that are already scheduled would run late."""
         clock, now = Clock(), [50.0]
         clock.advance(1000)
         with mock.patch("zlayer_consensus._clock.monotonic_source", return_value=lambda: now[0]):
@@ -290,7 +290,7 @@ class ClockTests(SynchronousTestCase):
         self.assertEqual(clock.seconds(), 1002)
 
 
-class CollectorTests(SynchronousTestCase):
+class GarbageCollectorTests(SynchronousTestCase):
     def setUp(self) -> None:
         thresholds, callbacks = gc.get_threshold(), list(gc.callbacks)
         self.addCleanup(gc.set_threshold, *thresholds)
@@ -315,8 +315,8 @@ class CollectorTests(SynchronousTestCase):
         self.assertLess(examined[1], 100_000)
         self.assertLess(examined[2], len(state) / 2, f"even with {len(recovered)} frozen objects")
 
-    def test_collections_run_when_allocations_and_frees_balance(self) -> None:
-        """Python counts allocations minus frees, so a full history would never trigger a collection."""
+    def test_garbage_is_collected_periodically_when_allocations_and_frees_balance(self) -> None:
+        """Python collects when allocations exceed frees, which never happens while a full history replaces entries."""
         seconds = count()  # so that each collection is a long one
         tune_collector(CollectorStats(lambda: next(seconds)))
         clock = Clock()
@@ -391,7 +391,7 @@ class CollectorTests(SynchronousTestCase):
         clock.advance(2)
         self.assertIsNone(cycle())
 
-    def test_first_memory_measurement_does_not_count_as_growth(self) -> None:
+    def test_first_memory_measurement_triggers_no_full_collection(self) -> None:
         clock, memory = Clock(), 0
         collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: (memory,))
         cycle, memory = self.frozen_cycle(), 100
@@ -421,7 +421,7 @@ class CollectorTests(SynchronousTestCase):
 
 class RecoveringTests(SynchronousTestCase):
     def test_requests_get_503_during_recovery(self) -> None:
-        """Load balancers then use another node, and clients retry."""
+        """A 503 with Retry-After makes load balancers use another node, and makes clients retry."""
         for method in (b"GET", b"PUT", b"DELETE"):
             request: Any = DummyRequest([b"v1", b"kv", b"key"])
             request.method = method
@@ -442,7 +442,7 @@ class RecoveringTests(SynchronousTestCase):
         self.assertEqual(root.responseHeaders.getRawHeaders(b"location"), [b"ui/"])
 
     def test_health_check_succeeds_during_recovery(self) -> None:
-        """Otherwise, a supervisor would repeatedly kill a node whose recovery is slow."""
+        """If the health check failed, a supervisor would repeatedly kill a node whose recovery is slow."""
         request: Any = DummyRequest([b"health"])
         self.assertEqual(
             json.loads(Recovering(ErrorResponses(None)).render(request)),

@@ -56,19 +56,19 @@ class DecoderTests(SynchronousTestCase):
 
         check()
 
-    def test_decoders_handle_empty_input(self) -> None:
+    def test_decoders_raise_only_declared_errors_for_empty_input(self) -> None:
         for name, target in TARGETS.items():
             with self.subTest(name):
                 target.check(b"")
 
     @pytest.mark.slow
-    def test_decoders_handle_randomly_damaged_input(self) -> None:
+    def test_decoders_raise_only_declared_errors_for_randomly_damaged_input(self) -> None:
         for name, target in TARGETS.items():
             with self.subTest(name):
                 self.search(target, damaged(target.seeds()))
 
     @pytest.mark.slow
-    def test_decoders_handle_cbor_with_one_value_replaced(self) -> None:
+    def test_decoders_raise_only_declared_errors_for_cbor_with_one_value_replaced(self) -> None:
         for name, target in TARGETS.items():
             if target.cbor_at is not None:
                 with self.subTest(name):

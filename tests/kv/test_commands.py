@@ -16,6 +16,8 @@ from zlayer_consensus.storage import ApplyContext
 
 
 class ModelTests(SynchronousTestCase):
+    """The state machine is compared with a simple reference model of the store."""
+
     @pytest.mark.slow
     def test_random_commands_give_the_same_results_as_the_model(self) -> None:
         """Two replicas are compared, also after restoring a snapshot that was written while the state changed."""
@@ -86,6 +88,8 @@ class ValidationTests(SynchronousTestCase):
 
 
 class LimitTests(SynchronousTestCase):
+    """The limits on how many keys one command may visit, and on the size of its result."""
+
     def setUp(self) -> None:
         self.replica = Replica(history_changes=100)
         self.apply = self.replica.apply
@@ -96,7 +100,7 @@ class LimitTests(SynchronousTestCase):
             [result] = result.results
         self.assertEqual(result, kv.PutResult(2, 2, 1))
 
-    def test_compares_reads_and_deletes_share_one_key_limit(self) -> None:
+    def test_transaction_is_refused_if_its_compares_reads_and_deletes_together_visit_too_many_keys(self) -> None:
         for first in range(0, 2100, 100):
             self.apply(Txn((), tuple(Put(b"%04d" % number) for number in range(first, first + 100))))
         compare = Compare(b"0000", Target.VERSION, Comparison.EQUAL, 1, b"0700")
@@ -105,8 +109,8 @@ class LimitTests(SynchronousTestCase):
         self.assertEqual(self.apply(Txn((compare,), (count, Delete(b"1400", b"1980")))).results[1].deleted, 580)
         self.assertEqual(len(self.replica.machine.store.history), 580, "the newest revision exceeds the window")
 
-    def test_empty_ranges_count_towards_the_key_limit(self) -> None:
-        """Finding the start of a range is work, even if the range has no keys."""
+    def test_transaction_with_too_many_ranges_is_refused_even_if_they_are_empty(self) -> None:
+        """Finding the start of a range is work, so a range without keys still uses up part of the key limit."""
         for operation in (Delete(b"a", b"b"), Range(b"a", b"b")):
             hundred = Txn((), (operation,) * 100)
             self.assertTrue(self.apply(Txn((), (hundred, hundred, operation))).succeeded)
@@ -114,7 +118,7 @@ class LimitTests(SynchronousTestCase):
         compares = Txn((Compare(b"a", Target.VERSION, Comparison.EQUAL, 0, b"b"),) * 101)
         self.assertEqual(self.apply(Txn((), (compares, compares))), "too_many_keys")
 
-    def test_keys_of_a_lease_count_towards_the_result_size_limit(self) -> None:
+    def test_listing_the_keys_of_a_lease_is_refused_if_the_result_is_too_large(self) -> None:
         self.apply(kv.Grant(60, 1))
         for number in range(256):
             self.apply(Put(b"%4096d" % number, lease=1))
@@ -123,12 +127,13 @@ class LimitTests(SynchronousTestCase):
         self.assertEqual(self.apply(kv.TimeToLive(1, keys=True)), "result_too_large")
         self.assertEqual(self.apply(kv.TimeToLive(1)).granted_ttl, 60)
 
-    def test_result_does_not_contain_keys_beyond_the_limit_of_a_range(self) -> None:
+    def test_encoded_range_result_omits_the_keys_beyond_the_requested_limit(self) -> None:
         self.apply(Txn((), (Put(b"a"), Put(b"b" * 4096))))
         result = self.replica.machine.apply(kv.encode(Range(b"a", b"c", limit=1)), ApplyContext(9, 0, 0))
         self.assertLess(len(kv.TYPES.encode_response(result)), 100)
 
-    def test_previous_values_count_towards_the_result_size_limit(self) -> None:
+    def test_delete_is_refused_if_the_previous_values_that_it_would_return_are_too_large(self) -> None:
+        """A single previous value may exceed the size limit of a result, but several together may not."""
         self.apply(Txn((), (Put(b"large", bytes(3 << 19)), Put(b"small"))))
         self.assertEqual(len(self.apply(Put(b"large", prev_kv=True, ignore_value=True)).prev_kv.value), 3 << 19)
         self.assertEqual(self.apply(Delete(b"", TO_THE_END, prev_kv=True)), "result_too_large")
@@ -151,6 +156,7 @@ class QuotaTests(SynchronousTestCase):
         self.machine = replica.machine
 
     def test_locks_and_shrinking_puts_are_allowed_up_to_one_percent_above_the_quota(self) -> None:
+        """A job that cleans up a full store must still be able to take a lock and to make values smaller."""
         size = self.machine.memory_bytes
         for command in self.CLEANUP:
             for limit in (size, size - 900):

@@ -11,7 +11,7 @@ from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Compact, Delete, Grant, HistoryResult, Put, Range, ResizeHistory, Txn, _history
 
 
-class SizeTests(SynchronousTestCase):
+class HistorySizeTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.replica = Replica()
         self.apply = self.replica.apply
@@ -59,7 +59,8 @@ class SizeTests(SynchronousTestCase):
             lengths.append(self.length())
         self.assertEqual(lengths, [7900, 3800, 1001, 1002])
 
-    def test_expiry_of_many_leases_trims_the_history_only_once(self) -> None:
+    def test_timer_that_expires_several_leases_trims_the_history_by_only_one_step(self) -> None:
+        """One trimming step per expired lease would multiply the work of a single log entry."""
         for lease in (1, 2, 3):
             self.apply(Grant(2, lease))
             self.apply(Put(b"leased %d" % lease, lease=lease))

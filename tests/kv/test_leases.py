@@ -13,7 +13,7 @@ from zlayer_consensus.errors import ConsensusError, DomainError, QuotaExceeded
 from zlayer_consensus.kv import Delete, Grant, KeepAlive, Put, Range, Revoke, TimeToLive, Txn, _machine
 
 
-class MachineTests(SynchronousTestCase):
+class LeaseStateMachineTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.replica = Replica(history_changes=10)
         self.apply = self.replica.apply
@@ -32,7 +32,7 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual((self.replica.timer(), self.apply(TimeToLive(1)).ttl), ([1], -1))
         self.assertIsNone(self.replica.machine.next_timer())
 
-    def test_largest_lease_id_and_ttl_work_and_out_of_range_values_are_refused(self) -> None:
+    def test_largest_lease_id_and_ttl_are_accepted_and_out_of_range_values_are_refused(self) -> None:
         for grant in (Grant(5, -1), Grant(5, -(1 << 63)), Grant(5, 1 << 63), Grant(kv.MAX_TTL + 1)):
             self.assertRaises(DomainError, kv.encode, grant)
         greatest = (1 << 63) - 1
@@ -64,7 +64,7 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual(self.apply(Revoke(1)), kv.DeleteResult(revision + 1, kv.MAX_LEASE_KEYS))
         self.assertEqual(self.replica.machine.memory_bytes, 0)
 
-    def test_refused_transaction_leaves_keys_with_their_leases(self) -> None:
+    def test_refused_transaction_does_not_change_which_keys_are_attached_to_a_lease(self) -> None:
         for lease in (1, 2):
             self.apply(Grant(5, lease))
         self.attach(1, 3)
@@ -88,7 +88,7 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual([self.replica.timer(), self.replica.timer()], [list(range(258, 400)), []])
 
     def test_snapshot_keeps_all_history_events_even_above_the_history_limit(self) -> None:
-        """One timer entry keeps the events of all its revisions. A replica that dropped some would diverge."""
+        """Leases that expire together can overfill the history. A replica that restored only a part would diverge."""
         for lease in (1, 2, 3):
             self.apply(Grant(2, lease))
             self.attach(lease, 8)
@@ -100,7 +100,7 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual(self.apply(Range(b"", b"\0", revision=revision)).count, 24)
 
 
-class ClusterTests(ServiceTestCase):
+class LeaseClusterTests(ServiceTestCase):
     def grant_with_key(self, ttl: int, lease: int = 1) -> float:
         """Grant a lease with one key; return the time before that."""
         now = self.cluster.clock.seconds()
@@ -116,7 +116,7 @@ class ClusterTests(ServiceTestCase):
         self.assertEqual([self.keys(at) for at in (1, 2, 3)], [[], [], []])
         self.assertEqual(self.execute(KeepAlive(1), at=self.follower()).ttl, -1)
 
-    def test_deposed_leader_does_not_expire_a_lease(self) -> None:
+    def test_partitioned_old_leader_does_not_expire_a_lease_that_is_renewed_at_the_new_leader(self) -> None:
         self.start(3)
         self.grant_with_key(4)
         old = self.cluster.leader()
@@ -131,7 +131,7 @@ class ClusterTests(ServiceTestCase):
         self.cluster.advance(5)
         self.assertEqual(self.keys(), [])
 
-    def test_frequent_restarts_do_not_keep_a_lease_alive(self) -> None:
+    def test_lease_expires_even_if_the_cluster_restarts_more_often_than_its_ttl(self) -> None:
         self.start(3)
         self.grant_with_key(6)
         self.cluster.wait(self.cluster.node().trigger("snapshot"))
@@ -145,7 +145,7 @@ class ClusterTests(ServiceTestCase):
             self.cluster.leader()
         self.assertEqual((alive[:3], self.keys()), ([1, 1, 1], []))
 
-    def test_leases_can_be_renewed_revoked_and_expired_at_the_quota(self) -> None:
+    def test_leases_can_be_renewed_revoked_and_expired_while_the_store_is_over_its_quota(self) -> None:
         make_node = Application.make_node
 
         def with_quota(application: Any, **arguments: Any) -> Any:

@@ -125,7 +125,7 @@ class CommandTests(MachineTestCase):
         self.assertEqual(self.apply(Range(b"", TO_THE_END, 2)), RangeResult(4, kvs[:2], True, 3))
         self.assertEqual(self.machine.range(b"b", limit=1), Page(4, kvs[1:2], b"c"))
 
-    def test_apply_advances_index_and_revision_independently(self) -> None:
+    def test_put_sets_the_applied_index_to_its_log_index_but_raises_the_revision_by_one(self) -> None:
         self.assertEqual((self.machine.index, self.machine.revision, len(self.machine)), (0, 1, 0))
         self.machine.apply(encode(Put(b"a", b"")), ApplyContext(17, 0, 0))
         self.assertEqual((self.machine.index, self.machine.revision, len(self.machine)), (17, 2, 1))
@@ -143,8 +143,8 @@ class CommandTests(MachineTestCase):
         chunks = self.machine.snapshot()
         self.assertEqual(52, self.restored(list(chunks)).compacted_revision)
 
-    def test_only_deletions_and_compactions_count_as_freeing_space(self) -> None:
-        """A transaction counts if it deletes and contains no put. Such commands are allowed on a full disk (S-10)."""
+    def test_frees_space_is_true_only_for_deletions_and_compactions(self) -> None:
+        """Commands that free space are allowed on a full disk. A transaction must have a delete and no put (S-10)."""
         for command, frees in (
             (Put(b"k", b""), False),
             (Delete(b"k"), True),
@@ -182,7 +182,7 @@ class TxnTests(MachineTestCase):
         events = [(event[0], event[1]) for event in self.machine._store.history.all() if event[0] >= 3]
         self.assertEqual(events, [(3, b"a"), (3, b"b"), (3, b"old")])
 
-    def test_operations_see_changes_of_earlier_operations(self) -> None:
+    def test_read_in_a_transaction_sees_the_changes_of_its_earlier_operations(self) -> None:
         self.apply(Put(b"a", b"1"))
         get = Range(b"", TO_THE_END)
         result = self.apply(Txn((), (get, Put(b"b", b"2"), get, Delete(b"a"), get)))
@@ -207,7 +207,7 @@ class TxnTests(MachineTestCase):
         self.assertEqual(self.machine.revision, 2)
 
     def test_missing_key_compares_as_version_zero_and_matches_no_value(self) -> None:
-        """Its revisions are also 0, as in etcd."""
+        """As in etcd, the version and revisions of a missing key are 0, and every comparison of its value is false."""
         for target in (Target.VERSION, Target.CREATE_REVISION, Target.MOD_REVISION):
             self.assertTrue(self.compare(b"a", target, Comparison.EQUAL, 0))
             self.assertTrue(self.compare(b"a", target, Comparison.LESS, 1))
@@ -215,7 +215,7 @@ class TxnTests(MachineTestCase):
         for comparison in Comparison:
             self.assertFalse(self.compare(b"a", Target.VALUE, comparison, b"x"))
 
-    def test_values_are_compared_as_bytes(self) -> None:
+    def test_value_comparison_uses_lexicographic_byte_order(self) -> None:
         self.apply(Put(b"a", b"m"))
         for operand, expected in ((b"", 3), (b"a", 3), (b"m", 0), (b"m\0", 2), (b"\xff", 2)):
             true_comparisons = {each for each in Comparison if self.compare(b"a", Target.VALUE, each, operand)}
@@ -232,7 +232,8 @@ class TxnTests(MachineTestCase):
         self.assertEqual(self.apply(Put(b"c", b"")), PutResult(self.machine.revision, self.machine.revision, 1))
 
     @pytest.mark.slow
-    def test_transaction_with_only_one_delete_has_a_higher_key_limit(self) -> None:
+    def test_delete_has_a_higher_key_limit_if_it_is_the_only_operation_of_a_transaction(self) -> None:
+        """A delete on its own is limited by ``MAX_DELETED_KEYS``, not by the lower ``MAX_VISITED_KEYS``."""
         for number in range(MAX_DELETED_KEYS + 1):
             self.apply(Put(b"%05d" % number, b""))
         self.assertEqual(self.refusal(Delete(b"0", TO_THE_END)), "too_many_keys")
@@ -241,7 +242,8 @@ class TxnTests(MachineTestCase):
         self.apply(Txn((), (most,)))
         self.assertEqual(len(self.machine), 1)
 
-    def test_range_delete_of_maximum_length_keys_has_the_normal_key_limit(self) -> None:
+    def test_range_delete_of_very_long_keys_is_refused_above_max_visited_keys(self) -> None:
+        """A delete on its own may normally remove more keys than that, but not if they have the maximum length."""
         for number in range(MAX_VISITED_KEYS + 1):
             self.apply(Put((b"%05d" % number).ljust(MAX_KEY_BYTES), b""))
         self.assertEqual(self.refusal(Delete(b"0", TO_THE_END)), "too_many_keys")
@@ -262,7 +264,7 @@ class TxnTests(MachineTestCase):
         self.assertEqual((self.restored(chunks).digest(), self.machine.digest()), (digest, digest))
 
     def test_transaction_with_too_large_result_is_refused(self) -> None:
-        """A single value may exceed the limit, or it could never be read."""
+        """A result with only one value may exceed the size limit, because that value could otherwise never be read."""
         self.apply(Put(b"a", bytes(MAX_RESULT_BYTES + 5)))
         self.apply(Put(b"b", b"small"))
         self.apply(Txn((), (Range(b"a"),)))
@@ -270,7 +272,7 @@ class TxnTests(MachineTestCase):
         self.assertIsNone(self.value(b"c"))
 
     def test_transaction_that_reads_too_many_keys_is_refused(self) -> None:
-        """Other nodes must be able to decode the result."""
+        """The number of keys in a result is limited so that other nodes can decode it."""
         for number in range(MAX_RANGE_KEYS - 5):  # the second range itself counts as 10 keys
             self.apply(Put(b"%x" % number, b""))
         times = MAX_VISITED_KEYS // MAX_RANGE_KEYS
@@ -281,7 +283,7 @@ class TxnTests(MachineTestCase):
 
 class RefusedCommandTests(MachineTestCase):
     def test_invalid_command_is_refused_with_the_same_reason_by_encode_and_apply(self) -> None:
-        """:func:`encode` refuses it before it is proposed, but a faulty client may skip that check."""
+        """A faulty client may skip the check in :func:`encode`, so the state machine has to repeat it."""
         long = b"k" * (MAX_KEY_BYTES + 1)
         many = (Range(b"k"),) * (MAX_TXN_OPERATIONS + 1)
         compare = Compare(b"k", Target.VERSION, Comparison.EQUAL, 1)
@@ -389,7 +391,7 @@ class CodecTests(SynchronousTestCase):
     def test_encoded_put_has_at_most_six_bytes_of_overhead(self) -> None:
         self.assertLessEqual(len(encode(Put(b"k" * 20, b"v" * 100))), 126)
 
-    def test_node_passes_encoded_commands_through_unchanged(self) -> None:
+    def test_request_codec_passes_already_encoded_commands_through_unchanged(self) -> None:
         data = encode(Put(b"k", b"v"))
         self.assertIs(TYPES.encode_request(data), data)
         self.assertEqual(TYPES.decode_request(data), data)
@@ -413,7 +415,7 @@ class RestoreTests(MachineTestCase):
         self.assertEqual(len(self.machine), 1000)
 
     def test_memory_estimate_depends_only_on_the_current_keys(self) -> None:
-        """Overwrites, deletions, rollbacks and restores leave no trace in it."""
+        """Overwrites, deletions, rollbacks and restores leave no trace in ``memory_bytes``."""
         self.apply(Put(b"a", b"x" * 1000))
         one = self.machine.memory_bytes
         self.apply(Put(b"a", b"y"))

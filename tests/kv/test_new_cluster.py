@@ -28,6 +28,8 @@ NOW_US = NOW_MS * 1000
 
 
 class NewClusterTests(SynchronousTestCase):
+    """Revisions, watches and leases in a cluster that is restored from a backup or from surviving nodes."""
+
     def setUp(self) -> None:
         self.cluster = DiskCluster(self, application=lambda: (KeyValueMachine(),))
         self.cluster.types = TYPES
@@ -46,6 +48,7 @@ class NewClusterTests(SynchronousTestCase):
         return [self.cluster.make(node_id) for node_id in ids]
 
     def test_restored_cluster_skips_to_a_new_revision_and_old_watches_fail(self) -> None:
+        """Clients may have seen revisions that the backup lacks, so the revision jumps to the time in microseconds."""
         leader = self.cluster.bootstrap(1, 2, 3)
         saved = self.put()
         backup = back_up(self.cluster, leader)
@@ -72,6 +75,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual((self.put(), node.machine.compacted_revision), (NOW_US + 3, NOW_US + 2))
 
     def test_revision_stays_below_2_to_the_53_if_the_clock_is_far_in_the_future(self) -> None:
+        """A restore derives the revision from the clock, and a float cannot hold every integer above 2**53."""
         restore(self.cluster, back_up(self.cluster, self.cluster.bootstrap(1)), 1, time_ms=(1 << 63) - 1)
         self.start(1)
         self.assertTrue(NOW_US < self.put() < (1 << 53) - 10**14)

@@ -40,6 +40,8 @@ EVERYTHING = Range(b"", TO_THE_END)
 
 
 class RightsTests(ServiceTestCase):
+    """Permissions, lease owners, sessions and invalid requests in ``KeyValueService``."""
+
     def setUp(self) -> None:
         self.start()
 
@@ -106,7 +108,7 @@ class RightsTests(ServiceTestCase):
         self.execute(Revoke(first.lease), ALICE)
         self.assertEqual(self.execute(KeepAlive(first.lease), ALICE, session=session, sequence=2).ttl, -1)
 
-    def test_invalid_requests_fail_their_deferreds(self) -> None:
+    def test_invalid_request_returns_a_failed_deferred_with_the_reason(self) -> None:
         self.assertEqual(self.execute(Put(b"")), "empty_key")
         self.assertEqual(self.result(self.service.range(ANYBODY, Range(b"k", limit=-1))), "invalid_limit")
         self.assertEqual(self.result(self.service.watch(ANYBODY, Watch(b"b", b"a"))), "invalid_range")
@@ -158,7 +160,7 @@ class ReadTests(ServiceTestCase):
         if not isinstance(command, Compact):
             self.assertEqual(self.execute(command), model.apply(command))
 
-    def test_page_size_limit_applies_only_to_ascending_reads_with_a_key_limit(self) -> None:
+    def test_paged_read_is_cut_at_the_page_size_only_if_it_is_ascending_and_has_a_key_limit(self) -> None:
         self.fill()
         self.patch(_reads, "_PAGE_BYTES", 150)
 
@@ -205,7 +207,7 @@ class ReadTests(ServiceTestCase):
         self.assertEqual([each.key for each in self.result(self.service.range(ANYBODY, request)).result.kvs], KEYS)
 
     def test_small_sorted_read_succeeds_when_the_memory_for_sorting_is_used_up(self) -> None:
-        """The waiters for a lock depend on such reads."""
+        """Clients that wait for a lock use small sorted reads, which large reads must not block."""
         self.small_slices()
         self.start()
         self.execute(Txn((), tuple(Put(b"%4096d" % number) for number in range(20))))
@@ -220,7 +222,8 @@ class ReadTests(ServiceTestCase):
         stalled.cancel()
         self.failureResultOf(stalled, CancelledError)
 
-    def test_restarted_node_needs_a_leader_only_for_its_first_catch_up(self) -> None:
+    def test_restarted_node_needs_a_leader_to_catch_up_the_first_time_but_not_again(self) -> None:
+        """A restarted node that is cut off refuses watches. Once it has caught up, ``catch_up`` succeeds at once."""
         self.start(3)
         follower = self.follower()
         self.execute(Put(b"k"))
@@ -235,8 +238,8 @@ class ReadTests(ServiceTestCase):
         self.assertEqual(self.result(service.range(ANYBODY, Range(b"k"), stale=True)).result.count, 1)
         self.assertRaises(ConsensusError, self.result, service.range(ANYBODY, Range(b"k"), timeout=0.5))
 
-    def test_node_that_was_once_ready_needs_no_leader_to_catch_up(self) -> None:
-        """A watch can therefore start there even if the node is no longer ready."""
+    def test_catch_up_succeeds_without_a_leader_if_the_node_has_been_ready_before(self) -> None:
+        """A watch waits for ``catch_up``, and must be able to start on a node that has since lost its leader."""
         self.start(3)
         follower = self.follower()
         node = self.cluster.node(follower)

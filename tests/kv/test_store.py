@@ -168,7 +168,7 @@ class StoreTests(SynchronousTestCase):
                 self.check_past(work)
             self.assertGreater(work.store.compacted, 1)
 
-    def test_history_is_bounded_by_bytes(self) -> None:
+    def test_history_drops_old_events_when_it_exceeds_its_byte_limit(self) -> None:
         store = Store(history_changes=10_000, history_bytes=10_000)
         for number in range(300):
             store.put(b"key", b"%d" % number * 100)
@@ -176,7 +176,7 @@ class StoreTests(SynchronousTestCase):
         self.assertLess(len(store.history), 60)
         self.assertEqual(store.compacted, store.revision - len(store.history))
 
-    def test_history_is_bounded_by_count(self) -> None:
+    def test_history_drops_old_events_when_it_exceeds_its_limit_on_changes(self) -> None:
         store = Store(history_changes=10)
         for number in range(1000):
             store.put(b"%d" % (number % 17), b"")
@@ -263,7 +263,7 @@ class StoreTests(SynchronousTestCase):
         self.assertEqual(([key for key, _ in pairs], next_key), ([b"\xff"], None))
 
     def test_keys_are_not_tracked_by_the_garbage_collector(self) -> None:
-        """Otherwise a full collection would take longer as the store grows."""
+        """If each key added a tracked object, a full garbage collection would take longer as the store grows."""
         store = Store(history_changes=0, history_bytes=0)
         tracked = []
         for end in (1000, 20_000):
@@ -275,7 +275,7 @@ class StoreTests(SynchronousTestCase):
             self.assertEqual(len(store), end)
         self.assertLess(tracked[1] - tracked[0], 100)
 
-    def test_digest_covers_keys_values_versions_and_revisions(self) -> None:
+    def test_digest_differs_if_a_key_value_version_or_revision_differs(self) -> None:
 
         def after(*changes: tuple[bytes, bytes | None]) -> bytes:
             store = Store()
@@ -309,7 +309,7 @@ def keys_of(block: bytes) -> Iterator[bytes]:
 
 
 class SnapshotTests(SynchronousTestCase):
-    def test_snapshot_contains_the_revision_at_which_it_started(self) -> None:
+    def test_snapshot_contains_the_state_as_of_the_revision_at_which_it_started(self) -> None:
         """Changes that are applied or rolled back while the snapshot is read do not affect it."""
         for seed in range(30):
             machine = KeyValueMachine(history_changes=100)
@@ -360,8 +360,8 @@ class SnapshotTests(SynchronousTestCase):
         self.assertEqual(content(copy._store), expected)
         self.assertEqual(copy.digest(), expected_digest)
 
-    def test_large_values_are_split_across_chunks(self) -> None:
-        """This also applies to values in the history."""
+    def test_snapshot_splits_large_values_across_chunks(self) -> None:
+        """No chunk is oversized, whether the large value is the current one or is in the history."""
         machine = KeyValueMachine()
         store = machine._store
         for size in (CHUNK_BYTES - 100, CHUNK_BYTES, 3 * CHUNK_BYTES + 1, 1 << 20):
@@ -472,7 +472,7 @@ class OrderedMapTests(SynchronousTestCase):
                     self.assertEqual(list(ordered.items(start, end, after=True)), after_start)
             self.assertRaises(LookupError, ordered.remove, b"1")
 
-    def test_keys_inserted_in_ascending_or_descending_order_are_sorted(self) -> None:
+    def test_map_returns_keys_sorted_after_ascending_or_descending_insertion(self) -> None:
         """Loading a snapshot inserts keys in ascending order."""
         for keys in (range(5000), range(5000, 0, -1)):
             ordered = OrderedMap()

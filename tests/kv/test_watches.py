@@ -163,7 +163,7 @@ class WatchTests(ServiceTestCase):
         self.assertEqual({(event.deleted, event.kv.mod_revision) for event in changes.events}, {(True, 3)})
 
     def test_progress_notification_has_the_current_revision(self) -> None:
-        """For a watch that starts in the future, it has the revision just before the start."""
+        """If a watch starts at a future revision, its notification has the revision just before that one instead."""
         self.start()
         for _ in range(3):
             self.execute(Put(b"k"))
@@ -248,7 +248,8 @@ class WatchTests(ServiceTestCase):
         self.cluster.advance(0.1)
         self.assertEqual([each.fragment for each in sent], [True, True, False] * 2)
 
-    def test_watch_closed_or_cancelled_in_any_state_leaks_nothing(self) -> None:
+    def test_closed_or_cancelled_watch_leaves_no_subscription_or_timer_behind(self) -> None:
+        """A watch is cleaned up whether its read is still queued, is waiting, or has been woken by a write."""
         self.start()
         self.execute(Put(b"k"))
         queued: list[Any] = []

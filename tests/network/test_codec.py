@@ -216,14 +216,14 @@ class RoundTripTests(SynchronousTestCase):
         self.assertEqual(frame.message, request)
         self.assertEqual(frame.rpc, rpc)
 
-    def test_entries_keep_their_bytes(self) -> None:
-        """The same bytes go to the disk of every replica."""
+    def test_raw_bytes_of_entries_are_unchanged_by_a_round_trip(self) -> None:
+        """Every replica must write the same bytes to its disk."""
         request = REQUESTS["append"]
         frame = decode_request("append", encode_request(ENVELOPE, request, 1)[1])
         self.assertEqual([each.raw for each in frame.message.entries], [each.raw for each in request.entries])
         self.assertTrue(all(type(each) is Entry and type(each.raw) is bytes for each in frame.message.entries))
 
-    def test_largest_messages_fit_their_limits(self) -> None:
+    def test_largest_valid_requests_fit_the_size_limits_of_their_rpcs(self) -> None:
         """Every receiver must accept the largest message that any valid configuration lets a sender send (A-28)."""
         config = ConsensusConfig(max_proposal_bytes=16 << 20, _max_payload_bytes=16 << 20, max_payload_entries=5000)
         limits = request_limits()
@@ -246,7 +246,7 @@ class RoundTripTests(SynchronousTestCase):
             self.assertLess(len(body), limits["propose"])
             self.assertEqual(decode_request("propose", body).message.proposals, proposals)
 
-    def test_largest_outcomes_fit_their_limit(self) -> None:
+    def test_largest_propose_reply_fits_the_size_limit_and_a_larger_one_is_refused(self) -> None:
         payload = b"x" * (MAX_OUTCOME_BYTES // MAX_FORWARDED)
         many = (ForwardedOutcome("z" * 64, payload, MAX_INDEX),) * MAX_FORWARDED
         one = (ForwardedOutcome("", b"x" * MAX_OUTCOME_BYTES, MAX_INDEX),)
@@ -258,7 +258,7 @@ class RoundTripTests(SynchronousTestCase):
         self.assertRaises(InvalidMessage, decode_reply, "propose", body)
 
 
-class StrictTests(SynchronousTestCase):
+class MalformedMessageTests(SynchronousTestCase):
     """Every malformed message raises ``InvalidMessage``, which names what is wrong (A-18 to A-24)."""
 
     def assert_invalid(self, name: str, body: bytes, expected: str = "", reply: bool = False) -> None:
@@ -311,7 +311,7 @@ class StrictTests(SynchronousTestCase):
             self.assert_invalid("vote", bad, "vote_request")
 
     def test_dangerous_cbor_in_a_field_is_refused(self) -> None:
-        """The CBOR decoder sees these values before the schema is checked (A-19)."""
+        """Tags, floats and simple values reach the CBOR decoder before the schema is checked (A-19)."""
         good = encode_request(ENVELOPE, TimeoutNowRequest(5), 1)[1]
         self.assertEqual(good[-2:], b"\x81\x05")
         for bad in (b"\xf9\x7e\x00", b"\xf7", b"\xe0", b"\xc1\x05", b"\xc2\x41\x05", b"\xfa\x40\xa0\x00\x00", b"\xf5"):
@@ -353,7 +353,7 @@ class StrictTests(SynchronousTestCase):
             tracemalloc.stop()
 
     def test_missing_and_additional_values_are_refused(self) -> None:
-        """A field that has a default must be sent, too."""
+        """A message must have exactly the expected values, including those of fields that have a default."""
         for name, reply in EXAMPLES:
             for part in ("body", "envelope", "fields"):
                 plain = plain_body(name, reply)
@@ -444,7 +444,8 @@ class StrictTests(SynchronousTestCase):
                 self.assertIn(f"_reply.{field}", error.detail)
                 self.assertNotIn(ascii(text)[1:-1], ascii(error.detail))
 
-    def test_inconsistent_fields_are_refused(self) -> None:
+    def test_message_whose_fields_contradict_each_other_is_refused(self) -> None:
+        """For example, the term of a candidate's last entry cannot be later than the term of its vote request."""
         self.assert_refuses("vote", ".last", put("last", [6, 10]))
         probe = AppendRequest(5, 2, 3, LogId(6, 10), (), 11)
         self.assert_invalid("append", encode_request(ENVELOPE, probe, 1)[1], ".prev")
@@ -465,7 +466,7 @@ class StrictTests(SynchronousTestCase):
         self.assert_refuses("vote", ".rpc", put_outside("rpc", -1))
         self.assert_refuses("vote", ".envelope", put_outside("envelope", b"\x80" * 513))
 
-    def test_envelope_needs_valid_identities(self) -> None:
+    def test_envelope_with_malformed_ids_or_with_sender_equal_to_target_is_refused(self) -> None:
         ids: list[Any] = [0, -1, 1 << 63, MAX_U64, True, {}]
         tokens: list[Any] = [b"", b"1" * 15, b"1" * 17, "MTExMTExMTExMTExMTExMQ==", 1]
         run_ids: list[Any] = [[1], [-1, b"r" * 8], [True, b"r" * 8], [1, b"r" * 7], [1, b"r" * 72], 1]
@@ -482,7 +483,7 @@ class StrictTests(SynchronousTestCase):
             self.assert_refuses("identify", f".envelope.{field}", put(field, value, "envelope"))
 
     def test_envelope_without_cluster_id_is_valid_for_identify_but_not_for_vote(self) -> None:
-        """Decoded envelopes are cached."""
+        """Decoded envelopes are cached, and one that was accepted for one RPC must still be checked for another."""
         envelope = dataclasses.replace(ENVELOPE, cluster_id=b"")
         decode_request(*encode_request(envelope, REQUESTS["identify"]))
         self.assert_invalid(*encode_request(envelope, REQUESTS["vote"]), ".envelope.cluster_id")
@@ -495,7 +496,7 @@ class StrictTests(SynchronousTestCase):
             )
 
 
-class LaterVersionTests(SynchronousTestCase):
+class ProtocolExtensionTests(SynchronousTestCase):
     """The steps by which, according to the documentation, a later release extends the protocol."""
 
     def upgrade(self) -> type[Any]:
@@ -533,7 +534,7 @@ class LaterVersionTests(SynchronousTestCase):
         self.assertEqual(" ".join(RPCS[1:13]), first)
 
 
-class ItemTests(SynchronousTestCase):
+class CborItemLimitTests(SynchronousTestCase):
     @pytest.mark.slow
     @quick
     @given(st.recursive(
@@ -541,7 +542,7 @@ class ItemTests(SynchronousTestCase):
         | st.text(max_size=300) | st.binary(max_size=300),
         lambda inner: st.lists(inner, max_size=30) | st.dictionaries(st.text(max_size=30), inner, max_size=30),
     ))  # fmt: skip
-    def test_item_limit_counts_every_value_and_key(self, value: Any) -> None:
+    def test_cbor_is_refused_if_its_values_and_keys_exceed_max_items(self, value: Any) -> None:
         data = _cbor.dumps(value)
         items = count_items(value)
         self.assertEqual(_cbor.loads(data, max_items=items), value)
@@ -583,7 +584,7 @@ class EntriesTests(SynchronousTestCase):
         self.assert_invalid(self.pack(Entry.make(1, 5, 1), Entry.make(2, 0, 1)), "term 0", NO_LOG)
 
     def test_only_initial_configuration_may_have_term_0(self) -> None:
-        """No leader wrote that entry, but it is replicated to new members like any other."""
+        """No leader wrote the initial configuration, but it is replicated to new members like any other entry."""
         first = Entry.make(1, 0, EntryKind.CONFIG, b"members")
         request = AppendRequest(5, 2, 3, NO_LOG, (first, Entry.make(2, 5, 0)), 2)
         self.assertEqual(decode_request(*encode_request(ENVELOPE, request, 1)).message, request)
@@ -635,6 +636,8 @@ class ReplyTests(SynchronousTestCase):
 
 
 class ErrorTests(SynchronousTestCase):
+    """Errors that a peer encodes as an HTTP status and a body, and the exceptions that the caller decodes from them."""
+
     def round_trip(self, error: BaseException) -> ConsensusError:
         return decode_error(*encode_error(error), "peer:1", ENVELOPE)
 
@@ -655,7 +658,7 @@ class ErrorTests(SynchronousTestCase):
             self.assertTrue(found.sent)
 
     def test_error_text_cannot_inject_lines_into_log(self) -> None:
-        """This holds for errors that we send and for those from a malicious peer (A-34)."""
+        """Control characters are kept out of an error's text, even if a malicious peer has encoded the error (A-34)."""
         found = self.round_trip(InvalidMessage("first\nsecond\x1b[31m" + "x" * 5000))
         assert isinstance(found, InvalidMessage)
         self.assertTrue(found.detail.isprintable())
@@ -663,12 +666,12 @@ class ErrorTests(SynchronousTestCase):
         lie = cbor2.dumps({"code": "invalid_message", "message": "m", "attributes": {"detail": "a\nb"}})
         self.assertNotIn("\n", str(decode_error(400, lie, "peer:1", ENVELOPE)))
 
-    def test_removal_of_another_node_is_not_taken_as_own_removal(self) -> None:
-        """A forged or misdirected 410 does not take this node out of service."""
+    def test_status_410_that_does_not_name_this_node_becomes_peer_unreachable(self) -> None:
+        """A forged or misdirected 410 must not take this node out of service."""
         self.assertIsInstance(self.round_trip(NodeRemoved(2)), PeerUnreachable)
         self.assertIsInstance(decode_error(410, b"gone", "peer:1", ENVELOPE), PeerUnreachable)
 
-    def test_foreign_error_body_is_classified_by_status(self) -> None:
+    def test_status_determines_the_exception_if_the_error_body_is_not_in_our_format(self) -> None:
         for body in (b"", b"<html>", error_body("", "text"), cbor2.dumps({"code": 1, "message": "", "attributes": {}})):
             for status, kind in (
                 (404, InvalidMessage),
@@ -682,7 +685,7 @@ class ErrorTests(SynchronousTestCase):
                 assert isinstance(error, PeerUnreachable)
                 self.assertTrue(error.sent)
 
-    def test_error_with_wrong_attributes_or_status_is_not_trusted(self) -> None:
+    def test_error_with_wrong_attributes_or_status_is_not_decoded_as_the_class_it_names(self) -> None:
         attributes: Any
         for attributes in ({}, {"detail": 1}, {"detail": "x", "more": 1}, [], {"detail": "x" * 2000}):
             body = cbor2.dumps({"code": "cluster_mismatch", "message": "m", "attributes": attributes})
@@ -714,7 +717,7 @@ class ForwardedErrorTests(SynchronousTestCase):
         self.assertIs(type(found), PeerRefused)
         self.assertEqual(found.attributes(), {"detail": "detail", "refusal": "odd"})
 
-    def test_undecodable_error_is_an_unknown_outcome(self) -> None:
+    def test_undecodable_forwarded_error_becomes_outcome_unknown(self) -> None:
         for code, payload in (
             ("later_version", cbor2.dumps({})),
             ("storage_failed", cbor2.dumps({"operation": "read", "path": "p", "cause": "c"})),

@@ -59,7 +59,7 @@ class HttpNetworkTests(NetworkContract, TestCase):
         await deferLater(reactor, 0)
 
 
-class FallbackTests(HttpNetworkTests):
+class StreamNetworkHttpFallbackTests(HttpNetworkTests):
     """Each test makes new connections, so most calls are single HTTP requests while streams are being opened."""
 
     def make_network(self) -> INetwork:
@@ -139,8 +139,8 @@ class MemoryStreamTests(MemoryNetworkTests):
         self.memory = MemoryNetwork(reactor, Random(1), streams=True)
 
 
-class ExampleTests(SynchronousTestCase):
-    def test_there_is_an_example_of_every_message(self) -> None:
+class ExampleMessageTests(SynchronousTestCase):
+    def test_contract_suite_has_an_example_request_and_reply_for_every_rpc(self) -> None:
         for examples, kinds in (
             (REQUESTS, {name: endpoint.request for name, endpoint in ENDPOINTS.items()}),
             (REPLIES, {name: endpoint.reply for name, endpoint in ENDPOINTS.items()}),

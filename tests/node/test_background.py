@@ -13,8 +13,8 @@ def defect(*_: object) -> Any:
     raise KeyError("defect")
 
 
-class BackgroundTests(NodeTestCase):
-    def test_repeated_task_survives_exceptions(self) -> None:
+class BackgroundTaskTests(NodeTestCase):
+    def test_repeated_task_runs_again_after_raising_an_exception(self) -> None:
         """The exception is logged once, and other members can see the problem in the node's status."""
         lines, node = log_lines(self), self.follower
         outcomes: list[Any] = [defect, defect, lambda: "the file is empty", lambda: None]

@@ -27,7 +27,7 @@ def count(state: dict[str, int], command: object) -> None:
     state["n"] += 1
 
 
-class InterruptionTests(SynchronousTestCase):
+class BaseExceptionTests(SynchronousTestCase):
     def start(self, apply: Any = count, size: int = 1, **options: Any) -> Cluster[Any, Any, Any]:
         cluster: Cluster[Any, Any, Any] = Cluster(Application({"n": 0}, apply, **options), size)
         self.addCleanup(self.flushLoggedErrors, Interrupt)
@@ -70,7 +70,7 @@ class InterruptionTests(SynchronousTestCase):
         self.assertEqual([self.successResultOf(each) for each in others], [1, 1])
 
     def test_testing_cluster_reraises_base_exception_from_main(self) -> None:
-        """``pytest.fail`` raises such an exception."""
+        """``pytest.fail`` raises a ``BaseException``, which has to reach the test that runs the cluster."""
         self.assertRaises(Interrupt, self.start, main=interrupt)
 
     def test_leader_work_restarts_after_base_exception(self) -> None:
@@ -86,7 +86,8 @@ class InterruptionTests(SynchronousTestCase):
         cluster.advance(2)
         self.assertEqual(len(attempts), 2)
 
-    def test_leader_work_awaiting_asyncio_is_cancelled_without_error(self) -> None:
+    def test_leader_work_awaiting_asyncio_future_ends_without_error_when_leadership_is_lost(self) -> None:
+        """Cancelling a future raises asyncio's ``CancelledError``, which must not be reported as a failed task."""
         loop = asyncio.new_event_loop()
         self.addCleanup(loop.close)
         cluster = self.start(size=3, while_leader=lambda node, leadership: Deferred.fromFuture(loop.create_future()))

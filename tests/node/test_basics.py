@@ -63,7 +63,7 @@ class ProposeTests(NodeTestCase):
         self.assertIsNone(self.cluster.result(self.leader.propose(["set", "a", 1])))
 
     def test_apply_context_has_index_leader_time_and_elapsed_time(self) -> None:
-        """The values come from the log entry, so they are the same on every node (H-80)."""
+        """The context's values come from the log entry, so they are the same on every node (H-80)."""
         index, time_ms, before = self.cluster.result(self.leader.propose(["time"]))
         self.assertEqual(index, self.leader.metrics().last_applied)
         self.assertLess(abs(time_ms / 1000 - START_OF_TIME - self.cluster.clock.seconds()), 0.1)
@@ -183,7 +183,7 @@ class ReadTests(NodeTestCase):
         self.cluster.result(self.leader.propose(["set", "n", 1]))
 
     def test_read_result_that_cannot_be_copied_is_refused_with_a_hint(self) -> None:
-        """A view of a dict, for example, would change with the state."""
+        """Results are copied so that they do not change with the state. A view of a dict cannot be copied."""
         error = self.cluster.error(self.leader.read_state(lambda state: state.items()), TypeError)
         self.assertIn("dict_items cannot be copied", str(error))
         self.assertIn("return a list", str(error))
@@ -306,8 +306,8 @@ class ServiceTests(SynchronousTestCase):
                 cluster.make(node_id)
 
 
-class ClockTests(NodeTestCase):
-    def test_wall_clock_jumps_affect_neither_leader_nor_elapsed_time(self) -> None:
+class WallClockTests(NodeTestCase):
+    def test_wall_clock_jump_causes_no_election_and_no_jump_in_elapsed_time(self) -> None:
         """The wall clock jumps a day ahead and a day back, while writes and reads keep working (H-14)."""
         term = self.leader.metrics().term
         times, elapsed = [], []
@@ -325,7 +325,7 @@ class ClockTests(NodeTestCase):
         self.assertEqual((self.cluster.leader(), self.leader.metrics().term), (self.leader, term))
 
     def test_elapsed_time_does_not_jump_ahead_after_restart_and_transfer(self) -> None:
-        """A jump would make leases expire early."""
+        """If elapsed time advanced faster than real time across a change of leader, leases would expire early."""
         cluster, node_id = self.cluster, self.leader.node_id
         cluster.run(120.0, step=0.1)
         cluster.crash(node_id)
@@ -338,6 +338,7 @@ class ClockTests(NodeTestCase):
         self.assertLessEqual(now_ms - granted_ms, (cluster.clock.seconds() - started) * 1000 + 1)
 
     def test_elapsed_time_does_not_come_from_wall_clock_of_reactor(self) -> None:
+        """A reactor's ``seconds`` is the wall clock, which can jump, so the node uses a monotonic clock instead."""
         wall = Clock()
         self.patch(time, "time", wall.seconds)
         reactor: Any = SimpleNamespace(seconds=time.time, callLater=wall.callLater)

@@ -45,7 +45,7 @@ class TimerTests(SynchronousTestCase):
         self.timer.start(0)
         self.assertEqual((self.host.getDelayedCalls(), self.timer.active()), ([], False))
 
-    def test_exception_in_timer_is_reported(self) -> None:
+    def test_exception_in_timer_is_passed_to_the_error_callback(self) -> None:
         self.clock.callLater(1, divmod, 1, 0)
         self.host.advance(1)
         self.assertEqual([type(error) for error in self.errors], [ZeroDivisionError])

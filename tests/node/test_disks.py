@@ -126,7 +126,7 @@ class PowerFailureTests(SynchronousTestCase):
 
 class DamageTests(SynchronousTestCase):
     def test_leader_stops_if_it_cannot_read_an_old_entry(self) -> None:
-        """It sends nothing based on the failed read, and the other nodes continue with all data (J-27, S-13)."""
+        """The leader sends nothing based on the failed read, and the others continue with all data (J-27, S-13)."""
         cluster = ChainCluster(self, *IDS, _log_cache_bytes=0, snapshot_policy="never")
         leader = cluster.leader()
         behind = cluster.followers()[0]
@@ -206,7 +206,7 @@ class DamageTests(SynchronousTestCase):
         self.assertEqual(node.machine.state, chained(numbered(1, 45)))
 
     def test_node_refuses_to_start_if_log_begins_after_older_snapshot(self) -> None:
-        """The entries between the snapshot and the log are lost (S-16, J-81)."""
+        """With the newest snapshot gone, the entries between the older snapshot and the log are lost (S-16, J-81)."""
         cluster = self.without_newest_snapshot(kept=0)
         with self.assertRaises(StorageCorrupt):
             cluster.make(1)
@@ -256,7 +256,7 @@ class SlowExecutor:
 
 class SnapshotPositionTests(SynchronousTestCase):
     def test_snapshot_excludes_commands_applied_while_it_is_written(self) -> None:
-        """Otherwise those commands would be applied a second time after a restart (J-83, H-67)."""
+        """A later command that got into the snapshot would be applied again after a restart (J-83, H-67)."""
         cluster = NodeCluster(self, snapshot_policy="never", max_in_snapshot_log_to_keep=0)
         files = SimulatedFileSystem()
         application = ChunkedMachine()
@@ -316,7 +316,7 @@ class RestartTests(SynchronousTestCase):
         self.cluster.stop(1)
 
     def test_restart_restores_state_sessions_and_identity(self) -> None:
-        """They are rebuilt from the newest snapshot and the log entries after it (H-68, J-91)."""
+        """A restarted node rebuilds itself from the newest snapshot and the log entries after it (H-68, J-91)."""
         node = self.cluster.bootstrap(1)
         session = self.cluster.result(node.register_session())
         self.cluster.result(node.propose(["add", "n", 1], session=session, sequence=1))
@@ -359,13 +359,13 @@ class RestartTests(SynchronousTestCase):
         self.failureResultOf(node.propose(["time"]), NodeStopped)
 
     def test_node_refuses_to_start_without_its_snapshot(self) -> None:
-        """The log begins after a snapshot that is missing (J-81, J-90, S-19)."""
+        """The purged entries exist only in the snapshot, so the log cannot rebuild the state (J-81, J-90, S-19)."""
         self.run_and_stop_node()
         with self.assertRaises(StorageCorrupt):
             self.cluster.make(1, machine=MemStateMachine({}, chain))
 
     def test_node_refuses_to_start_without_its_log(self) -> None:
-        """The node's own snapshot is ahead of its log (S-17, J-81)."""
+        """An empty log next to a snapshot that the node took itself shows that the log was lost (S-17, J-81)."""
         self.run_and_stop_node()
         with self.assertRaises(StorageCorrupt) as caught:
             self.cluster.make(1, log=MemLogStore(1))
@@ -382,8 +382,8 @@ class RestartTests(SynchronousTestCase):
         self.assertEqual(caught.exception.field, "incarnation")
 
     def test_start_resets_log_that_is_behind_an_installed_snapshot(self) -> None:
-        """The node crashed after receiving the snapshot but before resetting the log. Term and vote stay safe (S-17,
-        H-66).
+        """A node can crash after storing a received snapshot but before resetting its log. At the next start, it resets
+        the log and adopts the snapshot's term, without a vote (S-17, H-66).
         """
         node = self.cluster.bootstrap(1)
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(20)]))

@@ -35,7 +35,7 @@ class LargeRequestTests(NodeTestCase):
         self.assertIsNot(other, self.leader)
         cluster.result(other.propose(LARGE))
 
-    def test_link_problems_mention_quic_only_if_it_is_used(self) -> None:
+    def test_link_problem_messages_mention_quic_only_if_the_transport_is_quic(self) -> None:
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
         drop_large(cluster, self.leader)
@@ -47,6 +47,7 @@ class LargeRequestTests(NodeTestCase):
             self.assertEqual([named["no_commits"], named["link_failing"]], [transport == "quic"] * 2)
 
     def test_leader_with_failing_links_keeps_leading_if_others_lack_a_majority(self) -> None:
+        """The other members could not elect a successor, so the leader stays and reports the failing link."""
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
         drop_large(cluster, self.leader)
@@ -66,7 +67,7 @@ class LargeRequestTests(NodeTestCase):
         results = self.cluster.result(self.leader.propose_many([LARGE] * 10, timeout=60))
         self.assertEqual(results, [None] + [LARGE[2]] * 9)
 
-    def test_follower_reports_that_it_cannot_forward_writes(self) -> None:
+    def test_follower_reports_failing_link_until_a_forwarded_write_succeeds(self) -> None:
         cluster, node, lines = self.cluster, self.follower, log_lines(self)
         drop_large(cluster, node)
         for _ in range(2):
@@ -97,7 +98,7 @@ class LargeRequestTests(NodeTestCase):
         self.assertIn("receiving the committed entry", str(cluster.error(broken.check_writes())))
 
 
-class LongLinkTests(SynchronousTestCase):
+class HighLatencyLinkTests(SynchronousTestCase):
     def test_long_round_trips_cause_warning_unless_profile_is_wan(self) -> None:
         for profile, warnings in (("lan", 2), ("wan", 0)):
             cluster, lines = NodeCluster(self, profile=profile), log_lines(self)

@@ -53,7 +53,8 @@ class NewClusterTests(SynchronousTestCase):
         restore_survivors(self.cluster, 2, time_ms=55)
         self.assertEqual(self.state(self.cluster.make(2)), {"a": 1, "starts": [77, 55]})
 
-    def test_subscribers_are_notified_that_the_state_was_replaced(self) -> None:
+    def test_subscribers_get_snapshot_restored_after_cluster_is_restored(self) -> None:
+        """``on_new_cluster`` may change the state without a command, so subscribers have to read it again."""
         index = self.start_cluster(1, 2, 3).metrics().last.index
         restore_survivors(self.cluster, 1, time_ms=77)
         changes: list[Any] = []
@@ -74,7 +75,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(self.state(leader), {"a": 1})
 
     def test_node_with_older_toolkit_refuses_to_start_after_restore(self) -> None:
-        """It would ignore the entry, and its state would differ from that of newer members."""
+        """An older toolkit would not call ``on_new_cluster``, so its state would differ from that of newer members."""
         self.patch(_upgrades, "TOOLKIT_LEVEL", 1)
         backup = back_up(self.cluster, self.start_cluster(1, 2, 3))
         restore_survivors(self.cluster, 1, time_ms=77)
@@ -95,7 +96,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertIn("the start of a new cluster", str(error))
         self.flushLoggedErrors(KeyError, ApplyFailed)
 
-    def test_on_new_cluster_with_wrong_signature_is_refused_early(self) -> None:
+    def test_on_new_cluster_with_wrong_signature_is_refused_when_state_machine_is_created(self) -> None:
         class Wrong(ChunkedMachine):
             def on_new_cluster(self) -> None:
                 pass

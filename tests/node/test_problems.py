@@ -19,7 +19,7 @@ LEAK = ProblemKind("leak", ExitCode.DISK_FAILED, LogLevel.error, "It gets wet.",
 DRIP = ProblemKind("drip", ExitCode.HARMLESS, LogLevel.warn, "", "wait", delay=10.0, ended="is dry at {subject}")
 
 
-class RegistryTests(NodeTestCase):
+class ProblemRegistryTests(NodeTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.cluster.run(5.0)
@@ -71,7 +71,7 @@ class RegistryTests(NodeTestCase):
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         self.assertEqual([line.split()[0] for line in self.lines], ["error", "critical", "error"])
 
-    def test_lasting_error_is_repeated_every_ten_minutes_and_a_warning_more_rarely(self) -> None:
+    def test_lasting_error_is_logged_every_ten_minutes_and_lasting_warning_less_often(self) -> None:
         self.found += [Found(LEAK, "has a leak"), Found(DRIP, "drips")]
         for _ in range(2):
             self.lines.clear()
@@ -94,7 +94,7 @@ class CheckTests(NodeTestCase):
         self.assertEqual(self.kinds(free_bytes=200, needed_bytes=100), [])
         self.assertEqual(self.kinds(free_bytes=199, needed_bytes=100), ["disk_low"])
 
-    def test_full_disk_is_reported_as_reason_why_node_is_not_ready(self) -> None:
+    def test_unready_node_with_full_disk_reports_disk_full_instead_of_not_ready(self) -> None:
         self.assertEqual(self.kinds(ready=False, not_ready="it lags"), ["not_ready"])
         self.assertEqual(self.kinds(ready=False, not_ready="it lags", full=True, free_bytes=0), ["disk_full"])
 

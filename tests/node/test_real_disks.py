@@ -45,11 +45,11 @@ class FailingFile:
         self._file.sync()
 
 
-class FailingNodeTests(TestCase):
+class FailedSyncTests(TestCase):
     timeout = 120
 
     async def test_failed_sync_stops_node_and_loses_no_acknowledged_write(self) -> None:
-        """This holds whichever sync fails, with real files, threads and group commit (S-12)."""
+        """Whichever sync fails, a restart on the same files recovers every acknowledged command (S-12)."""
         root = tempfile.mkdtemp()
         self.addCleanup(shutil.rmtree, root)
         for fails in (1, 2, 3, 4, 5, 20, 60):

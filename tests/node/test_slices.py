@@ -36,7 +36,7 @@ class Turns:
             self._clock.callLater(0, self.turn)
 
 
-class SliceTests(SynchronousTestCase):
+class TimeSliceTests(SynchronousTestCase):
     def test_entries_are_applied_in_time_slices(self) -> None:
         """A slice is limited by time, regardless of how many entries one read of the log returns."""
         for count, size, seconds, most in ((500, 0, 0.001, 16), (100, 60_000, 0.003, 4), (20, 250_000, 0.006, 2)):
@@ -51,7 +51,7 @@ class SliceTests(SynchronousTestCase):
                 self.assertLessEqual(max(turns.done.values()), most)
 
     def test_log_is_read_once_for_many_time_slices(self) -> None:
-        """At startup the entries may not be cached. Slow commands must not cause a read for each slice."""
+        """A node that replays slow commands at startup must not read the uncached entries again for each slice."""
         cluster = NodeCluster(self, _log_cache_bytes=0, digest_interval=0)
         cluster.result(cluster.bootstrap(1).propose_many([None] * 100))
         cluster.crash(1)
@@ -67,7 +67,7 @@ class SliceTests(SynchronousTestCase):
         cluster.until(lambda: turns.done.total() == 100)
         self.assertEqual(len(reads), 1)
 
-    def test_many_reads_do_not_block_reactor(self) -> None:
+    def test_many_slow_reads_are_spread_over_several_reactor_turns(self) -> None:
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1)
         turns = Turns(cluster.clock, 0.004, 50)

@@ -21,7 +21,8 @@ class SlowFunctionTests(SynchronousTestCase):
         """Let time pass without running any timer."""
         self.cluster.clock.rightNow += seconds
 
-    def test_slow_apply_is_reported_instead_of_a_stall_for_about_a_minute(self) -> None:
+    def test_slow_apply_is_reported_as_a_problem_that_clears_after_about_a_minute(self) -> None:
+        """The problem names the slow entry, and no general stall of the event loop is reported next to it."""
         self.cluster.result(self.node.propose(3))
         self.cluster.run(1.0)
         [problem] = self.node.metrics().problems

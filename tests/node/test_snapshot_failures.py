@@ -28,7 +28,7 @@ def keep(state: dict[str, Any], command: Any, context: Any) -> Any:
     return apply(state, command, context)
 
 
-class UnsavedTests(SynchronousTestCase):
+class UnserializableStateTests(SynchronousTestCase):
     """Three nodes with a ``defaultdict`` in their state, which take a snapshot every 50 entries."""
 
     PATH = "state['jobs'][0]['tags']: a value of type defaultdict"
@@ -107,7 +107,7 @@ class UnsavedTests(SynchronousTestCase):
             self.assertEqual(node.machine.state["a"], 0)
 
 
-class FailingTests(SynchronousTestCase):
+class SnapshotMethodErrorTests(SynchronousTestCase):
     """Errors in an application's ``snapshot`` method."""
 
     def failure(self, snapshot: Any) -> Any:

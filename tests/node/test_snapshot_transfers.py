@@ -115,7 +115,7 @@ class TransferCase(SynchronousTestCase):
         self.cluster.make(self.behind)
 
 
-class InterruptionTests(TransferCase):
+class InterruptedTransferTests(TransferCase):
     def assert_resumes_after(self, interruption: Callable[[], None]) -> None:
         """Interrupt a transfer at 60%, and check that it resumes there."""
         self.cluster.network.heal()
@@ -216,19 +216,19 @@ class PipelineTests(TransferCase):
         self.assertEqual(self.repeated(), 0)
 
     @pytest.mark.slow
-    def test_slow_link_gets_one_chunk_at_a_time(self) -> None:
-        """More would share the link, and each of them could be silent for longer than its timeout."""
+    def test_leader_sends_one_chunk_at_a_time_on_a_slow_link(self) -> None:
+        """Chunks sent together would share the bandwidth, and each could be silent for longer than its timeout."""
         self.cluster.step = 0.1
         self.transfer((0.65, 0.65))
         self.assertEqual(self.most, CHUNK)
 
-    def test_sender_falls_back_if_receiver_takes_one_chunk_at_a_time(self) -> None:
-        """An older receiver rejects early chunks, so sending them wastes bandwidth."""
+    def test_sender_stops_pipelining_if_receiver_rejects_out_of_order_chunks(self) -> None:
+        """An older receiver drops chunks that arrive early, so continuing to send them would waste bandwidth."""
         self.patch(parts(self.cluster.nodes[self.behind]).snapshot_receiver, "_is_early", lambda _chunk: False)
         self.transfer((0.001, 0.1))
         self.assertIn(self.repeated(), range(1, 16))
 
-    def test_receiver_holds_out_of_order_chunks_for_limited_number_and_time(self) -> None:
+    def test_receiver_holds_at_most_16_out_of_order_chunks_and_only_for_a_limited_time(self) -> None:
         self.cluster.network.heal()
         self.until_sent(0.2)
         self.isolate()

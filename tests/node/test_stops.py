@@ -142,7 +142,7 @@ class EveryOperationEndsTests(SynchronousTestCase):
                     self.expect_end(cluster, node, name, stop, later)
 
     def test_operations_on_leader_complete_after_fatal_error(self) -> None:
-        """This includes proposals and reads from the reactor turn in which the node stops (H-87)."""
+        """Even proposals and reads from the reactor turn in which the node stops get a result or an error (H-87)."""
         self.expect_ends((1, 2, 3), True, "error")
 
     def test_operations_on_follower_complete_after_fatal_error(self) -> None:
@@ -153,7 +153,7 @@ class EveryOperationEndsTests(SynchronousTestCase):
         """No caller may wait forever for a node that has stopped (H-87)."""
         self.expect_ends((1,), True, "error")
 
-    def test_operations_complete_after_exception_in_core(self) -> None:
+    def test_pending_operations_complete_after_exception_in_raft_core(self) -> None:
         """No caller may wait forever after a bug has stopped the node (H-87)."""
         self.expect_ends((1, 2, 3), True, "broken step")
 
@@ -210,7 +210,7 @@ class InterruptedOperationTests(SynchronousTestCase):
                 self.flushLoggedErrors()
 
     def test_snapshot_chunk_that_arrives_while_node_stops_gets_a_response(self) -> None:
-        """A peer must not wait forever either (H-87)."""
+        """The peer that sent the chunk must not wait forever for a node that has stopped (H-87)."""
         node = self.cluster.followers()[0]
         envelope = envelope_from(self.node, node)
         chunk = SnapshotChunk(self.node.metrics().term, LogId(1, 1000), bytes(32), b"", 0, 0, b"", False)
@@ -242,11 +242,12 @@ class InterruptedOperationTests(SynchronousTestCase):
         self.assertEqual(follower.metrics().pending_proposals, 0)
 
 
-class CoincidentStopTests(SynchronousTestCase):
+class StopDuringOtherWorkTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
 
-    def test_node_that_fails_with_shutdown_pending_at_start_logs_no_traceback(self) -> None:
+    def test_failure_right_after_start_logs_no_traceback_if_shutdown_is_already_pending(self) -> None:
+        """A shutdown requested during the start still completes, and ``when_stopped`` reports the failure."""
         clock, log_store = self.cluster.clock, MemLogStore(1)
         self.patch(log_store, "open", partial(deferLater, clock, 1.0, log_store.open))
         shutdowns: list[Deferred[None]] = []
@@ -278,7 +279,7 @@ class CoincidentStopTests(SynchronousTestCase):
         self.cluster.result(node.shutdown())
         self.failureResultOf(sleep, NodeStopped)
 
-    def test_tasks_are_cancelled_in_the_order_they_started(self) -> None:
+    def test_shutdown_cancels_tasks_in_the_order_they_started(self) -> None:
         """One seed has to reproduce a run, so the order must not depend on addresses in memory."""
         node = self.cluster.bootstrap(1)
         ended: list[int] = []
@@ -338,7 +339,7 @@ class StopTests(SynchronousTestCase):
         return node
 
     def test_single_voter_acknowledges_only_after_write_is_durable(self) -> None:
-        """The command is neither applied nor acknowledged before that (J-21, H-34)."""
+        """A command that is not yet on disk could be lost, so it is neither applied nor acknowledged (J-21, H-34)."""
         node = self.held_leader()
         waiting = node.propose(["set", "a", 1])
         self.cluster.run(1.0)
@@ -364,7 +365,7 @@ class StopTests(SynchronousTestCase):
         self.assertIsNone(self.successResultOf(node.when_stopped()))
 
     def test_forwarded_operations_have_unknown_outcome_after_shutdown(self) -> None:
-        """The leader may have executed them, whether or not this node gets the response (J-44)."""
+        """The leader may have executed a forwarded operation even though the follower got no response (J-44)."""
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1, 2, 3)
         node, other = cluster.followers()
@@ -446,7 +447,7 @@ class StopTests(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), len(stopped))
 
     def test_proposing_from_apply_stops_node(self) -> None:
-        """Otherwise the application could loop forever (J-40)."""
+        """An ``apply`` function that proposes commands could make the application loop forever (J-40)."""
         nodes: list[ConsensusNode] = []
 
         def apply(state: dict[str, Any], command: Any) -> None:

@@ -51,7 +51,7 @@ class ReactingTestCase(NodeTestCase):
 
 
 class SubscriptionTests(ReactingTestCase):
-    def test_every_node_reports_commands_in_order(self) -> None:
+    def test_subscribers_on_every_node_get_applied_commands_in_log_order(self) -> None:
         seen = [changes_at(node) for node in self.cluster.nodes.values()]
         first = self.leader.metrics().last.index + 1
         self.cluster.result(self.follower.propose_many([["add", "n", 2], ["fail", "no"], ["add", "n", 3]]))
@@ -67,7 +67,7 @@ class SubscriptionTests(ReactingTestCase):
             ]
             self.assertEqual(changes, expected)
 
-    def test_entries_that_change_nothing_are_not_reported(self) -> None:
+    def test_subscriber_is_not_called_for_registrations_retries_or_no_op_entries(self) -> None:
         changes = changes_at(self.leader)
         session = self.cluster.result(self.leader.register_session())
         for _ in range(2):
@@ -75,7 +75,7 @@ class SubscriptionTests(ReactingTestCase):
         self.cluster.result(self.leader.check_writes())
         self.assertEqual(changes, [CommandApplied(session + 1, ["add", "n", 1], 1)])
 
-    def test_subscriber_sees_state_of_its_change_and_runs_before_proposer(self) -> None:
+    def test_subscriber_runs_right_after_each_command_and_before_proposer_gets_result(self) -> None:
         order: list[Any] = []
 
         def read(change: Change) -> None:
@@ -144,7 +144,7 @@ class SubscriptionTests(ReactingTestCase):
         self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 2))
         self.assertEqual(changes, [])
 
-    def test_subscriber_may_shut_node_down(self) -> None:
+    def test_shutdown_from_a_subscriber_stops_node_cleanly_and_ends_notifications(self) -> None:
         cluster = NodeCluster(self)
         node = cluster.bootstrap(1)
         changes = changes_at(node)
@@ -152,8 +152,8 @@ class SubscriptionTests(ReactingTestCase):
         cluster.result(node.propose_many([["add", "n", 1]] * 3))
         self.assertEqual((len(changes), cluster.result(node.when_stopped())), (1, None))
 
-    def test_subscriber_may_shut_node_down_during_start(self) -> None:
-        """The cluster's cleanup checks that no timer is left."""
+    def test_shutdown_from_a_subscriber_during_start_stops_node_cleanly(self) -> None:
+        """Loading the snapshot at startup calls the subscriber. The cluster's cleanup checks that no timer is left."""
         self.cluster = NodeCluster(self)
         node = self.cluster.bootstrap(1)
         self.cluster.result(node.trigger("snapshot"))
@@ -167,7 +167,7 @@ class SubscriptionTests(ReactingTestCase):
         self.assertRaises(TypeError, self.leader.on_state_change, never_awaited)
 
 
-class WaitTests(ReactingTestCase):
+class WaitUntilTests(ReactingTestCase):
     def test_wait_until_fires_with_copy_of_first_truthy_value(self) -> None:
         node = self.follower
         waiting = node.wait_until(lambda state: state.get("jobs"))
@@ -178,7 +178,7 @@ class WaitTests(ReactingTestCase):
         self.cluster.result(waiting).clear()
         self.assertEqual(self.successResultOf(node.wait_until(lambda state: state["jobs"])), ["sweep"])
 
-    def test_condition_is_checked_only_after_entries_are_applied(self) -> None:
+    def test_condition_is_not_checked_again_while_idle_or_after_timeout(self) -> None:
         self.cluster.settle()
         calls: list[object] = []
         waiting = self.leader.wait_until(calls.append, timeout=5.0)
@@ -212,7 +212,7 @@ class WaitTests(ReactingTestCase):
         gate.callback(None)
         self.assertEqual(self.cluster.result(waiting), 3)
 
-    def test_wait_until_can_be_called_before_start(self) -> None:
+    def test_wait_until_called_before_start_fires_once_snapshot_is_loaded(self) -> None:
         waits: list[Deferred[Any]] = []
         self.cluster.result(self.leader.propose(["add", "n", 1]))
         self.cluster.settle()

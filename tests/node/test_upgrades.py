@@ -97,11 +97,11 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [32] * 3)
 
-    def test_command_without_version_is_refused(self) -> None:
+    def test_command_is_refused_as_too_new_if_command_version_returns_none(self) -> None:
         node = self.replace(1, Application(lambda: Counter(1), command_version=lambda command: None))  # type: ignore[arg-type, return-value]
         self.failureResultOf(node.propose(["divide", 2]), CommandTooNew)
 
-    def test_snapshot_is_written_in_version_of_cluster(self) -> None:
+    def test_upgraded_member_writes_snapshots_in_old_version_until_all_are_upgraded(self) -> None:
         node = self.restart(1, 2)
         self.cluster.result(self.propose(1, "add", 1))
         self.cluster.result(node.trigger("snapshot"))
@@ -136,7 +136,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(self.cluster.result(self.propose(1, "add", 3)), 3)
 
     def test_old_release_stops_when_it_learns_that_cluster_was_upgraded(self) -> None:
-        """It learns that from the leader or its own snapshot, before it applies a command it may not understand."""
+        """The node learns the version from the leader or its snapshot, and stops before it applies a newer command."""
         for node_id in (1, 2, 3):
             self.restart(node_id, 2)
         self.cluster.until(lambda: self.levels() == {"2.2"})
@@ -223,7 +223,9 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.flushLoggedErrors()
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
 
-    def test_members_start_from_the_recorded_initial_state(self) -> None:
+    def test_all_members_use_initial_state_of_first_leader_instead_of_their_own(self) -> None:
+        """The first leader records its initial state in the log, and restarted and new members start from it."""
+
         def release(**state: int) -> Application:
             return Application(state, lambda state, command: None)
 
@@ -241,7 +243,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.install(Application({"data": bytes(2 << 20)}, lambda state, command: None))
         self.assertIn("room for the initial state", str(self.assertRaises(ConfigError, self.cluster.make, 1)))
 
-    def test_replayed_entries_keep_their_original_version(self) -> None:
+    def test_replayed_command_is_applied_with_cluster_version_at_time_of_its_entry(self) -> None:
         seen: list[int] = []
 
         def release(version: int) -> Application:
@@ -307,7 +309,7 @@ class DeclaredTypesTests(UpgradeTestCase):
             self.assertIn(change, self.refusal(1, application, TypesChanged).changes)
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [1, 1])
 
-    def test_version_does_not_rise_while_members_have_different_types(self) -> None:
+    def test_cluster_version_does_not_rise_while_members_declare_different_types(self) -> None:
         self.start_cluster(limiter(1))
         second = limiter(2, (KEY, COST))
         self.replace(3, limiter(2, (KEY, ("price", int, field(default=1)))))
@@ -321,7 +323,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.until(lambda: self.levels() == {"2.2"})
 
     def test_new_member_stops_if_its_types_conflict_with_recorded_ones(self) -> None:
-        """Its version is newer, so only the log or the leader's snapshot reveals the conflict."""
+        """The new member has a newer version, so only the log or the leader's snapshot reveals the conflict."""
         self.start_cluster(limiter(1))
         leader = self.cluster.leader()
         self.cluster.result(self.take(leader))
@@ -348,7 +350,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertIn("node 2 runs application version 2, and this node runs version 1", log)
         self.assertIn("node 3 runs app with other types than this node", log)
 
-    def test_field_type_can_be_widened_unless_it_is_a_single_class(self) -> None:
+    def test_field_type_can_be_widened_to_a_union_except_from_one_dataclass_to_several(self) -> None:
         mail, sms = make_dataclass("Mail", [("to", str)]), make_dataclass("Sms", [("to", str)])
         self.start_cluster(limiter(1, [KEY, ("notify", mail)]))
         error = self.refusal(1, limiter(2, [KEY, ("notify", mail | sms)]), TypesChanged)
@@ -364,7 +366,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertIn("node 4 has other types than version 1", str(error))
 
 
-class NameTests(UpgradeTestCase):
+class ApplicationNameTests(UpgradeTestCase):
     """The cluster runs version 2 of seats, and one node runs version 1 of another application."""
 
     def setUp(self) -> None:

@@ -61,7 +61,7 @@ class WaitTests(NodeTestCase):
         self.cluster.result(self.leader.propose(["time"]))
         self.failureResultOf(waiting, ZeroDivisionError)
 
-    def test_wait_can_be_cancelled(self) -> None:
+    def test_cancelled_wait_fails_with_cancelled_error(self) -> None:
         waiting = self.leader.wait.metrics(lambda m: False, 5.0)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
@@ -114,7 +114,7 @@ class DeadlineTests(SynchronousTestCase):
         self.assertEqual(ended, [*range(7, 100, 7), 100])
 
     def test_completed_operations_are_released_before_their_deadlines(self) -> None:
-        """Otherwise memory would grow with the request rate."""
+        """Keeping completed operations until their deadlines would make memory grow with the request rate."""
         for usual in (True, False):
             for _ in range(3000):
                 self.item(10.0, usual).callback(None)

@@ -7,7 +7,7 @@ from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import AppendRequest
 
 
-class WorkTests(NodeTestCase):
+class WritePathTests(NodeTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.cluster.settle()
@@ -26,7 +26,8 @@ class WorkTests(NodeTestCase):
 
         self.patch(part, name, watched)
 
-    def test_leader_sends_entry_before_writing_it(self) -> None:
+    def test_leader_sends_entry_to_followers_before_writing_it_to_its_log(self) -> None:
+        """Sending first lets the followers write to their disks at the same time as the leader."""
         self.cluster.result(self.leader.propose(["add", "a", 1]))
         mine = [what for node_id, what in self.done if node_id == self.leader.node_id and what != "call"]
         self.assertEqual(["AppendRequest", "AppendRequest", "write"], mine[:3])

@@ -44,7 +44,7 @@ FIRST = LogId(5, 71)
 """The entry with which the restored cluster starts."""
 
 
-class FileTests(SynchronousTestCase):
+class BackupFileTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.parts = Parts(frame(b"a" * 100), frame(b"b" * 10), frame(b"c" * 70))
         self.data = self.parts.file()
@@ -64,13 +64,13 @@ class FileTests(SynchronousTestCase):
             found[part] += data
         self.assertEqual(list(self.parts.parts), found)
 
-    def test_backup_needs_a_session_table_even_without_application_state(self) -> None:
-        """No node can start from a snapshot that has no session table."""
+    def test_backup_without_a_session_table_is_refused_as_damaged(self) -> None:
+        """A snapshot may have no application state, but no node can start from one without a session table."""
         self.read(Parts(b"".join(map(frame, SessionTable().snapshot()))).file())
         self.assertRaises(BackupDamage, self.read, Parts().file())
 
     def test_backup_header_with_too_many_items_is_refused(self) -> None:
-        """An empty list takes one byte in the file, and 56 in memory."""
+        """A small header could exhaust memory, because an empty list takes 1 byte in the file but 56 in memory."""
         error = self.assertRaises(BackupDamage, self.read, self.sealed(_cbor.dumps([[]] * 100_000)))
         self.assertRegex(str(error), r"more than \d+ items")
 
@@ -176,7 +176,7 @@ class RestoreTests(SynchronousTestCase):
             self.assertEqual([name], disk.list("/new"))
 
     def test_power_failure_during_restore_leaves_no_incomplete_data_directory(self) -> None:
-        """An incomplete directory has the suffix ``.tmp``."""
+        """A data directory keeps the suffix ``.tmp`` until it is complete."""
         del self.members[2:]
         for what, left in power_failures(self.disk, lambda: self.restore(self.disk)):
             for each in self.members:
@@ -185,8 +185,8 @@ class RestoreTests(SynchronousTestCase):
             self.close()
 
     @pytest.mark.slow
-    def test_interrupted_restore_leaves_nothing(self) -> None:
-        """Otherwise a node could start from the first directory, and wait for members that were never created."""
+    def test_interrupted_restore_removes_all_directories_that_it_created(self) -> None:
+        """A node could start from a leftover directory, and wait for members that were never created."""
         del self.members[2:]
         for failure in (KeyboardInterrupt(), StorageFailed("write", "/new", "the disk is broken")):
             for nth in itertools.count(1):
@@ -213,7 +213,7 @@ def fail_once(files: SimulatedFileSystem, nth: int, failure: BaseException) -> N
     files.before = before
 
 
-class ResponseTests(ApiTestCase):
+class BackupResponseTests(ApiTestCase):
     """The response to ``GET /v1/backup``, from a fake node."""
 
     def setUp(self) -> None:
@@ -318,6 +318,8 @@ class Buffer:
 
 
 class OutflowTests(SynchronousTestCase):
+    """``Outflow`` writes a backup to an HTTP response no faster than the client reads it."""
+
     def setUp(self) -> None:
         self.buffer, self.clock = Buffer(), Clock()
         self.outflow = Outflow(self.buffer, self.clock)
@@ -355,7 +357,7 @@ class OutflowTests(SynchronousTestCase):
 
 class NodeBackupTests(NodeTestCase):
     def test_backup_contains_exactly_the_writes_acknowledged_before_it(self) -> None:
-        """This holds at the leader and at a follower."""
+        """A backup from the leader or a follower has the write before the request, but not one after it."""
         for node in (self.leader, self.follower):
             self.cluster.result(self.leader.propose(["set", "key", node.node_id]))
             before = self.leader.metrics().commit_index
@@ -375,7 +377,7 @@ class NodeBackupTests(NodeTestCase):
             self.assertEqual(node.node_id, restored.machine.state["key"])
 
     def test_only_a_stale_backup_succeeds_without_a_leader(self) -> None:
-        """It contains everything that the member knows to be committed."""
+        """A stale backup needs no quorum, and contains everything that the member knows to be committed."""
         cluster = self.cluster
         cluster.result(self.leader.propose(["set", "key", 1]))
         for node in list(cluster.nodes.values()):

@@ -54,14 +54,14 @@ class IntactDirectoryTests(SynchronousTestCase):
         self.assertEqual(commands_of(directory.backup()), [*entries(2, 20), *entries(21, 25, 2)])
 
     def test_entries_truncated_and_appended_again_are_backed_up_once(self) -> None:
-        """This is the situation in figure 8 of the Raft paper."""
+        """As in figure 8 of the Raft paper, entries are overwritten and then restored by a later leader."""
         directory = Directory(1, (1, 10), (2, 15), commit=10)
         directory.append(11, 12, 3)
         directory.write(LogWrite(truncate_after=10, entries=entries(11, 13, 2), hard_state=HardState(4, 0, 10)))
         self.assertEqual(commands_of(directory.backup()), [*entries(2, 10), *entries(11, 13, 2)])
 
     def test_backup_omits_log_superseded_by_a_received_snapshot(self) -> None:
-        """The node has crashed before it reset its log."""
+        """The node crashed after it saved the leader's snapshot, but before it discarded its own log."""
         for last in (20, 30, 40):
             directory = Directory(1, (1, 10), (3, last), commit=10)
             directory.save_snapshot(LogId(2, 30), received=True)
@@ -117,8 +117,8 @@ class DamagedDirectoryTests(SynchronousTestCase):
             self.assertEqual((commands_of(backup), backup.commit_index), (list(entries(2, 40)), 40))
             self.assertEqual((summary.found_index, summary.found_commit_index, len(summary.damage)), (90, 80, 1))
 
-    def test_damage_that_the_snapshot_covers_loses_nothing(self) -> None:
-        """This holds even if the snapshot's last entry is damaged, and the next entry has a later term."""
+    def test_backup_loses_no_entries_if_the_snapshot_covers_the_damaged_record(self) -> None:
+        """The entries after the snapshot are kept even if the damaged record is the snapshot's last entry."""
         for index in (2, 30, 49, 50):
             directory = Directory(1, (1, 50), (2, 90), commit=85)
             directory.save_snapshot(LogId(1, 50))
@@ -128,6 +128,10 @@ class DamagedDirectoryTests(SynchronousTestCase):
             self.assertEqual(len(summary_of(backup).damage), 1)
 
     def test_replaced_entries_are_not_restored_when_their_replacement_is_damaged(self) -> None:
+        """Entries 21 to 40 were overwritten, so they must not fill the gap that a damaged record leaves.
+
+        The exception is a damaged header of the first new record, which hides that entry 21 was overwritten.
+        """
         for index, header, last in ((21, False, 20), (21, True, 21), (23, True, 22), (35, True, 20)):
             directory = Directory(1, (1, 40), commit=10)
             directory.append(21, 25, 2)
@@ -142,7 +146,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
         backup = directory.backup()
         self.assertEqual((backup.end.last, backup.commit_index), (LogId(1, 21), 10))
 
-    def test_damage_to_a_record_without_entries_loses_nothing(self) -> None:
+    def test_backup_loses_no_entries_if_the_damaged_record_contains_none(self) -> None:
         intact = Directory(1, (1, 10), (2, 60), commit=60)
         intact.append(61, 70, 2, commit=70)
         located = [(path, each) for path in segments(intact.disk) for each in records(intact.disk, path)]
@@ -216,7 +220,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
         self.assertRaises(StorageCorrupt, directory.backup)
 
     def test_segment_headers_identify_the_node_if_the_identity_file_is_damaged(self) -> None:
-        """The first segment is older than the cluster, and does not have its id."""
+        """Segment headers also give the cluster id, except in the first segment, which predates the cluster."""
         for last, cluster in ((60, CLUSTER), (5, UNKNOWN_CLUSTER)):
             directory = Directory(3, (1, last))
             directory.disk.corrupt(f"{DIRECTORY}/identity", 30, b"\xee")

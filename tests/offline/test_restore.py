@@ -45,7 +45,9 @@ def chosen(*directories: Directory) -> int | None:
     return node_id
 
 
-class ChoiceTests(SynchronousTestCase):
+class BackupChoiceTests(SynchronousTestCase):
+    """``RestorePlan`` chooses which of several backups to restore."""
+
     def test_log_with_the_highest_term_and_then_index_is_chosen(self) -> None:
         one = Directory(1, (1, 20), commit=10)
         self.assertEqual(chosen(one, Directory(2, (1, 15), (2, 17), commit=15)), 2)
@@ -57,7 +59,8 @@ class ChoiceTests(SynchronousTestCase):
         self.assertEqual(chosen(Directory(1, (1, 10), (2, 15), commit=11), later), 1)
         self.assertEqual(chosen(Directory(1, (1, 10), (2, 15), commit=10), later), 2)
 
-    def test_restore_treats_entries_in_a_snapshot_as_committed(self) -> None:
+    def test_backup_with_a_snapshot_is_chosen_over_a_later_log_that_conflicts_with_it(self) -> None:
+        """Entries in a snapshot are committed, even if the recorded commit index is lower."""
         knows = Directory(1, (1, 10), (2, 15), commit=5)
         knows.save_snapshot(LogId(2, 12))
         self.assertEqual(chosen(knows, Directory(2, (1, 10), (3, 20), commit=10)), 1)
@@ -91,10 +94,11 @@ class ChoiceTests(SynchronousTestCase):
         self.assertRaises(CannotRestore, plan_for, *directories)
         self.assertEqual(chosen(directories[0]), 1)
 
-    def test_restore_plan_reports_if_a_majority_of_members_is_intact(self) -> None:
+    def test_restore_plan_lists_the_intact_members_if_they_are_a_majority(self) -> None:
         self.assertEqual(plan_for(*(Directory(n, (1, 5)) for n in (1, 2, 4))).intact_majority, [1, 2, 4])
 
-    def test_majority_counts_only_distinct_intact_members_below_the_maximum_term(self) -> None:
+    def test_intact_majority_excludes_damaged_duplicate_non_member_and_maximum_term_backups(self) -> None:
+        """Two of five members are intact, and none of these third backups makes them a majority."""
         pair = Directory(1, (1, 5)), Directory(2, (1, 5))
         damaged, without_terms = Directory(3, (1, 5)), Directory(3, (1, 5))
         damaged.damage(3)
@@ -103,7 +107,7 @@ class ChoiceTests(SynchronousTestCase):
             self.assertEqual(plan_for(*pair, third).intact_majority, [])
 
 
-class NewLogTests(SynchronousTestCase):
+class RestoredLogTests(SynchronousTestCase):
     def restore(self, plan: RestorePlan, disk: SimulatedFileSystem, *others: str) -> None:
         paths = enumerate([DIRECTORY, *others], 7)
         members = [NewMember(n, f"new-{n}:7001", f"new-{n}:8001", f"node-{n}", path) for n, path in paths]
@@ -131,6 +135,7 @@ class NewLogTests(SynchronousTestCase):
         self.assertEqual(self.restored(directory)[1][1:-1], list(large))
 
     def test_restore_replaces_only_the_members_in_configuration_entries(self) -> None:
+        """Each configuration gets the members of the new cluster, but keeps its feature levels and schema."""
         joint = replace(voters(1, 2, 3, 4, 5), levels=FeatureLevels(2, 3), schema=b"three").after(
             ChangeVoters(frozenset({1, 2}))
         )
@@ -151,7 +156,7 @@ class NewLogTests(SynchronousTestCase):
         self.assertTrue(plan_for(directory).terms_used_up)
         self.assertEqual(self.restored(directory)[0], HardState(4, 0, 6))
 
-    def test_entries_that_change_after_they_were_verified_are_refused(self) -> None:
+    def test_restore_fails_and_leaves_nothing_if_the_backup_changes_after_verification(self) -> None:
         file = BytesIO(back_up_directory(Directory(1, (1, 5)).disk, DIRECTORY))
         backup = BackupFile(file)
         backup.verify()
@@ -221,7 +226,7 @@ class NewClusterTests(SynchronousTestCase):
         restore(self.cluster, backups, 1, 2, 3, time_ms=NOW_MS)
         self.assertEqual(self.keys(1, 2, 3), {"both", "one"})
 
-    def test_single_node_with_damage_keeps_the_writes_before_the_damage(self) -> None:
+    def test_single_node_restored_from_a_damaged_log_keeps_the_writes_before_the_damage(self) -> None:
         node = self.cluster.bootstrap(1)
         self.put("in the snapshot")
         self.cluster.result(node.trigger("snapshot"))
@@ -247,7 +252,7 @@ class NewClusterTests(SynchronousTestCase):
         restore(self.cluster, back_up_directory(self.cluster.disks[leader.node_id]), removed, 9, time_ms=NOW_MS)
         self.assertEqual(self.keys(removed, 9), {"before", "after"})
 
-    def test_entries_are_applied_at_their_original_application_version(self) -> None:
+    def test_restored_entries_are_applied_at_their_original_application_version(self) -> None:
         self.cluster.bootstrap(1)
         self.put("old")
         self.cluster.power_failure(1)
@@ -262,7 +267,7 @@ class NewClusterTests(SynchronousTestCase):
         self.assertRaises(VersionTooOld, self.cluster.make, 1)
         self.flushLoggedErrors(VersionTooOld)
 
-    def test_write_that_is_repeated_in_its_session_is_applied_once(self) -> None:
+    def test_session_write_that_is_retried_after_a_restore_is_applied_only_once(self) -> None:
         leader = self.cluster.bootstrap(1)
         session = self.cluster.result(leader.register_session())
         self.cluster.result(leader.propose(["set", "a", 1], session=session, sequence=1))

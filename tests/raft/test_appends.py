@@ -27,7 +27,9 @@ def terms(cluster: CoreCluster, node_id: int) -> list[int]:
     return [entry.term for entry in cluster[node_id].disk.written.entries[1:]]
 
 
-class MatchTests(TestCase):
+class LogMatchingTests(TestCase):
+    """A follower checks each append against its own log before it stores or commits entries."""
+
     def test_follower_accepts_entries_only_after_a_matching_position(self) -> None:
         """The consistency check refuses an append if the log is too short or has another term there (§5.3)."""
         cluster = CoreCluster(3, logs={1: [1, 1, 2]})
@@ -83,8 +85,8 @@ class MatchTests(TestCase):
         cluster.send_request(1, 2, HeartbeatRequest(2, 5, 3))
         self.assertEqual(cluster[1].core.commit_index, 4)
 
-    def test_new_leader_cannot_commit_entries_verified_by_the_previous_leader(self) -> None:
-        """The new leader's log may differ from them (H-24)."""
+    def test_follower_does_not_commit_entries_verified_only_by_the_previous_leader(self) -> None:
+        """The new leader may have other entries at those indexes, so its heartbeat cannot commit them (H-24)."""
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, append(1, (0, 1), 1, 1))
         cluster.send_request(1, 3, HeartbeatRequest(2, 3, 1))
@@ -132,7 +134,7 @@ class MatchTests(TestCase):
         self.assertEqual(cluster.send_request(1, 2, append(4, (1, 5), stream=1)).conflict, LogId(2, 4))
 
 
-class OrderTests(TestCase):
+class AppendOrderTests(TestCase):
     """A follower reorders appends that arrive out of order within the window."""
 
     def deliver(self, order: tuple[int, ...]) -> None:
@@ -155,7 +157,7 @@ class OrderTests(TestCase):
         self.assertEqual(cluster[1].core.commit_index, 1 + 2 * max(order))
 
     def test_appends_in_any_order_succeed_and_give_the_same_log(self) -> None:
-        """This tries every order of five appends, and a full window in reverse."""
+        """The follower receives five appends in every possible order, and a full window in reverse order."""
         for order in (*permutations(range(5)), tuple(reversed(range(8)))):
             self.deliver(order)
 
@@ -183,8 +185,8 @@ class OrderTests(TestCase):
         self.assertTrue(cluster.send_request(1, 2, append(1, (0, 1), 1, stream=1)).success)
         self.assertEqual(cluster[1].waiting, {})
 
-    def test_late_append_of_an_old_stream_gets_a_reply(self) -> None:
-        """It is not held, and it does not disturb the order of the new stream."""
+    def test_late_append_of_an_old_stream_gets_a_reply_at_once(self) -> None:
+        """The follower does not hold the late append, and still accepts the next append of the new stream."""
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, append(1, (0, 1), 1, 1, stream=4))
         self.assertEqual(cluster.send_request(1, 2, append(1, (0, 1), 1, stream=3, seq=7)).match, 2)
@@ -201,7 +203,7 @@ class OrderTests(TestCase):
         self.assertEqual((reply.success, reply.term, reply.seq), (False, 2, 2))
 
     def test_campaign_discards_held_appends(self) -> None:
-        """Otherwise the node could append the old leader's entries after it has become the leader itself."""
+        """A node that kept the appends could add the old leader's entries after becoming the leader itself."""
         cluster = CoreCluster(3, enable_prevote=False)
         cluster.send_request(1, 2, append(1, (0, 1), 1, seq=1))
         cluster[1].input("campaign")
@@ -210,7 +212,7 @@ class OrderTests(TestCase):
         cluster.advance(1.0)
         self.assertEqual(cluster[1].log, [])
 
-    def test_held_appends_are_bounded(self) -> None:
+    def test_follower_holds_a_limited_number_of_out_of_order_appends(self) -> None:
         """A sender that never sends the first append must not fill the follower's memory."""
         cluster = CoreCluster(3, _max_inflight_appends=4)
         for seq in range(1, 40):
@@ -230,7 +232,7 @@ class OrderTests(TestCase):
         self.assertEqual((cluster[1].waiting, terms(cluster, 1)[:1]), ({}, [1]))
 
     def test_reply_repeats_stream_and_sequence_number_of_its_request(self) -> None:
-        """This holds on success, on failure, and for a request from an older term (J-30, J-25)."""
+        """The leader needs both numbers, whether the append succeeds, fails or has an older term (J-30, J-25)."""
         cluster = CoreCluster(3)
         self.assertEqual(cluster.send_request(1, 2, append(3, (0, 1), 3, stream=7, seq=0)).stream, 7)
         late = cluster.send_request(1, 2, append(3, (3, 9), 3, stream=8, seq=0))
@@ -239,7 +241,7 @@ class OrderTests(TestCase):
         self.assertEqual((old.stream, old.seq, old.success, old.term), (9, 5, False, 3))
 
 
-class CompletionTests(TestCase):
+class WriteCompletionTests(TestCase):
     """The core learns through inputs that its writes are complete (J-13, J-23, J-24)."""
 
     def test_append_is_not_acknowledged_before_it_is_durable(self) -> None:
@@ -279,7 +281,7 @@ class CompletionTests(TestCase):
         self.assertEqual((cluster[1].core.durable, len(cluster.sent(AppendReply, target=3))), (4, 1))
 
     def test_rewritten_entry_is_durable_only_after_its_last_write(self) -> None:
-        """The entry is written, overwritten and written again (J-24)."""
+        """An entry is written, overwritten and written again. Its first write does not make it durable (J-24)."""
         cluster = CoreCluster(3, logs={1: [1]})
         cluster.send_request(1, 2, append(2, (1, 2), 2, 2), sync=False)
         cluster.send_request(1, 3, append(3, (1, 2), 3, 3), sync=False)
@@ -304,7 +306,7 @@ class CompletionTests(TestCase):
         cluster[3].sync(1)
         self.assertEqual(cluster[3].core.durable, point.last.index)
 
-    def test_completed_write_implies_all_earlier_writes(self) -> None:
+    def test_completion_of_a_write_makes_all_earlier_writes_durable(self) -> None:
         """Late completions of earlier writes change nothing. The completion of an unissued write is an error (J-23)."""
         cluster = CoreCluster(3)
         for index in range(1, 5):

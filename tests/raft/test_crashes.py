@@ -156,7 +156,7 @@ class InvariantCheckTests(TestCase):
             image.apply(LogWrite(hard_state=HardState(1, 3)))
 
     def test_invariant_check_detects_two_leaders_in_one_term(self) -> None:
-        """Every test of the core runs this check after each step (J-05)."""
+        """Every test of the core relies on this check, which runs after each step (J-05)."""
         cluster = CoreCluster(3, leader=1)
         cluster.leaders[1] = 2
         with self.assertRaisesRegex(AssertionError, "both led in term 1"):

@@ -20,7 +20,9 @@ def record(node: Node) -> float:
     return node.core.elapsed_ms / 1000
 
 
-class AdvanceTests(TestCase):
+class ClusterTimeAdvanceTests(TestCase):
+    """The cluster time advances only while the leader is able to commit entries."""
+
     def counted_time(self, cluster: CoreCluster, node: Node, seconds: float) -> float:
         """Advance the clock between two entries, and return how many seconds the leader has counted."""
         before = record(node)
@@ -101,7 +103,9 @@ class AdvanceTests(TestCase):
         self.assert_time_advances(cluster, cluster.leader())
 
 
-class LogTests(TestCase):
+class ClusterTimeInLogTests(TestCase):
+    """Entries and snapshots carry the cluster time across restarts and leader changes."""
+
     def elapsed(self, node: Node) -> list[int]:
         """Return the elapsed time in each command that was applied."""
         return [entry.elapsed_ms for entry in node.machine if entry.kind == EntryKind.COMMAND]
@@ -117,7 +121,7 @@ class LogTests(TestCase):
         self.assertEqual([1_000_000, CENTURIES_MS, 5], [entry.time_ms for entry in commands])
 
     def test_new_leader_does_not_add_idle_time_missing_from_the_log(self) -> None:
-        """Otherwise a lease that the restarted leader has granted would expire as soon as another member leads."""
+        """Adding the idle time would expire the restarted leader's leases as soon as another member leads."""
         cluster, leader = elected_cluster()
         cluster.advance(120.0)
         leader.restart()
@@ -160,7 +164,9 @@ class LogTests(TestCase):
         self.assertEqual(point.elapsed_ms, cluster[3].core.elapsed_ms)
 
 
-class RangeTests(TestCase):
+class ExtremeClusterTimeTests(TestCase):
+    """An entry has a cluster time that is far ahead of the follower's."""
+
     def append(self, leader: Node, term: int, elapsed_ms: int) -> AppendRequest:
         """Return an append of one more entry."""
         last = leader.core.last

@@ -154,7 +154,7 @@ class ElectionTests(TestCase):
 
 class PreVoteTests(TestCase):
     def test_pre_vote_changes_no_state(self) -> None:
-        """It changes neither the term, the vote nor the timer, and causes no write at either node (H-06, J-03)."""
+        """A pre-vote writes nothing, changes no term or vote, and does not reset the voter's timer (H-06, J-03)."""
         cluster = CoreCluster(3)
         before = cluster[2].core.next_wake
         reply = cluster.send_request(2, 1, vote(9, pre=True))
@@ -170,10 +170,7 @@ class PreVoteTests(TestCase):
         self.assertEqual(cluster.send_request(2, 1, vote(2, LogId(1, 2), pre=True)), VoteReply(5, 1, True, False))
 
     def test_node_with_newer_log_but_older_term_is_elected(self) -> None:
-        """Node 1 has the newer term and node 2 the newer log.
-
-        Node 2 learns the term from a refusal, and wins (H-07, J-04).
-        """
+        """Node 2 has the newer log. It learns the newer term from the refusal of node 1, and then wins (H-07, J-04)."""
         cluster = CoreCluster(3, logs={1: [1], 2: [1, 3], 3: []}, terms={1: 5, 2: 3})
         cluster[3].crash()
         cluster.advance(12.0)
@@ -190,7 +187,7 @@ class PreVoteTests(TestCase):
         self.assertEqual({node.core.leader_id for node in cluster.nodes.values()}, {cluster.leader().id})
 
     def test_follower_with_a_live_leader_refuses_votes(self) -> None:
-        """It refuses votes and pre-votes until the leader has been silent for an election timeout (H-09)."""
+        """A follower refuses votes and pre-votes until its leader has been silent for an election timeout (H-09)."""
         cluster = CoreCluster(3, leader=1)
         for pre in (True, False):
             reply = cluster.send_request(2, 3, vote(9, LogId(8, 9), pre=pre))
@@ -199,14 +196,14 @@ class PreVoteTests(TestCase):
         self.assertTrue(cluster.send_request(2, 3, vote(9, LogId(8, 9))).granted)
 
     def test_follower_refuses_to_vote_in_the_term_of_its_leader(self) -> None:
-        """This holds even if the follower has not voted in that term (H-09)."""
+        """A term that has a leader needs no election, even if the follower has not voted in it (H-09)."""
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, HeartbeatRequest(4, 0, 1))
         self.assertFalse(cluster.send_request(1, 3, vote(4)).granted)
         self.assertEqual(cluster[1].core.voted_for, 0)
 
     def test_leader_refuses_votes_except_for_a_transfer(self) -> None:
-        """Only a failed quorum check or a leadership transfer makes it step down (H-09)."""
+        """A vote request with a newer term makes the leader step down only if it is part of a transfer (H-09)."""
         cluster = CoreCluster(3, leader=1)
         self.assertFalse(cluster.send_request(1, 3, vote(9, LogId(8, 9))).granted)
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
@@ -234,7 +231,7 @@ class PreVoteTests(TestCase):
         self.assertTrue(cluster.send_request(2, 3, vote(2, cluster[2].core.last, pre=True)).granted)
 
     def test_refused_vote_request_does_not_reset_the_election_timer(self) -> None:
-        """Otherwise a node with a fast clock and an old log could keep the others from campaigning (§5.2)."""
+        """A node with a fast clock and an old log must not keep the others from campaigning (§5.2)."""
         cluster = CoreCluster(3, enable_prevote=False)
         cluster.elect(1).write(b"a")
         cluster.isolate(1)
@@ -245,7 +242,7 @@ class PreVoteTests(TestCase):
             self.assertEqual((cluster[2].core.term, cluster[2].core.next_wake), (term, wake))
 
     def test_learner_votes_but_never_campaigns(self) -> None:
-        """The candidate's log may already make it a voter, although its own log does not (H-13)."""
+        """The learner may already be a voter in the candidate's log, although not yet in its own (H-13)."""
         cluster = CoreCluster(3)
         cluster.add_blank(4)
         self.assertIsNone(cluster[4].core.next_wake)

@@ -35,10 +35,10 @@ class ExplorationTests(unittest.TestCase):
         return result
 
     def test_no_node_votes_twice_with_two_candidates_and_a_crash(self) -> None:
-        """This holds whatever a crash leaves of the term and the vote (H-02, J-05)."""
+        """A node votes at most once in a term, whichever of its writes survive the crash (H-02, J-05)."""
         self.explore("votes")
 
-    def test_duplicated_vote_request_counts_as_one_vote(self) -> None:
+    def test_duplicated_vote_requests_never_elect_two_leaders_in_one_term(self) -> None:
         """The network may deliver each request twice (H-02)."""
         self.explore("repeats")
 
@@ -46,11 +46,11 @@ class ExplorationTests(unittest.TestCase):
         """Pre-vote must not weaken election safety (H-09, J-05)."""
         self.explore("prevote")
 
-    def test_leaders_of_two_terms_are_safe_in_any_message_order(self) -> None:
+    def test_leaders_of_two_terms_violate_no_invariant_in_any_message_order(self) -> None:
         """The messages of both leaders are interleaved in every way (J-05)."""
         self.explore("election")
 
-    def test_retried_appends_are_safe_in_any_order(self) -> None:
+    def test_retried_appends_violate_no_invariant_in_any_message_order(self) -> None:
         """An append that is sent again may arrive twice (J-05, H-23)."""
         self.explore("retries")
 
@@ -59,18 +59,18 @@ class ExplorationTests(unittest.TestCase):
         self.explore("durability")
 
     def test_entry_of_an_old_term_is_not_committed_by_counting_replicas(self) -> None:
-        """This is figure 8 of the Raft paper (H-20, J-20)."""
+        """As figure 8 of the Raft paper shows, a later leader could still overwrite such an entry (H-20, J-20)."""
         self.explore("figure8")
 
-    def test_concurrent_removals_by_two_leaders_are_safe(self) -> None:
+    def test_concurrent_voter_removals_by_two_leaders_violate_no_invariant(self) -> None:
         """Each leader removes a different one of the four voters (H-40)."""
         self.explore("remove-remove")
 
-    def test_concurrent_addition_and_removal_by_two_leaders_are_safe(self) -> None:
+    def test_concurrent_voter_addition_and_removal_by_two_leaders_violate_no_invariant(self) -> None:
         """One leader adds a voter, and the other removes the first leader (H-40)."""
         self.explore("add-remove")
 
-    def test_concurrent_additions_by_two_leaders_are_safe(self) -> None:
+    def test_concurrent_voter_additions_by_two_leaders_violate_no_invariant(self) -> None:
         """Each leader adds a different voter (H-40)."""
         self.explore("add-add")
 
@@ -82,7 +82,7 @@ class ExplorationTests(unittest.TestCase):
         """Several uncommitted changes could give it a quorum of its own (J-60)."""
         self.explore("queue")
 
-    def test_leader_crash_in_a_joint_configuration_is_safe(self) -> None:
+    def test_leader_crash_in_a_joint_configuration_violates_no_invariant(self) -> None:
         """The next leader either commits the joint configuration and leaves it, or rolls it back (H-43, J-67)."""
         self.explore("replace")
 
@@ -120,6 +120,7 @@ class MutantTests(unittest.TestCase):
         return result
 
     def test_every_mutant_has_a_test(self) -> None:
+        """Every deliberately broken core in ``MUTANTS`` must be explored by one of the tests of this class."""
         self.assertEqual(set(MUTANTS), {*_FOUND_BY, *_FOUND_DIRECTLY, _SINGLE, _UNSAFE})
 
     def test_exploration_finds_a_violation_for_each_broken_rule(self) -> None:
@@ -128,21 +129,21 @@ class MutantTests(unittest.TestCase):
             with self.subTest(mutant):
                 self.find(mutant, scenario, what)
 
-    def test_commit_with_the_wrong_quorum_is_detected_immediately(self) -> None:
+    def test_exploration_detects_a_commit_with_the_quorum_of_an_outdated_configuration(self) -> None:
         """The direct check reports a commit that lacks the quorum of the configuration in the log (H-53)."""
         for mutant, (scenario, what) in _FOUND_DIRECTLY.items():
             with self.subTest(mutant):
                 self.find(mutant, scenario, what, direct=True)
 
-    def test_single_server_changes_lose_entries_without_the_own_term_rule(self) -> None:
-        """This is the known bug of changes without joint configurations, in all three variants (H-40)."""
+    def test_single_server_changes_lose_entries_if_leader_has_not_committed_in_its_term(self) -> None:
+        """The exploration finds the known bug of changes without joint configurations, in all three variants (H-40)."""
         for scenario in _CROSSED:
             with self.subTest(scenario):
                 result = self.find(_UNSAFE, scenario, "leader completeness")
                 self.assertIn("change", result.path[0])
 
-    def test_single_server_changes_are_safe_with_the_own_term_rule(self) -> None:
-        """This shows that the exploration distinguishes the safe algorithm from the unsafe one (H-40)."""
+    def test_single_server_changes_lose_no_entries_if_leader_first_commits_in_its_term(self) -> None:
+        """The exploration must accept the corrected algorithm, and not only reject the unsafe one (H-40)."""
         for scenario in _CROSSED:
             with self.subTest(scenario), mutated(_SINGLE):
                 result = explore(SCENARIOS[scenario])
@@ -201,7 +202,7 @@ class ExplorerTests(unittest.TestCase):
         self.assertEqual((by_depth.finished, by_depth.depth), (False, 3))
         self.assertEqual((by_states.finished, by_states.states), (False, 100))
 
-    def test_quorum_needs_a_majority_of_both_halves(self) -> None:
+    def test_joint_quorum_needs_a_majority_of_both_the_old_and_the_new_voters(self) -> None:
         """Exactly half of the voters is not a majority (J-64)."""
         config = Membership(voters=frozenset({1, 2, 3}), outgoing=frozenset({3, 4}))
         self.assertTrue(is_quorum(config, {1, 3, 4}))

@@ -62,7 +62,7 @@ class FailoverTests(TestCase):
         self.assert_elected(cluster, term)
 
     def test_refused_pre_vote_is_retried_during_failover(self) -> None:
-        """The requests of node 3 are lost, so only a repetition by node 2 elects a leader."""
+        """The requests of node 3 are lost, so a leader is elected only if node 2 repeats its refused pre-vote."""
         cluster, leader = elected_cluster()
         term = leader.core.term
         leader.crash()
@@ -106,7 +106,7 @@ class FailoverTests(TestCase):
         self.assertEqual([cluster[each].core.voted_for for each in (2, 3, 4, 5)], [2, 3, 2, 3])
         self.assert_elected(cluster, term + 1)
 
-    def test_minority_cannot_depose_a_leader_that_the_others_hear(self) -> None:
+    def test_minority_cannot_depose_a_leader_that_still_reaches_the_majority(self) -> None:
         cluster, leader = elected_cluster(5)
         cluster.cut_link(1, 2)
         cluster.cut_link(1, 3)
@@ -121,7 +121,7 @@ class FailoverTests(TestCase):
         cluster[2].input("leader_down", contact)
         self.assertEqual(cluster[2].core.leader_id, 1)
 
-    def test_follower_refuses_pre_votes_again_after_the_next_leader_message(self) -> None:
+    def test_follower_refuses_pre_votes_again_once_a_leader_reported_down_sends_a_message(self) -> None:
         cluster, leader = elected_cluster()
         report_leader_down(cluster, 2)
         cluster.advance(0.3)

@@ -79,7 +79,7 @@ class RollbackTests(TestCase):
         self.assertEqual(leader.core.membership, before)
 
 
-class JointTests(TestCase):
+class InterruptedChangeTests(TestCase):
     """The leader fails in the middle of a change (H-43, J-67)."""
 
     def test_election_in_a_joint_configuration_needs_both_majorities(self) -> None:
@@ -140,10 +140,7 @@ class JointTests(TestCase):
 class CampaignWithOldConfigurationTests(TestCase):
     @pytest.mark.slow
     def test_node_with_an_outdated_configuration_never_becomes_a_second_leader(self) -> None:
-        """Voters 4 and 5 are added without node 3.
-
-        In every partition after that, only the majority has a leader (J-70).
-        """
+        """Node 3 misses the addition of voters 4 and 5. In any later partition, only a majority has a leader (J-70)."""
         steps: tuple[MembershipChange, ...] = (
             AddLearner(member(4)),
             AddLearner(member(5)),
@@ -174,7 +171,7 @@ class CampaignWithOldConfigurationTests(TestCase):
                 self.assertEqual(cluster[3].core.committed_membership.voters, {1, 2, 3, 4, 5})
 
     def test_learner_votes_before_it_learns_of_its_promotion(self) -> None:
-        """Its vote may be needed although its own log does not make it a voter yet (H-13)."""
+        """A candidate may need the vote of a new voter whose own log still says that it is a learner (H-13)."""
         cluster, leader = elected_cluster(1, 2, 3)
         leader.change("change", voters(1, 2, 3))
         cluster.deliver(*cluster.sent(AppendRequest, target=2))

@@ -104,7 +104,7 @@ class JointQuorumTests(TestCase):
         self.check(reads)
 
     def test_follower_read_in_joint_configuration_needs_both_majorities(self) -> None:
-        """The request counts as an acknowledgement, but leader and follower are a majority of only one half."""
+        """The request confirms the leader, but the leader and one follower are a majority of only one half."""
 
         def reads(group: frozenset[int]) -> bool:
             cluster = joint()
@@ -125,8 +125,8 @@ class JointQuorumTests(TestCase):
 
         self.check(keeps_leading)
 
-    def test_cluster_time_advances_only_with_both_majorities(self) -> None:
-        """The leader gets no tick here, so it is not the quorum check that stops the time."""
+    def test_cluster_time_in_joint_configuration_advances_only_with_both_majorities(self) -> None:
+        """The leader gets no tick, so the time must stop even though no quorum check deposes the leader."""
 
         def advances(group: frozenset[int]) -> bool:
             cluster, leader = elected_cluster(3, 4, 5)
@@ -142,7 +142,7 @@ class JointQuorumTests(TestCase):
 
         self.check(advances)
 
-    def test_proposals_need_disk_space_on_both_majorities(self) -> None:
+    def test_proposal_in_joint_configuration_is_accepted_only_if_both_majorities_have_disk_space(self) -> None:
         def accepts_proposals(group: frozenset[int]) -> bool:
             cluster = joint()
             for node_id in OTHERS - group:
@@ -153,7 +153,7 @@ class JointQuorumTests(TestCase):
         self.check(accepts_proposals)
 
     def test_leader_without_progress_steps_down_only_if_others_have_both_majorities(self) -> None:
-        """Otherwise the others could not elect a successor."""
+        """Stepping down helps only if the other nodes can elect a successor without the leader."""
 
         def steps_down(group: frozenset[int]) -> bool:
             cluster = joint()

@@ -21,7 +21,9 @@ from zlayer_consensus.raft import (
 )
 
 
-class RefusalTests(TestCase):
+class RefusedChangeTests(TestCase):
+    """The leader refuses membership changes that are invalid or unsafe."""
+
     def refused(self, node: Node, change: MembershipChange) -> str:
         """Assert that a change is refused and leaves the log unchanged, and return the reason."""
         last = node.core.last
@@ -32,7 +34,7 @@ class RefusalTests(TestCase):
         return error.reason
 
     def test_membership_change_is_refused_until_leader_has_committed_in_its_term(self) -> None:
-        """This rule, which fixes the single-server bug, applies to every kind of change (H-40, J-60)."""
+        """The rule that fixes the known bug of single-server changes applies to every kind of change (H-40, J-60)."""
         cluster = CoreCluster(3)
         cluster.advance(1.6)
         cluster.elect(1)
@@ -54,7 +56,7 @@ class RefusalTests(TestCase):
             self.assertEqual(self.refused(leader, change), "in_progress")
 
     def test_membership_change_is_refused_in_a_joint_configuration(self) -> None:
-        """It does not matter whether the joint configuration is committed (H-51)."""
+        """The leader must leave the joint configuration before it accepts another change (H-51)."""
         _, leader = elected_cluster(3, 4)
         leader.change("first", voters(1, 2, 4))
         self.assertTrue(leader.core.membership.joint)
@@ -63,7 +65,7 @@ class RefusalTests(TestCase):
             leader.core.membership.after(AddLearner(member(5)))
 
     def test_id_of_a_removed_member_is_never_reused(self) -> None:
-        """This holds for learners and voters, and also under later leaders (H-49, J-11, J-68)."""
+        """Even a later leader refuses to add a member with the id of a removed voter or learner (H-49, J-11, J-68)."""
         cluster, leader = elected_cluster(4, 5)
         leader.change("learner", RemoveLearner(5))
         cluster.advance(0.5)
@@ -99,14 +101,14 @@ class RefusalTests(TestCase):
             self.assertEqual(self.refused(leader, change), reason, change)
 
     def test_taking_the_address_of_another_member_swaps_their_addresses(self) -> None:
-        """The other member cannot be at that address any more, and may be at the address of the first."""
+        """If node 1 is now at the address of node 2, then node 2 has moved too, possibly to the old one of node 1."""
         before = Membership.initial([member(1), member(2), member(3)])
         after = before.after(ChangeAddress(1, "n2:7000", ""))
         where = {each.node_id: (each.peer_address, each.former_address) for each in after.members.values()}
         self.assertEqual(where, {1: ("n2:7000", "n1:7000"), 2: ("n1:7000", "n2:7000"), 3: ("n3:7000", "")})
 
     def test_lagging_learner_is_not_promoted(self) -> None:
-        """This covers a learner that never replied, and one that lags by more than the threshold (H-44)."""
+        """Promotion is refused if the learner has never replied, or lags by more than the threshold (H-44)."""
         cluster, leader = elected_cluster(3, _replication_lag_threshold=10)
         leader.change("dead", AddLearner(member(4)))
         cluster.advance(0.5)
@@ -121,8 +123,8 @@ class RefusalTests(TestCase):
         cluster.settle()
         self.assertIn("promote", leader.done)
 
-    def test_absent_learner_does_not_block_a_single_voter(self) -> None:
-        """Its promotion is refused, so the cluster stays writable (H-44)."""
+    def test_single_voter_refuses_to_promote_an_unreachable_learner_and_stays_writable(self) -> None:
+        """With the learner as a second voter, every commit would need its acknowledgement (H-44)."""
         cluster, leader = elected_cluster(1)
         leader.change("add", AddLearner(member(2)))
         cluster.advance(0.5)
@@ -161,7 +163,7 @@ class RefusalTests(TestCase):
         self.assertIsInstance(leader.refused["change"], TransferInProgress)
 
 
-class ChangeTests(TestCase):
+class MembershipChangeTests(TestCase):
     """Changes go through a joint configuration, which the leader leaves by itself (§6)."""
 
     def test_voter_is_added_through_a_joint_configuration(self) -> None:
@@ -199,7 +201,7 @@ class ChangeTests(TestCase):
         self.assertEqual(cluster[3].commands, [b"a"])
 
     def test_learner_with_auto_promote_becomes_a_voter_when_caught_up(self) -> None:
-        """It is promoted without a further request, and only once."""
+        """The leader promotes the learner without a further request, and only once."""
         cluster, leader = elected_cluster(3, _replication_lag_threshold=0)
         leader.propose(*(b"%d" % n for n in range(20)))
         leader.change("add", AddLearner(member(4), auto_promote=True))
@@ -272,7 +274,7 @@ class ChangeTests(TestCase):
         self.assertNotIn("change", leader.done)
 
     def test_configuration_takes_effect_when_it_is_appended(self) -> None:
-        """Both the leader and a follower use it before it is committed (H-53)."""
+        """The leader and its followers use a new configuration before it is committed (H-53)."""
         cluster, leader = elected_cluster(3, 4)
         cluster.hold_transfers = True
         leader.change("vote", voters(1, 2, 3, 4))
@@ -284,8 +286,8 @@ class ChangeTests(TestCase):
 
 
 class RemovalTests(TestCase):
-    def test_leader_can_remove_itself(self) -> None:
-        """It leads until the new configuration is committed, notifies the others, and steps down (H-42)."""
+    def test_leader_that_removes_itself_commits_the_change_and_then_steps_down(self) -> None:
+        """The leader accepts writes during the change, and another voter takes over at once afterwards (H-42)."""
         cluster, leader = elected_cluster(3)
         leader.change("go", voters(2, 3))
         leader.write(b"meanwhile")
@@ -326,7 +328,7 @@ class RemovalTests(TestCase):
         self.assertIn("go", leader.done)
 
     def test_leader_can_demote_itself_to_a_learner(self) -> None:
-        """With ``retain`` it remains a member and keeps receiving entries (H-42)."""
+        """A leader that is removed with ``retain`` remains a member and keeps receiving entries (H-42)."""
         cluster, leader = elected_cluster(3)
         leader.change("demote", voters(2, 3, retain=True))
         cluster.advance(1.0)
@@ -335,7 +337,7 @@ class RemovalTests(TestCase):
         self.assertEqual(leader.commands, [b"a"])
 
     def test_removed_node_learns_of_its_removal(self) -> None:
-        """The leader sends it the commit of its removal, and then stops sending to it (H-47)."""
+        """The leader sends the node the commit of its removal, and then stops sending to it (H-47)."""
         cluster, leader = elected_cluster(3)
         leader.change("remove", voters(1, 2))
         cluster.advance(1.0)
@@ -345,7 +347,7 @@ class RemovalTests(TestCase):
         self.assertEqual((leader.role, leader.core.term), (Role.LEADER, 1))
 
     def test_removed_node_that_missed_its_removal_does_not_disrupt_the_cluster(self) -> None:
-        """It asks for votes when its partition heals, but the term stays the same (H-47, H-10, J-65)."""
+        """The removed node asks for votes after it reconnects, but the others keep their term (H-47, H-10, J-65)."""
         for prevote in (True, False):
             cluster, leader = elected_cluster(3, enable_prevote=prevote)
             cluster.isolate(3)
@@ -358,7 +360,7 @@ class RemovalTests(TestCase):
             self.assertEqual(set(leader.core.progress()), {2})
 
     def test_restarted_removed_node_does_not_disrupt_the_cluster(self) -> None:
-        """Its log records its removal, so it takes no part in elections (J-65)."""
+        """The log of the removed node records its removal, so the node does not campaign (J-65)."""
         cluster, leader = elected_cluster(3)
         leader.change("remove", voters(1, 2))
         cluster.advance(1.0)
@@ -368,7 +370,7 @@ class RemovalTests(TestCase):
         self.assertEqual((leader.role, leader.core.term, cluster[2].core.term), (Role.LEADER, 1, 1))
 
     def test_isolated_leader_that_was_removed_steps_down_and_fails_reads(self) -> None:
-        """It steps down because it has no quorum (H-48)."""
+        """The old leader never learns of its removal, but steps down because it has no quorum (H-48)."""
         cluster, leader = elected_cluster(3)
         cluster.isolate(1)
         cluster.elect(2)

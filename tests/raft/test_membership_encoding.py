@@ -9,7 +9,9 @@ from zlayer_consensus.raft import Member, Membership
 GOOD = Membership.initial([Member(1, bytes(16), "a:1")]).to_plain()
 
 
-class FromPlainTests(SynchronousTestCase):
+class MembershipDecodingTests(SynchronousTestCase):
+    """``Membership.from_plain`` refuses invalid data with an error that says what is wrong."""
+
     def error(self, plain: Any) -> str:
         return str(self.assertRaises(ValueError, Membership.from_plain, plain))
 

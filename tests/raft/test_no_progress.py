@@ -24,6 +24,8 @@ def stuck(size: int = 3) -> tuple[CoreCluster, Node]:
 
 
 class NoProgressTests(TestCase):
+    """A leader is stuck if its appends are lost, although its heartbeats get replies."""
+
     def test_leader_that_cannot_replicate_is_replaced(self) -> None:
         cluster, leader = stuck()
         cluster.advance(LIMIT - 0.1)
@@ -33,8 +35,8 @@ class NoProgressTests(TestCase):
         cluster.advance(4.0)
         self.assertNotEqual(cluster.leader().id, 1)
 
-    def test_deposed_leader_campaigns_again_later(self) -> None:
-        """Its log is the longest, so it is the only node that can be elected after another voter fails."""
+    def test_leader_that_stepped_down_for_lack_of_progress_campaigns_again_after_a_delay(self) -> None:
+        """The former leader has the longest log, so no other node can be elected after node 3 fails."""
         cluster, leader = stuck()
         cluster.advance(LIMIT + 0.4)
         cluster[3].crash()
@@ -44,7 +46,8 @@ class NoProgressTests(TestCase):
         cluster.advance(5.0)
         self.assertEqual(cluster[2].commands, [b"large"])
 
-    def test_only_newly_received_bytes_count_as_replication_progress(self) -> None:
+    def test_stuck_leader_keeps_leading_only_while_a_follower_receives_new_bytes(self) -> None:
+        """A large entry that arrives slowly is progress, but receiving the same bytes again is not."""
         cluster, leader = stuck()
         after = leader.core.commit_index
         for size in range(1, 30):
@@ -68,7 +71,7 @@ class NoProgressTests(TestCase):
         cluster.advance(60.0)
         self.assertEqual(leader.stepped_down, [])
 
-    def test_idle_time_does_not_count_as_lack_of_progress(self) -> None:
+    def test_no_progress_timeout_starts_with_the_first_write_after_an_idle_period(self) -> None:
         cluster, leader = elected_cluster()
         cluster.advance(60.0)
         cluster.loses = lambda envelope: isinstance(envelope.message, AppendRequest)

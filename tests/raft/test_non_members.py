@@ -42,7 +42,9 @@ def state(node: Node) -> object:
     )
 
 
-class TermTests(TestCase):
+class NonMemberTermTests(TestCase):
+    """A non-member must not be able to raise the term of the cluster to its maximum."""
+
     def refused(self, cluster: CoreCluster, target: int, message: object) -> None:
         before = state(cluster[target])
         with self.assertRaises(InvalidMessage):
@@ -96,7 +98,7 @@ class TermTests(TestCase):
         self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.FOLLOWER, MAX_TERM))
 
     def test_newly_added_node_follows_its_leader_at_any_term(self) -> None:
-        """The node has no configuration yet, so it knows no members. It still refuses to vote in a far higher term."""
+        """A new node knows no members, so it must follow any leader. It still refuses to vote in a far higher term."""
         cluster = CoreCluster(3, terms={1: MAX_TERM - 9, 2: MAX_TERM - 9, 3: MAX_TERM - 9}, logs={})
         leader = cluster.elect(1)
         cluster.settle()
@@ -108,7 +110,7 @@ class TermTests(TestCase):
         self.assertEqual(cluster[4].core.last, leader.core.last)
 
     def test_learner_with_a_term_from_a_non_member_does_not_depose_the_leader(self) -> None:
-        """Otherwise anyone who reaches a blank node before its leader does could use it to disable the cluster."""
+        """Someone who sends the maximum term to a blank node must not be able to disable the cluster that adds it."""
         cluster = CoreCluster(3)
         leader = cluster.elect(1)
         cluster.add_blank(4)
@@ -136,7 +138,7 @@ class TransferTests(TestCase):
         self.assertEqual(leader.role, Role.LEADER)
 
 
-class ClaimTests(TestCase):
+class NonMemberLeaderTests(TestCase):
     """A non-member that violates an invariant is refused, and does not stop the node (H-05, J-28, H-25)."""
 
     def setUp(self) -> None:
@@ -216,7 +218,7 @@ class ClaimTests(TestCase):
         self.assertEqual(cluster[3].core.last, last)
 
     def test_cluster_time_from_a_non_member_is_dropped_with_its_entries(self) -> None:
-        """The entries are truncated when a member turns out to lead the term."""
+        """When a member turns out to lead the term, the follower discards the forged entry and its cluster time."""
         cluster = self.cluster
         last, before = cluster[3].core.last, cluster[3].core.elapsed_ms
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, elapsed_ms=1 << 50)

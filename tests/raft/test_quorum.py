@@ -42,7 +42,7 @@ class QuorumTests(TestCase):
 
     @pytest.mark.slow
     def test_agreed_index_is_the_highest_index_reached_by_a_quorum(self) -> None:
-        """This is checked for every configuration and many combinations of match indexes (J-64)."""
+        """``agreed_index`` is compared with a brute-force search over the quorums of every configuration (J-64)."""
         cases = []
         for indexes in (*permutations((1, 2, 3, 4, 5)), *product((0, 3, 9), repeat=5)):
             match = dict(zip(IDS, indexes, strict=True))

@@ -15,7 +15,7 @@ from zlayer_consensus.raft import (
 
 class QuorumCheckTests(TestCase):
     def test_leader_without_a_majority_steps_down(self) -> None:
-        """It does so after an election timeout and at most one heartbeat interval, and not before (H-08)."""
+        """The leader waits for an election timeout without a quorum before it steps down (H-08)."""
         cluster = CoreCluster(5, leader=1)
         cluster.cut({1, 2}, {3, 4, 5})
         cluster.advance(2.5)
@@ -58,7 +58,7 @@ class QuorumCheckTests(TestCase):
         self.assertEqual(cluster[2].commands, [b"a"])
 
     def test_leader_that_cannot_receive_is_replaced(self) -> None:
-        """Its heartbeats keep the others from campaigning, so it has to step down when it gets no replies (H-12)."""
+        """The leader's heartbeats keep the others from campaigning, so it must step down without replies (H-12)."""
         cluster = CoreCluster(3, leader=1)
         cluster.cut_link(2, 1, both=False)
         cluster.cut_link(3, 1, both=False)
@@ -69,7 +69,7 @@ class QuorumCheckTests(TestCase):
         self.assertEqual(cluster.leader().core.term, term)
 
     def test_leader_that_cannot_send_is_replaced(self) -> None:
-        """The others elect a new leader, which then stays (H-12)."""
+        """The followers get no heartbeats, so they elect a new leader, which the old one does not depose (H-12)."""
         cluster = CoreCluster(3, leader=1)
         cluster.cut_link(1, 2, both=False)
         cluster.cut_link(1, 3, both=False)
@@ -80,7 +80,7 @@ class QuorumCheckTests(TestCase):
         self.assertEqual((cluster.leader().core.term, cluster[1].role is Role.LEADER), (term, False))
 
     def test_follower_that_cannot_receive_does_not_disrupt_the_cluster(self) -> None:
-        """Its repeated pre-votes are refused, so no term changes (H-12)."""
+        """The others refuse the repeated pre-votes of the follower, so no term changes (H-12)."""
         cluster = CoreCluster(3, leader=1)
         cluster.cut_link(1, 3, both=False)
         cluster.cut_link(2, 3, both=False)
@@ -148,8 +148,10 @@ class QuorumCheckTests(TestCase):
 
 
 class PauseTests(TestCase):
+    """A process is paused, or its clock jumps."""
+
     def test_paused_follower_does_not_campaign_at_once(self) -> None:
-        """After a pause, it first gives waiting messages time to arrive (H-14)."""
+        """After a pause, a follower first gives the queued messages of its leader time to arrive (H-14)."""
         cluster = CoreCluster(3, leader=1)
         cluster.sleep(10.0)
         cluster[2].input("tick")
@@ -158,7 +160,7 @@ class PauseTests(TestCase):
         self.assertEqual(cluster[2].core.term, 1)
 
     def test_paused_leader_steps_down_before_sending_heartbeats(self) -> None:
-        """After a pause longer than an election timeout, it cannot assume that it has a quorum (H-14)."""
+        """After a pause longer than an election timeout, a leader cannot assume that it has a quorum (H-14)."""
         cluster = CoreCluster(3, leader=1)
         cluster.advance(0.1)
         cluster.isolate(1)
@@ -190,7 +192,7 @@ class StalledDiskTests(TestCase):
     """A disk stalls for longer than an election timeout."""
 
     def test_leader_with_stalled_disk_steps_down_if_the_others_make_progress(self) -> None:
-        """It does so after an election timeout, and not before (S-21)."""
+        """The leader waits an election timeout for its disk, while the followers commit without it (S-21)."""
         cluster = CoreCluster(3, leader=1)
         cluster[1].hold_disk = True
         cluster[1].propose(b"a")
@@ -203,7 +205,7 @@ class StalledDiskTests(TestCase):
         cluster.advance(5.0)
         self.assertIn(cluster.leader().id, (2, 3))
 
-    def test_former_leader_does_not_campaign_until_a_write_completes(self) -> None:
+    def test_former_leader_with_stalled_disk_does_not_campaign_until_a_write_completes(self) -> None:
         cluster = CoreCluster(3, leader=1)
         cluster[1].hold_disk = True
         cluster[1].propose(b"a")
@@ -240,7 +242,7 @@ class StalledDiskTests(TestCase):
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
 
     def test_follower_with_a_stalled_disk_does_not_campaign(self) -> None:
-        """It could not make its own vote durable."""
+        """A candidate must write its own vote to disk, so this follower could not win an election."""
         cluster = CoreCluster(3, leader=1)
         cluster[2].hold_disk = True
         cluster[1].propose(b"a")

@@ -18,7 +18,7 @@ from zlayer_consensus.raft import (
 
 class LeaderReadTests(TestCase):
     def test_new_leader_delays_reads_until_it_commits_in_its_term(self) -> None:
-        """Until then, it does not know which entries are committed (H-70, J-50, J-52)."""
+        """A new leader does not know the commit index until it commits an entry of its own term (H-70, J-50, J-52)."""
         cluster = CoreCluster(3)
         cluster.elect(1).write(b"a")
         cluster.elect(2, settle=False)
@@ -121,7 +121,7 @@ class LeaderReadTests(TestCase):
         self.assertLess(cluster.delivered[HeartbeatRequest] - before, 10)
 
     def test_read_does_not_wait_for_the_slowest_follower(self) -> None:
-        """One of the three nodes hangs, with both of its heartbeat slots in use."""
+        """Node 3 never replies to its heartbeats, but the leader and node 2 are a quorum."""
         cluster, leader = elected_cluster(3)
         for token in range(5):
             leader.input("read", token)
@@ -130,8 +130,8 @@ class LeaderReadTests(TestCase):
         self.assertEqual(len(leader.reads), 5)
         self.assertLessEqual(len(cluster.sent(HeartbeatRequest, target=3)), 2)
 
-    def test_read_index_may_be_ahead_of_the_last_applied_entry(self) -> None:
-        """The read index is the commit index, however far the state machine has got (H-73)."""
+    def test_read_index_includes_committed_entries_that_are_not_yet_applied(self) -> None:
+        """The read index is the commit index, even if the state machine lags behind it (H-73)."""
         cluster, leader = elected_cluster(3)
         leader.hold_apply = True
         leader.write(b"a")
@@ -195,7 +195,7 @@ class FollowerReadTests(TestCase):
     """A follower asks its leader for the read index, and gives the same guarantees (H-75)."""
 
     def test_follower_read_gets_the_commit_index_of_the_leader(self) -> None:
-        """This holds even if the follower lacks the latest entry (H-75)."""
+        """The read must see the latest committed entry, even if the follower has not received it yet (H-75)."""
         cluster, leader = elected_cluster(3)
         cluster.cut_link(1, 2)
         leader.write(b"a")
@@ -218,7 +218,11 @@ class FollowerReadTests(TestCase):
         self.assertEqual((cluster.delivered[HeartbeatRequest], cluster.sent(HeartbeatRequest, target=2)), (before, []))
 
     def test_follower_read_needs_heartbeats_if_the_request_proves_no_quorum(self) -> None:
-        """The sender is not a voter, may have lost its vote, or is no majority with the leader (H-72)."""
+        """A read index request replaces a heartbeat round only if its sender and the leader are a quorum.
+
+        They are not if there are five voters, if the sender is not a member, or if it has lost entries, and may
+        therefore have lost its vote too (H-72).
+        """
         for what, nodes, missing, sender in (
             ("five voters", 5, 0, 2),
             ("a log that lacks what was acknowledged", 3, 1, 2),
@@ -255,11 +259,8 @@ class FollowerReadTests(TestCase):
         cluster.settle()
         self.assertEqual(cluster.send_request(2, 3, ReadIndexRequest(leader.core.term, 78, last)).index, last)
 
-    def test_late_duplicated_read_index_request_is_harmless(self) -> None:
-        """It arrives in a later term of the same leader.
-
-        The sender has failed its reads, and ignores the reply (H-75).
-        """
+    def test_follower_ignores_replies_to_a_read_index_request_delayed_into_a_later_term(self) -> None:
+        """The read has already failed because the leader changed, and the next read gets the current index (H-75)."""
         cluster, leader = elected_cluster(3)
         cluster[2].input("read", "r")
         [late] = cluster.sent(ReadIndexRequest)
@@ -327,7 +328,7 @@ class FollowerReadTests(TestCase):
         self.assertEqual(cluster[3].reads, {})
 
     def test_follower_refuses_a_read_index_request(self) -> None:
-        """An index of 0 in the reply is a refusal (H-75)."""
+        """Only the leader knows the read index, so a follower replies with index 0, which means a refusal (H-75)."""
         cluster, _ = elected_cluster(3)
         self.assertEqual(cluster.send_request(3, 2, ReadIndexRequest(1, 77)), ReadIndexReply(1, 77, 0))
 

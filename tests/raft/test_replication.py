@@ -20,7 +20,7 @@ from zlayer_consensus.raft import (
 
 class CommitTests(TestCase):
     def test_new_leader_appends_a_no_op(self) -> None:
-        """This commits the entries of earlier leaders without a new proposal (H-21)."""
+        """Committing the no-op also commits the entries of earlier leaders, without a new proposal (H-21)."""
         cluster = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: [1]}, leader=1)
         cluster.advance(0.1)
         self.assertEqual([node.commands for node in cluster.nodes.values()], [[b"1-2", b"1-3"]] * 3)
@@ -42,7 +42,7 @@ class CommitTests(TestCase):
         self.assertEqual(cluster[1].core.commit_index, commit + 1)
 
     def test_single_node_commits_only_after_its_own_fsync(self) -> None:
-        """Its own disk is the majority, so a crash before the fsync loses only an uncommitted entry (J-21)."""
+        """A single node is its own majority, so a crash before the fsync must lose only an uncommitted entry (J-21)."""
         cluster = CoreCluster(1)
         cluster.advance(0.0)
         cluster[1].hold_disk = True
@@ -107,7 +107,7 @@ class ConvergenceTests(TestCase):
                 self.assertTrue(node.disk.written.entries == cluster[1].disk.written.entries)
                 self.assertEqual(node.core.commit_index, cluster[1].core.last.index)
 
-    def test_conflict_is_found_with_few_appends(self) -> None:
+    def test_leader_finds_the_start_of_a_long_log_conflict_with_few_appends(self) -> None:
         """The leader needs one probe for each conflicting term, not one for each entry (§5.3)."""
         cluster = CoreCluster(
             2, logs={1: [1, *[5] * 100], 2: [1, *[2] * 40, *[3] * 40, *[4] * 40]}, terms={2: 5}, leader=1
@@ -115,8 +115,8 @@ class ConvergenceTests(TestCase):
         self.assertTrue(cluster[2].disk.written.entries == cluster[1].disk.written.entries)
         self.assertLess(cluster.delivered[AppendRequest], 8)
 
-    def test_old_entries_are_read_from_the_store(self) -> None:
-        """Entries that are no longer in memory are read in bounded batches, one batch at a time."""
+    def test_lagging_follower_catches_up_from_entries_that_are_no_longer_cached(self) -> None:
+        """The log cache has no space, so the leader must read the missing entries from its log store."""
         cluster = CoreCluster(3, _log_cache_bytes=0, max_payload_entries=7, leader=1)
         cluster.cut({1, 2}, {3})
         for number in numbers(50):
@@ -125,8 +125,8 @@ class ConvergenceTests(TestCase):
         cluster.advance(8.0)
         self.assertEqual(cluster[3].commands, numbers(50))
 
-    def test_wrong_entries_from_the_store_stop_the_leader(self) -> None:
-        """A store that returns other entries than the log has is broken, so they are not sent (J-27)."""
+    def test_leader_stops_if_its_log_store_returns_the_wrong_entries(self) -> None:
+        """A store that returns entries with the wrong index or term is broken, so the leader sends none (J-27)."""
         for wrong in (
             lambda entries: entries[1:],
             lambda entries: [entry._replace(term=9) for entry in entries],
@@ -148,7 +148,7 @@ class ConvergenceTests(TestCase):
             cluster[1].input("log_read", request, wrong(entries))
         self.assertEqual([e for e in cluster.wire if e.source == 1 and e.target == 3], [])
 
-    def test_follower_catches_up_after_any_single_loss_in_a_window(self) -> None:
+    def test_follower_catches_up_after_any_one_append_or_reply_is_lost(self) -> None:
         """Each request and each reply of eight appends is lost in turn (§5.3)."""
         for position in range(8):
             for kind in (AppendRequest, AppendReply):

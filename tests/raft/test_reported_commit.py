@@ -33,6 +33,7 @@ class ReportedCommitTests(TestCase):
         self.assertEqual(cluster[2].commands, [])
 
     def test_reported_commit_does_not_commit_an_entry_of_another_term(self) -> None:
+        """The former leader still has its own uncommitted entry at the index that the new leader reports."""
         cluster, former = elected_cluster()
         cluster.isolate(1)
         former.write(b"lost", b"lost", b"lost")

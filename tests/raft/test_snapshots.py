@@ -31,7 +31,7 @@ def with_lagging_follower(**settings: int) -> tuple[CoreCluster, Node]:
     return cluster, leader
 
 
-class SendingTests(TestCase):
+class SnapshotSendingTests(TestCase):
     def test_blank_learner_catches_up_from_a_fully_purged_log(self) -> None:
         """The leader has no entries left, so it sends its snapshot (J-32)."""
         cluster, leader = elected_cluster(1, max_in_snapshot_log_to_keep=0)
@@ -127,7 +127,7 @@ class SendingTests(TestCase):
 
 class PurgeTests(TestCase):
     def test_entries_after_a_snapshot_in_transfer_are_not_purged(self) -> None:
-        """The follower needs them next, so they are kept even if newer snapshots are taken (H-65)."""
+        """The follower needs the entries after the snapshot next, even if the leader takes newer snapshots (H-65)."""
         cluster, leader = with_lagging_follower()
         cluster.hold_transfers = True
         cluster.advance(6.0)
@@ -166,8 +166,8 @@ class PurgeTests(TestCase):
         self.assertEqual(leader.core.term_at(point.last.index - 7), 1)
         self.assertIsNone(leader.core.term_at(point.last.index - 8))
 
-    def test_requested_purge_stops_at_the_snapshot(self) -> None:
-        """Without a snapshot, nothing is purged (H-60)."""
+    def test_requested_purge_removes_only_entries_that_a_snapshot_covers(self) -> None:
+        """A node needs the entries that are in no snapshot to rebuild its state, so it keeps them (H-60)."""
         _c, leader = elected_cluster(3)
         leader.write(*numbers(20), seconds=0.5)
         self.assertIsNone(leader.input("purge", 4).purge)
@@ -206,7 +206,7 @@ class PurgeTests(TestCase):
             leader.input("snapshot_taken", point)
 
 
-class InstallTests(TestCase):
+class SnapshotInstallTests(TestCase):
     """How a follower handles a leader's snapshot."""
 
     def follower(self, terms: list[int], commit: int = 1) -> tuple[CoreCluster, Node]:
@@ -241,8 +241,8 @@ class InstallTests(TestCase):
         self.install(cluster, LogId(1, 3))
         self.assertEqual((node.core.commit_index, node.core.last, node.core.purged.index), (4, LogId(1, 5), 0))
 
-    def test_snapshot_is_not_confirmed_until_its_entries_are_durable(self) -> None:
-        """Until the write completes, the follower asks the leader to try again (H-61, H-01)."""
+    def test_follower_replies_busy_to_a_snapshot_until_the_same_entries_are_durable_in_its_log(self) -> None:
+        """Replying that the log covers the snapshot would acknowledge entries that a crash could lose (H-61, H-01)."""
         cluster, node = self.follower([1])
         node.hold_disk = True
         entries = tuple(Entry.make(index, 1, EntryKind.NOOP) for index in (3, 4))
@@ -273,7 +273,7 @@ class InstallTests(TestCase):
         self.assertEqual((reply.success, reply.match), (True, 6))
 
     def test_heartbeat_reply_reports_acknowledged_entries_during_an_install(self) -> None:
-        """Otherwise the leader would conclude that the follower has lost entries (J-26)."""
+        """If the reply had a lower last index, the leader would conclude that the follower has lost entries (J-26)."""
         cluster, node = self.follower([1])
         node.hold_disk = True
         entries = tuple(Entry.make(index, 5, EntryKind.NOOP) for index in (3, 4))
@@ -370,7 +370,7 @@ class InstallTests(TestCase):
             cluster.advance(1.0)
             self.assertEqual(cluster[3].commands, [*numbers(20), b"x"], crash)
 
-    def test_applied_entries_count_as_committed_after_a_restart(self) -> None:
+    def test_commit_index_after_a_restart_includes_all_applied_entries(self) -> None:
         """The state machine may be ahead of the commit index on disk (H-68)."""
         cluster, leader = elected_cluster(3)
         leader.write(*numbers(5))
@@ -384,9 +384,9 @@ class InstallTests(TestCase):
         self.assertEqual(leader.core.commit_index, leader.disk.data[-1].index)
 
 
-class ConfigurationTests(TestCase):
+class SnapshotConfigurationTests(TestCase):
     def test_snapshot_has_the_configuration_at_its_index(self) -> None:
-        """It has the voters and tombstones of that time, not those of a later configuration (H-67, J-61)."""
+        """A snapshot has the voters and tombstones as of its last entry, not those of a later change (H-67, J-61)."""
         cluster, leader = elected_cluster(4, 5)
         leader.write(b"a")
         early = len(leader.machine)
@@ -402,7 +402,7 @@ class ConfigurationTests(TestCase):
         self.assertEqual(leader.snapshot().membership, leader.core.membership_at(late))
 
     def test_follower_adopts_the_configuration_of_an_installed_snapshot(self) -> None:
-        """It also adopts the tombstones, and then any later configurations from the log (H-52)."""
+        """The follower takes the voters and tombstones from the snapshot, and later changes from the log (H-52)."""
         cluster, leader = elected_cluster(4, 5, max_in_snapshot_log_to_keep=0)
         cluster.isolate(3)
         leader.change("remove", voters(1, 2, 3))

@@ -30,7 +30,7 @@ def propose_freeing(node: Node, payload: bytes) -> None:
     node.input("propose", [NewEntry(payload, frees=True)], 0)
 
 
-class FollowerTests(TestCase):
+class FullFollowerTests(TestCase):
     """The disk of a follower is full (S-10)."""
 
     def test_full_follower_gets_no_entries_while_the_others_are_a_majority(self) -> None:
@@ -75,7 +75,7 @@ class FollowerTests(TestCase):
         self.assertEqual((cluster[1].core.last, False), (cluster[3].core.last, cluster[1].core.progress()[3].full))
 
     def test_full_follower_is_sent_a_snapshot(self) -> None:
-        """The entries that it misses may free space. The follower itself decides whether the snapshot fits."""
+        """The entries that a full follower has missed may free space, so the leader still sends it a snapshot."""
         cluster = with_full_disks(3)
         cluster[1].write(*numbers(5), seconds=0.5)
         cluster[1].snapshot()
@@ -89,7 +89,10 @@ class FollowerTests(TestCase):
         self.assertEqual(behind, cluster[3].core.last)
 
     def test_full_follower_gets_entries_again_when_the_others_are_full_too(self) -> None:
-        """The snapshot in transfer may not fit, and the others are no longer a majority with free space."""
+        """Once no majority has free space, a command that frees space must also reach the full follower.
+
+        The leader does not wait for the snapshot in transfer, which may not fit on that disk.
+        """
         cluster = cluster_with_commands()
         cluster.hold_transfers = True
         fill_disks(cluster, 3)
@@ -119,7 +122,7 @@ class FollowerTests(TestCase):
         self.assertIn(Role.LEADER, (cluster[2].role, cluster[3].role))
 
 
-class LeaderTests(TestCase):
+class FullLeaderTests(TestCase):
     """The disk of the leader is full, or the disks of a majority are (S-10)."""
 
     def test_full_leader_transfers_leadership_to_a_voter_with_space(self) -> None:
@@ -150,7 +153,7 @@ class LeaderTests(TestCase):
         self.assertEqual((1, 2, 3), error.nodes)
 
     def test_leadership_does_not_rotate_among_full_members(self) -> None:
-        """This holds even if all disks fill at the same moment, before any node knows about the others."""
+        """All disks fill at the same moment, so each node may at first believe that another has space."""
         cluster = cluster_with_commands()
         fill_disks(cluster, 1, 2, 3)
         cluster.advance(1.0)
@@ -178,7 +181,7 @@ class LeaderTests(TestCase):
         self.assertEqual([b"delete"] * 3, [cluster[i].commands[-1] for i in (1, 2, 3)])
 
     def test_earlier_proposals_are_committed_with_a_command_that_frees_space(self) -> None:
-        """Otherwise they would block that command forever."""
+        """Entries commit in order, so an uncommitted earlier proposal would block the command forever."""
         cluster = cluster_with_commands()
         fill_disks(cluster, 2, 3)
         cluster[1].propose(*numbers(5))
@@ -192,7 +195,7 @@ class LeaderTests(TestCase):
         self.assertIsNone(effects.proposed)
 
     def test_new_leader_is_elected_and_serves_reads_when_all_disks_are_full(self) -> None:
-        """Its no-op entry is written to the reserved space."""
+        """The new leader writes its no-op entry to the reserved disk space."""
         cluster = with_full_disks(2, 3, 1)
         cluster[1].crash()
         cluster.advance(10)

@@ -52,7 +52,9 @@ def with_node_3_spared(**settings: Any) -> tuple[CoreCluster, Node]:
     return cluster, leader
 
 
-class AppendTests(TestCase):
+class DeferredAppendTests(TestCase):
+    """A busy leader sends each entry to a majority at once, and defers it for the other peers."""
+
     def test_busy_leader_sends_each_entry_immediately_only_to_a_majority(self) -> None:
         for size in (2, 3, 4, 5):
             with self.subTest(size=size):
@@ -86,7 +88,8 @@ class AppendTests(TestCase):
         cluster.advance(FALLBACK_DELAY)
         self.assertEqual((cluster[3].commands, cluster[3].disk.snapshot), (leader.commands, None))
 
-    def test_many_or_large_entries_are_not_deferred(self) -> None:
+    def test_leader_defers_fewer_entries_the_larger_they_are(self) -> None:
+        """The entries that are deferred for a peer are limited both in number and in total size."""
         for size, lag in ((1, 63), (20_000, 3), (100_000, 0)):
             with self.subTest(size=size):
                 _, leader = elected_cluster(3)
@@ -137,7 +140,9 @@ class AppendTests(TestCase):
         self.assertEqual([len(cluster[2].commands), len(cluster[3].commands)], [20, 20])
 
 
-class ReadTests(TestCase):
+class ReadConfirmationTests(TestCase):
+    """A busy leader asks only a majority to confirm each read."""
+
     def test_busy_leader_asks_only_a_majority_to_confirm_each_read(self) -> None:
         for size in (2, 3, 4, 5):
             with self.subTest(size=size):
@@ -170,6 +175,7 @@ class ReadTests(TestCase):
         over_slow_links(cluster, start)
 
     def test_peer_that_confirms_no_reads_still_gets_regular_heartbeats(self) -> None:
+        """Node 3 is not needed for the reads, but would campaign if it got no heartbeats."""
         cluster, leader = elected_cluster(3)
         cluster[3].changes.clear()
         read(leader, 3500)

@@ -43,10 +43,7 @@ class TransferTests(TestCase):
         self.assertEqual(leader.commands, [b"a"])
 
     def test_transfer_fails_if_the_target_never_catches_up(self) -> None:
-        """The timeout starts with the request, even if no TimeoutNow is sent.
-
-        Every caller gets the error (H-90, H-93).
-        """
+        """The transfer times out even if no TimeoutNow was ever sent, and every caller gets the error (H-90, H-93)."""
         cluster, leader = elected_cluster(3)
         cluster.isolate(3)
         leader.propose(b"a")
@@ -74,7 +71,7 @@ class TransferTests(TestCase):
         self.assertIn("t", leader.refused)
 
     def test_timeout_now_waits_until_the_target_has_all_entries(self) -> None:
-        """It is sent when the target's match index reaches the leader's last entry (H-91)."""
+        """A target that lacks entries could lose the election, so the leader first brings it up to date (H-91)."""
         cluster, leader = elected_cluster(3)
         cluster.cut_link(1, 3)
         leader.write(b"a")
@@ -90,7 +87,7 @@ class TransferTests(TestCase):
         self.assertEqual(cluster[3].commands, [b"a"])
 
     def test_timeout_now_waits_until_the_log_of_the_leader_is_durable(self) -> None:
-        """It is not enough that the target has all entries (H-91)."""
+        """Even if the target has all entries, the leader first waits for its own pending write (H-91)."""
         cluster, leader = elected_cluster(3)
         leader.hold_disk = True
         leader.write(b"a")
@@ -100,7 +97,7 @@ class TransferTests(TestCase):
         self.assertEqual(len(cluster.sent(TimeoutNowRequest)), 1)
 
     def test_transfer_to_a_learner_non_member_or_dead_node_is_refused(self) -> None:
-        """A transfer to the leader itself succeeds at once (H-92)."""
+        """Only a live voter can take over. A transfer to the leader itself succeeds at once (H-92)."""
         cluster, leader = elected_cluster(3, 4)
         for target in (4, 9):
             leader.input("transfer", target, target)
@@ -201,8 +198,8 @@ class TransferTests(TestCase):
         cluster.advance(1.0)
         self.assertIsInstance(leader.refused["t"], TransferFailed)
 
-    def test_leadership_transfer_ends_if_its_target_is_demoted_meanwhile(self) -> None:
-        """The caller gets a result, and the cluster keeps accepting changes."""
+    def test_leadership_transfer_does_not_hang_if_its_target_is_demoted_meanwhile(self) -> None:
+        """The transfer either succeeds or fails, and the cluster keeps accepting membership changes."""
         cluster, leader = elected_cluster(3)
         cluster.cut({1, 2}, {3})
         leader.change("remove", voters(1, 2, retain=True))

@@ -39,7 +39,7 @@ class TermTests(TestCase):
         self.assertEqual((cluster[1].role, cluster[1].core.term, cluster[1].core.leader_id), (Role.FOLLOWER, 7, None))
 
     def test_term_out_of_range_is_refused_without_effect(self) -> None:
-        """This holds for requests and for replies. The largest valid term is accepted (H-15)."""
+        """A node adopts no invalid term from a request or a reply. ``MAX_TERM`` itself is valid (H-15)."""
         cluster = CoreCluster(3)
         for term in (-1, MAX_TERM + 1, 1 << 63):
             for message in (HeartbeatRequest(term, 0, 1), vote(term), AppendRequest(term, 0, 0, CONFIG, (), 0)):
@@ -84,8 +84,8 @@ class VoteTests(TestCase):
         cluster[1].sync()
         self.assertEqual({e.target for e in cluster.sent(VoteRequest)}, {2, 3})
 
-    def test_own_vote_counts_only_after_it_is_durable(self) -> None:
-        """Even a single node is not elected until its write completes (H-01, J-21)."""
+    def test_single_node_becomes_leader_only_after_its_own_vote_is_durable(self) -> None:
+        """A candidate must not count its own vote while a crash could still lose it (H-01, J-21)."""
         cluster = CoreCluster(1, enable_prevote=False)
         cluster[1].hold_disk = True
         cluster[1].input("tick")
@@ -97,7 +97,7 @@ class VoteTests(TestCase):
         self.assertTrue(cluster[1].core.leads)
 
     def test_node_votes_for_only_one_candidate_per_term(self) -> None:
-        """It repeats its vote for the same candidate and refuses another, also after a restart (H-02)."""
+        """A node repeats its vote for the same candidate and refuses any other, even after a restart (H-02)."""
         cluster = CoreCluster(3)
         self.assertTrue(cluster.send_request(1, 2, vote(1)).granted)
         self.assertTrue(cluster.send_request(1, 2, vote(1)).granted)
@@ -116,7 +116,7 @@ class VoteTests(TestCase):
         self.assertEqual(cluster[1].role, Role.FOLLOWER)
 
     def test_candidate_does_not_vote_for_another_candidate(self) -> None:
-        """It has already voted for itself in this term (H-02)."""
+        """A candidate has already voted for itself in its term (H-02)."""
         cluster = CoreCluster(3, enable_prevote=False)
         cluster[1].input("campaign")
         cluster[1].sync()
@@ -178,7 +178,7 @@ class VoteTests(TestCase):
         self.assertEqual((cluster[1].core.leader_id, cluster[1].core.voted_for), (3, 2))
 
     def test_candidate_follows_the_leader_of_its_term(self) -> None:
-        """It keeps its vote, and drops the vote requests that it has not sent yet (H-04)."""
+        """The candidate keeps its vote for itself, and drops the vote requests that it has not sent yet (H-04)."""
         cluster = CoreCluster(3, enable_prevote=False)
         cluster[1].hold_disk = True
         cluster[1].input("campaign")
@@ -209,7 +209,7 @@ class VoteTests(TestCase):
         self.assertFalse(cluster.send_request(3, 2, vote(1, LogId(1, 9))).granted)
 
     def test_terms_and_votes_survive_restarts_of_all_nodes(self) -> None:
-        """The cluster also checks after every step that no term has two leaders (J-01)."""
+        """A node that forgot its term or vote could vote twice, and elect two leaders in one term (J-01)."""
         cluster = CoreCluster(3)
         for _ in range(20):
             cluster.advance(2.0)

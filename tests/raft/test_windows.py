@@ -108,7 +108,7 @@ class WindowTests(TestCase):
 
 class HeartbeatTests(TestCase):
     def test_at_most_two_heartbeats_per_peer_are_in_flight(self) -> None:
-        """This holds however many intervals pass and however many reads arrive."""
+        """Neither new heartbeat intervals nor new reads add heartbeats for a peer that does not reply."""
         cluster = CoreCluster(3, leader=1)
         for number in range(30):
             cluster.sleep(0.05)
@@ -140,8 +140,8 @@ class HeartbeatTests(TestCase):
         cluster.deliver(*cluster.sent(HeartbeatRequest, target=3))
         self.assertEqual(len(cluster.sent(HeartbeatReply, source=3)), 1)
 
-    def test_lost_heartbeat_frees_its_slot(self) -> None:
-        """The next heartbeat is sent when the lost one times out."""
+    def test_heartbeats_to_a_peer_resume_after_the_lost_ones_time_out(self) -> None:
+        """Only two heartbeats may be in flight to a peer, so a lost one must not keep its slot forever."""
         cluster = CoreCluster(3, leader=1)
         cluster.isolate(3)
         cluster.advance(10.0)
@@ -185,7 +185,7 @@ class ReplyTests(TestCase):
         self.assertGreater(len(seen), 3)
 
     def test_rejection_that_arrives_after_a_success_is_ignored(self) -> None:
-        """It changes neither the match index nor the next index (H-23, J-26)."""
+        """A late rejection changes neither the match index nor the next index of the follower (H-23, J-26)."""
         cluster, leader = self.leader_with_window()
         request = cluster.sent(AppendRequest, target=3)[0].message
         cluster.settle()
@@ -198,7 +198,7 @@ class ReplyTests(TestCase):
             (after.match_index, after.next_index, after.alarmed), (before.match_index, before.next_index, False)
         )
 
-    def test_abandoned_stream_acknowledgements_count_but_refusals_are_ignored(self) -> None:
+    def test_leader_accepts_acknowledgements_but_ignores_refusals_from_an_abandoned_stream(self) -> None:
         """An old acknowledgement still shows which entries the peer has, but an old refusal shows nothing (J-25)."""
         cluster, leader = self.leader_with_window()
         requests = cluster.sent(AppendRequest, target=3)
@@ -218,7 +218,7 @@ class ReplyTests(TestCase):
         self.assertEqual(leader.core.progress()[3].match_index, match)
 
     def test_replies_from_an_earlier_term_are_ignored(self) -> None:
-        """This holds even if the same node was the leader then (H-23)."""
+        """A reelected leader ignores replies to the requests that it sent in its earlier term (H-23)."""
         cluster, leader = self.leader_with_window()
         request = cluster.sent(AppendRequest, target=3)[0].message
         beat = HeartbeatRequest(1, 0, 999)
@@ -251,11 +251,8 @@ class ReplyTests(TestCase):
             cluster.advance(6.0)
             self.assertEqual(cluster[3].disk.written.entries, cluster[1].disk.written.entries)
 
-    def test_acknowledgement_of_unsent_entries_is_not_counted(self) -> None:
-        """Counting it could commit entries that no node has.
-
-        The peer is at fault, so the leader continues without it.
-        """
+    def test_acknowledgement_of_unsent_entries_commits_nothing_and_raises_an_alarm(self) -> None:
+        """The peer cannot have entries that were never sent, so the leader distrusts it and keeps leading."""
         cluster, leader = self.leader_with_window()
         request = cluster.sent(AppendRequest, target=3)[0].message
         commit = leader.core.commit_index
@@ -286,8 +283,8 @@ class DataLossTests(TestCase):
         cluster[3].start()
         return cluster
 
-    def test_voter_that_lost_its_log_is_reported_and_not_counted(self) -> None:
-        """It still receives entries, but counts towards neither commits nor reads (H-29)."""
+    def test_voter_that_lost_its_log_is_reported_and_excluded_from_quorums(self) -> None:
+        """The voter still receives entries, but its replies neither commit entries nor confirm reads (H-29)."""
         cluster = self.wiped()
         cluster.advance(0.5)
         (alarm,) = cluster[1].alarms

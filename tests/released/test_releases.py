@@ -56,7 +56,9 @@ def _outcomes(response: bytes) -> dict[int, object]:
 
 
 class FirstReleaseTests(CliTestCase):
-    """For another release, add a subclass with its directory."""
+    """
+    Compatibility with data and messages recorded from 0.1.0. For another release, add a subclass with its directory.
+    """
 
     release = RELEASES / "0.1.0"
 
@@ -69,22 +71,22 @@ class FirstReleaseTests(CliTestCase):
     def recording(self, path: str) -> Any:
         return json.loads((self.release / path).read_text())
 
-    def test_data_directory_is_verified_and_opened(self) -> None:
+    def test_data_directory_of_the_release_passes_verification_and_serves_its_contents(self) -> None:
         for name, case in CASES.items():
             directory = self.unpack(name)
             self.run_program("log", "verify", directory)
             with served(case.application, directory) as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
 
-    def test_backup_is_restored(self) -> None:
+    def test_backup_of_the_release_is_restored_with_its_contents(self) -> None:
         for name, case in CASES.items():
             backup, member = self.release / name / "state.backup", "1=127.0.0.1:7001,127.0.0.1:8001"
             self.run_program("restore", backup, "--out", self.root / name, "--member", member, "--yes")
             with served(case.application, self.root / name / "node-1") as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
 
-    def test_batches_of_a_client_get_the_recorded_results(self) -> None:
-        """The commands are in a session, which the data directory has."""
+    def test_client_batches_recorded_from_the_release_get_the_recorded_results(self) -> None:
+        """The recorded commands belong to a session, so they are sent to a node with the release's data directory."""
         for name, case in CASES.items():
             with served(case.application, self.unpack(name)) as address:
                 _contents(name, address)  # waits for the node
@@ -95,7 +97,7 @@ class FirstReleaseTests(CliTestCase):
                     calls += len(_outcomes(response))
                 self.assertEqual(calls, len(case.batch) + 1, name)  # the commands, and a query
 
-    def test_messages_of_members_are_decoded_and_encoded_as_recorded(self) -> None:
+    def test_peer_messages_of_the_release_decode_to_the_same_fields_and_encode_to_the_same_bytes(self) -> None:
         for call in self.recording("members.json")["calls"]:
             codecs: Any = (("request", decode_request, encode_request), ("reply", decode_reply, encode_reply))
             for side, decode, encode in codecs:
@@ -105,7 +107,7 @@ class FirstReleaseTests(CliTestCase):
                     self.assertEqual({name: fields_of(found)[name] for name in recorded}, recorded)
                 self.assertEqual(encode(envelope, message, number, version), (call["rpc"], body))
 
-    def test_frames_of_a_stream_name_the_recorded_rpcs(self) -> None:
+    def test_stream_frames_of_the_release_are_parsed_into_the_recorded_rpcs_and_bodies(self) -> None:
         calls = [call for call in self.recording("members.json")["calls"] if call["transport"] == "stream"]
         for side, kind, limits in (
             ("request", frames.REQUEST, frames.request_frame_limits(request_limits())),
@@ -116,12 +118,12 @@ class FirstReleaseTests(CliTestCase):
             found = [(each[0], frames.RPCS[each[1]], each[4]) for each in iter(reader.next, None)]
             self.assertEqual(found, [(kind, call["rpc"], b64decode(call[side]["body"])) for call in calls])
 
-    def test_status_of_a_member_is_understood(self) -> None:
+    def test_status_reply_of_the_release_decodes_with_its_node_id_and_application(self) -> None:
         call = next(call for call in self.recording("members.json")["calls"] if call["rpc"] == "status")
         status = msgspec.json.decode(zlib.decompress(b64decode(call["reply"]["fields"]["status"])), type=Status)
         self.assertEqual((status.node_id, status.application), (call["envelope"]["target_id"], "kv"))
 
-    def test_node_accepts_the_http_requests_of_a_member(self) -> None:
+    def test_node_accepts_the_upgrade_and_identify_requests_recorded_from_the_release(self) -> None:
         recording = self.recording("members.json")
         identify = next(call for call in recording["calls"] if (call["rpc"], call["transport"]) == ("identify", "http"))
         peer = f"127.0.0.1:{free_ports(1)[0]}"
@@ -133,5 +135,5 @@ class FirstReleaseTests(CliTestCase):
 
 
 class CurrentVersionTests(CliTestCase):
-    def test_current_version_has_test_data(self) -> None:
+    def test_compatibility_data_has_been_recorded_for_the_current_version(self) -> None:
         self.assertTrue((RELEASES / VERSION).is_dir(), "run python -m tests.released")

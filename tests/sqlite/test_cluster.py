@@ -72,7 +72,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.wait_until(lambda: threads.calls)
         return threads
 
-    def test_commands_reads_and_timers_work_on_every_member(self) -> None:
+    def test_member_sees_effects_of_timers_and_of_commands_proposed_at_other_members(self) -> None:
         cluster = self.start(release(query=jobs))
         changes: list[Any] = []
         cluster.node(2).on_state_change(changes.append)
@@ -114,7 +114,7 @@ class ClusterTests(SynchronousTestCase):
         threads.release()
         cluster.wait(stopped)
 
-    def test_commands_and_snapshots_wait_for_a_migration(self) -> None:
+    def test_commands_snapshots_and_linearizable_reads_wait_until_migration_has_ended(self) -> None:
         cluster = self.start(release())
         threads = self.hold_migration(cluster)
         node, leader = cluster.node(1), cluster.leader()
@@ -148,7 +148,8 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(cluster.read(lambda db: (db.version, jobs(db)), at=1), (2, ["b"]))
         self.assertEqual(cluster.propose("c", at=1), 2)
 
-    def test_subscribers_are_notified_to_read_again_after_a_migration(self) -> None:
+    def test_subscribers_get_snapshot_restored_after_a_migration(self) -> None:
+        """A migration can change any row without a command, so subscribers have to read the state again."""
         cluster = self.start(release())
         threads = self.hold_migration(cluster)
         changes: list[Any] = []
@@ -176,7 +177,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertRaises(zc.StorageFull, cluster.propose, "a" * 50_000)
         self.flushLoggedErrors()
 
-    def test_members_with_different_rows_are_reported(self) -> None:
+    def test_members_with_different_rows_raise_digest_alarm(self) -> None:
         cluster = self.start(release())
         machine: Any = cluster.read(lambda db: db, at=2)
         machine._writer.run("INSERT INTO jobs (name) VALUES ('only here')")

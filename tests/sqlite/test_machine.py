@@ -80,7 +80,7 @@ class CommandTests(MachineTestCase):
             self.assertEqual((error.reason, rows(self.machine)), ("constraint", []))
 
     def test_row_with_the_maximum_rowid_is_refused(self) -> None:
-        """After it, SQLite would choose rowids at random, or report a full disk with AUTOINCREMENT (J-113)."""
+        """After that row, SQLite would pick random rowids, or report a full disk with AUTOINCREMENT (J-113)."""
         self.apply("CREATE TABLE auto (id INTEGER PRIMARY KEY AUTOINCREMENT, value)", "ALTER TABLE t RENAME TO old")
         self.apply("CREATE TABLE t (id INTEGER PRIMARY KEY, value)", "CREATE TABLE k (id PRIMARY KEY) WITHOUT ROWID")
         restored = self.make()
@@ -118,7 +118,9 @@ class CommandTests(MachineTestCase):
         self.assertRaises(DomainError, self.apply, persist)
         self.assertEqual(rows(self.machine), [])
 
-    def test_full_disk_is_raised_even_if_apply_catches_it(self) -> None:
+    def test_storage_full_is_raised_even_if_apply_catches_the_error(self) -> None:
+        """Only one member's disk may be full, so a command that continued could make the members differ."""
+
         def hide(db: Database) -> None:
             with contextlib.suppress(Exception):
                 db.execute("INSERT INTO t VALUES (1, zeroblob(100000))")
@@ -221,7 +223,7 @@ class ReadTests(MachineTestCase):
         self.assertEqual(found, [])
 
     def test_wal_cannot_restart_during_a_checkpoint_in_another_thread(self) -> None:
-        """SQLite before 3.51.3 could lose transactions in that case (J-115)."""
+        """SQLite before 3.51.3 could lose transactions if the WAL restarted during a checkpoint (J-115)."""
         writer, busy = self.machine._writer, []
         writer.run("PRAGMA busy_timeout = 0")
 
@@ -233,7 +235,7 @@ class ReadTests(MachineTestCase):
         self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(restart_wal)))
         self.assertEqual(busy, [1])
 
-    def test_number_of_concurrent_queries_is_limited(self) -> None:
+    def test_query_beyond_64_concurrent_queries_is_refused_as_overloaded(self) -> None:
         self.machine._queries = [HeldExecutor(), HeldExecutor()]
         for _ in range(64):
             _ = self.machine.start_query(bool)
@@ -284,7 +286,7 @@ class DigestTests(MachineTestCase):
         self.apply(*statements)
         return self.successResultOf(self.machine.state_digest())
 
-    def test_digest_covers_values_rowids_and_sequences(self) -> None:
+    def test_digest_differs_if_values_rowids_or_autoincrement_counters_differ(self) -> None:
         values = ("1", "1.0", "'1'", "x'31'", "NULL", "CAST(x'ff' AS TEXT)", "'1' || char(0) || '2'")
         digests = [self.digest(f"INSERT INTO t VALUES (1, {value})") for value in values]
         for n in (1, 2):
@@ -301,7 +303,7 @@ class DigestTests(MachineTestCase):
             ]
         self.assertEqual(len(set(digests)), len(digests))
 
-    def test_digest_ignores_pages_and_the_text_of_the_schema(self) -> None:
+    def test_digest_does_not_depend_on_free_pages_or_spelling_of_the_schema(self) -> None:
         self.assertEqual(
             self.digest('CREATE TABLE "a""b" (c)', "INSERT INTO t VALUES (1, zeroblob(99999))", "DELETE FROM t"),
             self.digest('create table [a"b]([c])'),

@@ -50,7 +50,7 @@ class OwnLogStoreContract(LogStoreContract):
 
     @contract_test
     async def test_reopened_store_recovers_its_exact_state(self) -> None:
-        """Every field of the recovered state is compared (J-01)."""
+        """The hard state, the entries, their terms and the configurations are all recovered unchanged (J-01)."""
         config = Entry.make(4, 2, EntryKind.CONFIG, elapsed_ms=9)
         log = (*entries(1, 1, 1, 1), config, *entries(5, 2, 2, elapsed_ms=9))
         store = await self.store_with(log, hard_state=HardState(2, 3, 4))
@@ -61,7 +61,7 @@ class OwnLogStoreContract(LogStoreContract):
 
     @contract_test
     async def test_invalid_write_or_purge_stops_the_store_and_changes_nothing(self) -> None:
-        """The cases include gaps, decreasing terms, a second vote, and removing committed entries (H-25)."""
+        """A store refuses gaps, decreasing terms, a second vote, and the removal of committed entries (H-25)."""
         for broken in (
             LogWrite(entries=entries(8, 2, 2)),
             LogWrite(entries=entries(6, 2, 2)),
@@ -89,7 +89,7 @@ class OwnLogStoreContract(LogStoreContract):
 
     @contract_test
     async def test_cluster_id_can_be_set_only_once_and_before_the_first_write(self) -> None:
-        """Later calls succeed only with the same id (H-30)."""
+        """Once the store has been written to, ``adopt`` succeeds only with the id that it already has (H-30)."""
         for wanted, error in ((b"c" * 16, None), (b"d" * 16, WrongIdentity)):
             store = await self.opened()
             await store.adopt(Identity(99, b"ignored", b"c" * 16, b"members"))
@@ -265,7 +265,7 @@ class BrokenImplementationTests(SynchronousTestCase):
 
         self.assertIn("test_truncation_survives_restart", self.log_store(Broken))
 
-    def test_contract_detects_a_log_that_returns_an_empty_read(self) -> None:
+    def test_contract_detects_a_log_that_returns_no_entry_if_the_byte_limit_is_small(self) -> None:
         class Broken(MemLogStore):
             def read(self, first: int, last: int, max_bytes: int) -> Deferred[list[Entry]]:
                 return succeed([]) if max_bytes == 1 else super().read(first, last, max_bytes)
@@ -334,6 +334,8 @@ class BrokenImplementationTests(SynchronousTestCase):
         )
 
     def test_contract_detects_a_machine_that_captures_its_snapshot_late(self) -> None:
+        """A snapshot must hold the state at the time of the call, not at the time when its chunks are read."""
+
         class Broken(FunctionStateMachine):
             def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 yield from super().snapshot()

@@ -117,7 +117,7 @@ class ForgetfulFileSystem(SimulatedFileSystem):
         return other
 
 
-class DetectionTests(SynchronousTestCase):
+class CrashExplorerDetectionTests(SynchronousTestCase):
     """Each store omits one step that durability needs, which the crash explorer must detect."""
 
     def explore_rewriting(self, without: str, script: str = "conflict") -> str:
@@ -155,12 +155,12 @@ class DetectionTests(SynchronousTestCase):
         )
         return str(error)
 
-    def test_explorer_detects_unsynced_segment_names(self) -> None:
+    def test_explorer_detects_a_log_that_does_not_sync_the_directory_of_a_new_segment(self) -> None:
         """A new segment can disappear in a crash if its directory is not synced (J-96)."""
         self.assertIn("recovery failed", self.explore_log("rotate", "sync_dir /data/wal"))
 
     def test_explorer_detects_recovery_that_trusts_the_page_cache(self) -> None:
-        """A killed process leaves pages that are not yet on the disk."""
+        """Recovery must rewrite what it finds, because a killed process leaves pages that are not yet on the disk."""
         with mock.patch.object(_Recovery, "_rewrite", lambda *_: None):
             self.assertIn("only the process dies; then", self.explore_log("append"))
 
@@ -175,8 +175,8 @@ class DetectionTests(SynchronousTestCase):
         with mock.patch.object(_Recovery, "_set_aside", set_aside):
             self.assertIn("then, during recovery, ", self.explore_log("large"))
 
-    def test_explorer_detects_a_hidden_write_failure(self) -> None:
-        """The store reports a write as durable although its sync has failed (S-12)."""
+    def test_explorer_detects_a_store_that_hides_a_failed_sync(self) -> None:
+        """The broken store reports a write as durable although its sync has failed (S-12)."""
 
         class Hiding(RewritingLogStore):
             def _save(self) -> None:
@@ -191,7 +191,9 @@ class DetectionTests(SynchronousTestCase):
         self.assertIn("failed", str(error))
 
 
-class ExplorationTests(SynchronousTestCase):
+class CrashExplorerTests(SynchronousTestCase):
+    """How the crash explorer chooses its crash points and the unsynced changes that survive."""
+
     def dirty(self) -> SimulatedFileSystem:
         """A disk with 20 sectors and two names that are not synced."""
         files = SimulatedFileSystem()
@@ -204,8 +206,8 @@ class ExplorationTests(SynchronousTestCase):
         files.rename("/a", "/c")
         return files
 
-    def test_every_subset_of_a_few_unsynced_sectors_is_tried(self) -> None:
-        """Sectors can reach the disk in any order (J-97)."""
+    def test_explorer_tries_every_subset_of_a_few_unsynced_sectors(self) -> None:
+        """Sectors can reach the disk in any order, so four unsynced sectors give 16 different disks (J-97)."""
         files = SimulatedFileSystem()
         file = files.create("/a")
         file.zero(0, 4 * 512)
@@ -216,7 +218,7 @@ class ExplorationTests(SynchronousTestCase):
         self.assertEqual((16, 16), (len(kept), len(set(kept))))
         self.assertEqual(16, len({files.crash(each).read("/a", 0, 9999)[::512] for each in kept}))
 
-    def test_every_kind_of_loss_is_sampled_when_many_changes_are_unsynced(self) -> None:
+    def test_explorer_samples_every_kind_of_loss_when_many_changes_are_unsynced(self) -> None:
         """Sectors, sizes and names survive independently, in or out of order, singly or by page."""
         found = dict(survivors(self.dirty(), Depth(samples=2, subsets=3), random.Random(1)))
         names = " / ".join(found)
@@ -237,7 +239,7 @@ class ExplorationTests(SynchronousTestCase):
         self.assertEqual(len(set(found.values())), len(found))
         self.assertEqual({0, 24}, {len(found["nothing survives"]), len(found["everything survives"])})
 
-    def test_each_crash_point_and_each_disk_image_is_tried_once(self) -> None:
+    def test_explorer_tries_each_crash_point_and_each_disk_image_once(self) -> None:
         """A crash point is before an operation that follows a change, or between two steps."""
         opened: list[bytes] = []
         disks: set[Hashable] = set()

@@ -138,7 +138,7 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual([0o700, 0o600, 0o600], modes)
 
     def test_world_writable_directory_is_refused(self) -> None:
-        """Another user could replace the files in it (S-20)."""
+        """Another user could replace the files in a directory that everyone may write to (S-20)."""
         os.mkdir(self.path("d"))
         os.chmod(self.path("d"), 0o777)
         self.assertRaises(StorageFailed, self.files.mkdir, self.path("d"))
@@ -149,7 +149,7 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         for call in (self.files.open, self.files.lock, lambda path: self.files.read(path, 0, 1)):
             self.assertRaises(StorageFailed, call, self.path("link"))
 
-    def test_link_to_a_directory_is_not_listed(self) -> None:
+    def test_listing_a_symbolic_link_to_a_directory_is_refused(self) -> None:
         self.files.mkdir(self.path("d"))
         os.symlink("d", self.path("link"))
         self.assertIn("symbolic link", str(self.assertRaises(StorageFailed, self.files.list, self.path("link"))))
@@ -168,8 +168,8 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, cwd=ROOT)
         self.assertEqual(3, done.stdout.count("it is not a regular file"), done)
 
-    def test_lock_error_names_the_process_that_holds_it(self) -> None:
-        """The lock is free again when that process dies (S-20)."""
+    def test_lock_error_names_the_holding_process_and_its_death_frees_the_lock(self) -> None:
+        """A running process keeps others out of its directory, but a killed one must not block a restart (S-20)."""
         program = (
             "import sys; from zlayer_consensus.storage import RealFileSystem\n"
             "held = RealFileSystem().lock(sys.argv[1]); print('held', flush=True); sys.stdin.read()\n"
@@ -190,8 +190,8 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
             holder.communicate()
         self.files.lock(self.path("LOCK")).release()
 
-    def test_short_write_is_continued(self) -> None:
-        """A write that makes no progress is an error (S-14)."""
+    def test_partial_write_is_continued_until_all_data_is_written(self) -> None:
+        """The operating system may write fewer bytes than requested. If it writes none, the write fails (S-14)."""
         real = os.pwrite
         with mock.patch("os.pwrite", lambda fd, data, offset: real(fd, bytes(data)[:3], offset)):
             self.write("a", b"0123456789")
@@ -199,7 +199,7 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         with mock.patch("os.pwrite", lambda fd, data, offset: 0):
             self.assertRaises(StorageFailed, self.write, "b", b"x")
 
-    def test_short_read_is_continued(self) -> None:
+    def test_partial_read_is_continued_until_all_data_is_read(self) -> None:
         """The operating system may return fewer bytes than were requested (S-14)."""
         self.write("a", b"0123456789")
         real = os.pread
@@ -215,7 +215,7 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
             self.assertEqual(("write", os.strerror(number)), (error.operation, error.cause))
 
     def test_failed_resize_leaves_the_file_unchanged(self) -> None:
-        """This holds whether the file system allocates the space, or zeros have to be written (S-10)."""
+        """On a full disk, a file keeps its size and content, whether it is grown by allocation or with zeros (S-10)."""
         self.write("a", b"0123456789")
         file = self.files.open(self.path("a"))
         self.addCleanup(file.close)
@@ -265,26 +265,26 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.disk.sync_dir("/")
         return file
 
-    def test_unsynced_data_survives_a_crash_only_as_requested(self) -> None:
+    def test_crash_keeps_none_all_or_a_prefix_of_the_unsynced_data_as_requested(self) -> None:
         file = self.synced()
         file.write(512, b"2" * 1024)
         self.assertEqual(b"1" * 2048, self.disk.crash("none").read("/a", 0, 9999))
         self.assertEqual(b"1" * 512 + b"2" * 1024 + b"1" * 512, self.disk.crash("all").read("/a", 0, 9999))
         self.assertEqual(b"1" * 512 + b"2" * 512 + b"1" * 1024, self.disk.crash("prefix").read("/a", 0, 9999))
 
-    def test_any_subset_of_sectors_may_survive(self) -> None:
-        """Sectors reach the disk in any order (J-97)."""
+    def test_random_crash_can_keep_any_subset_of_the_unsynced_sectors(self) -> None:
+        """Sectors reach a real disk in any order, so four unsynced sectors give 16 different outcomes (J-97)."""
         self.synced().write(0, b"2" * 2048)
         seen = {self.disk.crash(random.Random(seed)).read("/a", 0, 9999)[::512] for seed in range(200)}
         self.assertEqual(16, len(seen))
 
-    def test_lost_sector_of_a_grown_file_holds_zeros(self) -> None:
+    def test_appended_sector_that_is_lost_in_a_crash_reads_as_zeros(self) -> None:
         self.synced().write(2048, b"2" * 1024)
         seen = {self.disk.crash(random.Random(seed)).read("/a", 2048, 9999) for seed in range(100)}
         self.assertIn(bytes(512) + b"2" * 512, seen)
         self.assertIn(b"", seen)
 
-    def test_unsynced_resize_may_be_lost(self) -> None:
+    def test_resize_can_be_lost_in_a_crash_until_the_file_is_synced(self) -> None:
         self.synced().resize(700)
         self.assertEqual(b"1" * 2048, self.disk.crash("none").read("/a", 0, 9999))
         self.assertEqual(b"1" * 700, self.disk.crash("all").read("/a", 0, 9999))
@@ -296,8 +296,8 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         file.sync()
         self.assertEqual(b"1" * 600 + b"2" * 100, self.disk.crash("none").read("/a", 0, 9999))
 
-    def test_names_are_durable_only_after_their_directory_is_synced(self) -> None:
-        """This applies to creating, renaming and removing files (J-96)."""
+    def test_file_names_are_durable_only_after_their_directory_is_synced(self) -> None:
+        """A crash can undo the creation, renaming or removal of a file in a directory that is not synced (J-96)."""
         self.disk.create("/a").sync()
         self.assertFalse(self.disk.crash("none").exists("/a"))
         self.assertTrue(self.disk.crash("all").exists("/a"))
@@ -308,7 +308,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual(["a"], self.disk.crash("none").list("/"))
         self.assertEqual([], self.disk.crash("all").list("/"))
 
-    def test_simulated_crash_counts_lost_renames(self) -> None:
+    def test_crash_reports_the_number_of_renames_that_it_has_undone(self) -> None:
         system = SimulatedFileSystem()
         system.create("/old")
         system.sync_dir("/")
@@ -421,7 +421,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.disk.remove("/a")
         file.zero(0, 3000)
 
-    def test_file_system_hooks_are_called_for_every_operation(self) -> None:
+    def test_every_operation_is_passed_to_the_before_hook_and_recorded(self) -> None:
         seen: list[tuple[str, str]] = []
         self.disk.before = lambda operation, path: seen.append((operation, path))
         self.synced()
@@ -465,7 +465,7 @@ class ThreadExecutorTests(TestCase):
         self.assertEqual([1], ran)
         self.assertRaises(RuntimeError, self.executor.run, ran.append, 2)
 
-    def test_hung_call_does_not_keep_the_process_alive(self) -> None:
+    def test_process_can_exit_while_a_call_hangs_in_the_executor_thread(self) -> None:
         program = """
 from threading import Event
 from twisted.internet import reactor

@@ -69,8 +69,8 @@ class FullDiskCrashTests(SynchronousTestCase):
             seen += explore_crashes(subject, workload, files=files.crash("all"), seed=free)
         self.assertGreater(seen.torn, 100)
 
-    def test_torn_record_is_discarded_without_quarantine_on_a_full_disk(self) -> None:
-        """A copy of unacknowledged data is not worth using the reserve or failing to start (S-01, S-10)."""
+    def test_recovery_on_a_full_disk_discards_a_torn_record_without_saving_a_copy(self) -> None:
+        """A copy of unacknowledged data is not worth using up the reserved space or failing to start (S-01, S-10)."""
         for reserved in (True, False):
             files = SimulatedFileSystem()
             log = make_log(files, GatedExecutor())
@@ -116,7 +116,7 @@ class RealFullDiskTests(SynchronousTestCase):
         return content[0]
 
     def test_log_keeps_acknowledged_entries_on_a_full_disk(self) -> None:
-        """It also opens without free space, and accepts writes when there is space again."""
+        """The log opens without free space, has lost nothing, and accepts writes when there is space again."""
         disk = self.disk(260 * KIB)
         acknowledged = self.fill(disk)
         self.assertGreater(acknowledged.last.index, 20)
@@ -131,8 +131,8 @@ class RealFullDiskTests(SynchronousTestCase):
         disk.die()
         self.assertEqual(wanted, subject.recover(disk))
 
-    def test_snapshot_fails_cleanly_on_a_full_disk(self) -> None:
-        """No files are left, the previous snapshot remains, and the next one succeeds when there is space."""
+    def test_snapshot_that_fails_on_a_full_disk_leaves_only_the_previous_snapshot(self) -> None:
+        """The files of the failed snapshot are removed, and the next snapshot succeeds when there is space."""
         disk = self.disk(160 * KIB)
         store = make_machine_store(disk, GatedExecutor())
         self.successResultOf(store.open())

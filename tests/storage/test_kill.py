@@ -51,8 +51,8 @@ class KillTests(SynchronousTestCase):
         self.assertIn("12 nodes killed", done.stdout)
         self.assertEqual([], os.listdir(self.directory))
 
-    def test_kill_checks_detect_lost_or_unexpected_data(self) -> None:
-        """They reject a store state that the workload does not allow, and a node that lacks acknowledged commands."""
+    def test_checks_run_after_a_kill_detect_lost_or_unexpected_data(self) -> None:
+        """The checks reject a log that the workload cannot have written, and a node with missing or wrong commands."""
         disk = RealDisk.make(self.directory)
         self.addCleanup(disk.die)
         subject = LogSubject(make_log)

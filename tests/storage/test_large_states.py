@@ -111,8 +111,8 @@ class SplittingTests(SynchronousTestCase):
                     outer = holder(kind)
                     self.check(outer(value), outer)
 
-    def test_floats_in_a_set_round_trip(self) -> None:
-        """Canonical CBOR would shorten some of them."""
+    def test_floats_in_a_set_survive_a_snapshot_round_trip(self) -> None:
+        """Canonical CBOR would shorten floats such as 0.5, but a set must encode the same whether split or whole."""
         with steps_of(1):
             self.check({None, 0.5, 0.1, 7}, Any)
 
@@ -146,7 +146,9 @@ class SplittingTests(SynchronousTestCase):
                         other.snapshot()
 
 
-class LargeTests(SynchronousTestCase):
+class LargeSnapshotTests(SynchronousTestCase):
+    """Snapshots of states that are too large for one step."""
+
     @pytest.mark.slow
     def test_large_container_is_processed_in_small_steps_wherever_it_is_nested(self) -> None:
         """Every value takes at least one byte, so the bytes of CBOR in a step are a bound on its work."""
@@ -191,7 +193,7 @@ class LargeTests(SynchronousTestCase):
     def refused(self, value: Any, kind: Any = Any) -> str:
         return str(self.assertRaises(ConversionError, machine_with(value, kind).snapshot))
 
-    def test_error_gives_the_path_of_an_invalid_value(self) -> None:
+    def test_snapshot_error_gives_the_path_of_an_invalid_value(self) -> None:
         self.assertIn(
             f"state[0]['a'][{MANY}][0]: a value of type object", self.refused({"a": [*range(MANY), [object()]]})
         )
@@ -199,7 +201,7 @@ class LargeTests(SynchronousTestCase):
         team.jobs[MANY - 5].tags = [*map(str, range(MANY)), 5]  # type: ignore[list-item]
         self.assertIn(f"state[0].jobs[{MANY - 5}].tags[{MANY}]: expected str, got int", self.refused(team, Team))
 
-    def test_error_gives_both_paths_of_a_shared_object(self) -> None:
+    def test_snapshot_error_gives_both_paths_of_a_shared_object(self) -> None:
         team = Team(dict(enumerate(jobs())))
         team.jobs[MANY - 1].tags = team.jobs[3].tags
         problem = f"state[0].jobs[{MANY - 1}].tags is the same object as state[0].jobs[3].tags"
@@ -215,7 +217,8 @@ class LargeTests(SynchronousTestCase):
         self.assertEqual(restored(machine.fresh(), machine.snapshot()).state, machine.state)
 
     @pytest.mark.slow
-    def test_error_names_a_field_that_the_constructor_would_not_restore(self) -> None:
+    def test_snapshot_error_names_a_field_that_the_constructor_would_not_restore(self) -> None:
+        """A field with ``init=False`` is not saved, so it must equal what the constructor would build."""
         indexed = Indexed(jobs())
         indexed.by_name["7"] = Job("other")
         self.assertIn("state[0].by_name['7'].name: 'other' would come back as '7'", self.refused(indexed, Indexed))
@@ -223,7 +226,7 @@ class LargeTests(SynchronousTestCase):
         many[-1].by_name.clear()
         self.assertIn(f"state[0][{len(many) - 1}].by_name: 0 items", self.refused(many, list[Indexed]))
 
-    def test_error_names_an_attribute_that_is_not_a_field(self) -> None:
+    def test_snapshot_error_names_an_attribute_that_is_not_a_dataclass_field(self) -> None:
         for count in (1, MANY):
             team: Any = Team(dict(enumerate(jobs(count))))
             team.next_id = 7
@@ -231,9 +234,11 @@ class LargeTests(SynchronousTestCase):
 
 
 class DigestTests(SynchronousTestCase):
+    """Which differences between two states change the digest of a ``FunctionStateMachine``."""
+
     @pytest.mark.slow
     def test_new_fields_with_default_values_do_not_change_the_digest(self) -> None:
-        """They make the objects larger, so the state is split at other positions."""
+        """Old and new code agree on the digest, although the new fields move the positions where the state is split."""
         old, new = machine_with(jobs(), list[Job]), machine_with(jobs(kind=NewJob), list[NewJob])
         self.assertNotEqual(list(old.snapshot()), list(new.snapshot()))
         self.assertEqual(digest(old), digest(new))
@@ -248,11 +253,14 @@ class DigestTests(SynchronousTestCase):
             self.assertEqual(digest(machine_with(one)), digest(machine_with(other)))
 
     def test_values_that_apply_can_distinguish_have_different_digests(self) -> None:
+        """Values such as ``1`` and ``True`` are equal in Python, but replicas that hold them could diverge."""
         values = [1, 1.0, True, [1], (1,), {1}, {"a": 1, "b": 1}, {"b": 1, "a": 1}, deque(), deque(maxlen=1)]
         self.assertEqual(len({digest(machine_with(value)) for value in values}), len(values))
 
 
-class VersionTests(SynchronousTestCase):
+class StateVersionTests(SynchronousTestCase):
+    """States that are exchanged between an older and a newer version of an application."""
+
     @pytest.mark.slow
     def test_snapshot_refuses_values_too_new_for_the_cluster_version(self) -> None:
         for count in (3, MANY):

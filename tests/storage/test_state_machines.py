@@ -55,7 +55,7 @@ def round_trip(machine: FunctionStateMachine) -> FunctionStateMachine:
     return restored(other, machine.snapshot())
 
 
-class FunctionTests(SynchronousTestCase):
+class FunctionStateMachineTests(SynchronousTestCase):
     def test_apply_changes_the_state_and_returns_the_result(self) -> None:
         machine = FunctionStateMachine({}, put)
         self.assertEqual(machine.apply({"a": 1}, ApplyContext(1, 0, 0)), 1)
@@ -101,14 +101,14 @@ class FunctionTests(SynchronousTestCase):
         again = restored(FunctionStateMachine({}, ignore, state_type=dict[str, Job]), machine.snapshot())
         self.assertEqual(list(again.state.items()), [("z", Job("z")), ("a", Job("a"))])
 
-    def test_large_state_is_split_into_small_chunks(self) -> None:
+    def test_snapshot_of_a_large_state_is_split_into_small_chunks(self) -> None:
         machine = FunctionStateMachine({"blob": b"x" * 3_000_000}, put)
         chunks = list(machine.snapshot())
         self.assertLessEqual(max(map(len, chunks)), 256 << 10)
         self.assertEqual(restored(FunctionStateMachine({}, put), iter(chunks)).state, machine.state)
 
     def test_snapshot_of_a_state_that_cannot_be_restored_is_refused(self) -> None:
-        """Such a snapshot would lose data, so it is not written, and the error gives the path of the value."""
+        """A snapshot that would lose data is not written, and the error gives the path of the offending value."""
         for value, path in (
             ({"jobs": [Job("x")]}, "state['jobs'][0]: a value of type Job"),
             ({"d": {1: defaultdict(int)}}, "state['d'][1]"),
@@ -124,7 +124,7 @@ class FunctionTests(SynchronousTestCase):
         self.assertIn("state.jobs", str(error))
 
     def test_snapshot_of_a_shared_mutable_object_is_refused(self) -> None:
-        """It would be restored as two objects, so nodes that loaded the snapshot would diverge from the others."""
+        """A shared object would be restored as two objects, so nodes that loaded the snapshot would diverge."""
         job = {"done": False}
         machine = FunctionStateMachine({"jobs": {"a": job}, "queue": []}, ignore)
         again = restored(FunctionStateMachine({}, ignore), machine.snapshot())
@@ -144,7 +144,7 @@ class FunctionTests(SynchronousTestCase):
         machine.state.append(machine.state)
         self.assertIn("in itself", str(self.assertRaises(ConversionError, machine.snapshot)))
 
-    def test_damaged_snapshot_leaves_the_old_state(self) -> None:
+    def test_restoring_a_damaged_snapshot_fails_and_keeps_the_old_state(self) -> None:
         """A failed restore must never leave an empty or partial state (J-89)."""
         good = b"".join(FunctionStateMachine({"a": [1, 2, (3,)], 5: {6}}, put).snapshot())
         machine = FunctionStateMachine({"old": 1}, put)
@@ -259,8 +259,8 @@ class StoreArgumentTests(SynchronousTestCase):
         self.assertIs(MemStateMachine(Counter()).reopened(machine).machine, machine)
 
 
-class CancellingTests(SynchronousTestCase):
-    """Cancelling an operation only stops the waiting. The operation itself completes."""
+class PendingOperationTests(SynchronousTestCase):
+    """Operations of a ``FileStateMachine`` that are cancelled or overlap while they wait for the disk."""
 
     def setUp(self) -> None:
         self.executor = HeldExecutor()
@@ -291,7 +291,7 @@ class CancellingTests(SynchronousTestCase):
         self.assertEqual(self.files.list("/data/snap"), ["LOCK"])
         self.store.writer(POINT)
 
-    def test_large_write_waits_for_the_disk(self) -> None:
+    def test_large_snapshot_write_completes_only_when_the_disk_has_taken_it(self) -> None:
         """A writer that ran ahead of the disk would hold the whole state in memory."""
         writer = self.store.writer(POINT)
         waiting = writer.write(b"x" * (1 << 20))
@@ -318,7 +318,7 @@ class CancellingTests(SynchronousTestCase):
         self.successResultOf(closed)
         self.assertRaises(RuntimeError, store.writer, POINT)
 
-    def test_receiver_takes_one_write_at_a_time(self) -> None:
+    def test_snapshot_receiver_refuses_a_write_while_another_is_pending(self) -> None:
         """A retry that arrives during its first attempt is refused, so that the data is not written twice."""
         source = MemStateMachine({}, put)
         self.successResultOf(source.open())

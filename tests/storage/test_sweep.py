@@ -17,9 +17,11 @@ from zlayer_consensus.testing import SimulatedFileSystem
 SECTOR = 512
 
 
-class DirectoryTests(SynchronousTestCase):
+class SampleDirectoryTests(SynchronousTestCase):
+    """The data directory that the other tests in this module damage."""
+
     def test_sample_directory_contains_every_kind_of_data(self) -> None:
-        """It has sealed and open segments, two snapshots, purged entries, and several kinds of entries."""
+        """The directory has sealed and open segments, two snapshots, purged entries, and several kinds of entries."""
         directory = Directory()
         files = directory.stopped()
         paths = [path for path, _ in files.files()]
@@ -59,7 +61,7 @@ class SweepTests(SynchronousTestCase):
         self.check(sweep)
 
     def test_damaged_byte_in_the_last_record_is_not_taken_for_a_torn_write(self) -> None:
-        """The power has failed, so no empty record follows the last one."""
+        """After a power failure, no empty record follows the last one. Recovery must still not discard it as torn."""
         directory = Directory()
         files = directory.busy()
         sweep = Sweep(directory, files)
@@ -71,8 +73,8 @@ class SweepTests(SynchronousTestCase):
             sweep.flip(path, offset, flips(offset, value, 1 if offset % 2 else None))
         self.assertGreater(sweep.refused["segment"], 9 * SECTOR)
 
-    def test_only_a_zeroed_sector_of_the_last_record_can_go_unnoticed(self) -> None:
-        """Such a sector looks as if it was never written. This is a documented limit, and only after a crash."""
+    def test_zeroed_sector_goes_unnoticed_only_in_the_last_record_after_a_crash(self) -> None:
+        """A zeroed sector in the last record looks like a write that never finished. This is a documented limit."""
         directory = Directory()
         files = directory.busy()
         pristine = directory.subject.recover(files.crash("all"))
@@ -119,7 +121,7 @@ class VerifierTests(SynchronousTestCase):
             self.assertIn(code, (ExitCode.HARMLESS, ExitCode.DATA_DAMAGED), f"{path}, byte {offset}")
         self.assertEqual({"identity", "segment", "manifest", "part"}, kinds)
 
-    def test_verify_reports_nonzero_bytes_after_a_seal(self) -> None:
+    def test_verify_reports_nonzero_bytes_after_the_end_of_a_sealed_segment(self) -> None:
         """Space that was never written must contain zeros."""
         files = Directory().stopped()
         path = sorted(path for path, _ in files.files() if path.endswith(".seg"))[0]

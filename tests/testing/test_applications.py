@@ -172,6 +172,8 @@ class RaisingInDelTotals(Totals):
 
 @pytest.mark.slow
 class ApplicationTests(SynchronousTestCase):
+    """``simulate`` passes a correct application, and fails a faulty one with an explanation."""
+
     SEEDS = (4, 18, 28)
     """Seeds of short runs in which nodes are killed and receive snapshots."""
 
@@ -203,7 +205,7 @@ class ApplicationTests(SynchronousTestCase):
         assert outcome is not None
         self.assertRegex(outcome.text, r"entry \d+, \['[abc]', \d+\]: the result is .* at node \d, but .* at node \d")
 
-    def test_changing_the_state_before_raising_is_detected(self) -> None:
+    def test_simulation_fails_if_apply_changes_the_state_before_raising(self) -> None:
         """With exceptions_are_results, an application passes only if an exception leaves its state unchanged."""
         self.assertEqual(self.invariant(HalfDoneTotals), "exceptions are results")
         report = simulate(Scenario(Application(RaisingTotals), commands=add, read=everything), seeds=self.SEEDS)
@@ -213,8 +215,11 @@ class ApplicationTests(SynchronousTestCase):
         failed = self.failure(UnsavableTotals)
         self.assertIn("the state cannot be saved: Object of type set is not JSON serializable", str(failed))
 
-    def test_incorrect_snapshot_or_restore_is_detected(self) -> None:
-        """These machines omit part of the state, include later changes, or clear the state too early."""
+    def test_simulation_detects_incorrect_snapshot_or_restore(self) -> None:
+        """
+        A restored state must equal the state at the time of the snapshot. The faulty machines omit part of the state,
+        include later changes, or clear the state too early.
+        """
         for machine, read in (
             (ForgetfulTotals, None),
             (SecretlyForgetfulTotals, everything),
@@ -226,6 +231,7 @@ class ApplicationTests(SynchronousTestCase):
                 self.assertIn(self.invariant(machine, read=read), ("determinism", "reads", "snapshot"))
 
     def test_simulation_accepts_read_that_returns_part_of_the_state_uncopied(self) -> None:
+        """Later commands change the returned object, and the simulator must not mistake that for a wrong read."""
         scenario = Scenario(Application(Totals), commands=add, read=lambda machine: [machine.totals])
         self.assertEqual(simulate(scenario, seeds=self.SEEDS).failures, [])
 
@@ -325,7 +331,7 @@ class LedgerTests(SynchronousTestCase):
         self.assertEqual(violation.invariant, invariant)
         self.assertIs(self.checker.violation, violation)
 
-    def test_watched_machine_provides_the_state_machine_interface(self) -> None:
+    def test_wrapped_machine_of_a_replica_provides_the_state_machine_interface(self) -> None:
         self.assertTrue(verifyObject(IStateMachine, self.machine))
 
     def test_correct_write_and_read_are_accepted(self) -> None:
@@ -376,19 +382,22 @@ class LedgerTests(SynchronousTestCase):
             "responses", self.ledger.acknowledged, self.encoded("a", 17), 0, None, DomainError("other")
         )
 
-    def test_command_ordered_before_an_earlier_acknowledgement_is_a_violation(self) -> None:
+    def test_command_not_ordered_after_previously_acknowledged_index_is_a_violation(self) -> None:
+        """A command that is proposed after index 3 was acknowledged must get a higher index."""
         self.ledger.proposed(self.encoded("a", 5))
         result = self.apply_at(3, "a", 5)
         self.assert_violated("real time", self.ledger.acknowledged, self.encoded("a", 5), 3, 3, result)
 
     def test_stale_read_is_a_violation(self) -> None:
+        """A read that starts after index 3 was acknowledged must not return the state at index 2."""
         self.assert_violated("real time", self.ledger.has_read, 3, 2, everything, ({}, 0))
 
     def test_reading_a_state_that_never_existed_is_a_violation(self) -> None:
         self.ledger.has_read(0, 2, everything, ({"a": 1}, 1))
         self.assert_violated("reads", self.check, 2)
 
-    def test_losing_an_acknowledged_index_is_a_violation(self) -> None:
+    def test_ending_below_an_index_that_a_client_has_read_is_a_violation(self) -> None:
+        """A client has read the state at index 5, so a cluster that ends at index 4 has lost an entry."""
         self.ledger.has_read(0, 5, everything, ({}, 0))
         self.assert_violated("acknowledged is durable", self.check, 4)
 
@@ -426,7 +435,7 @@ class LedgerTests(SynchronousTestCase):
 class StoreTests(SynchronousTestCase):
     """Tests for the key-value store that the simulator runs by default."""
 
-    def test_store_applies_append_and_tagged_commands(self) -> None:
+    def test_store_concatenates_appends_and_executes_commands_wrapped_in_a_tag(self) -> None:
         machine = store.AppendingStore()
         commands = [
             store.encode_append(b"k", b"1"),
@@ -463,7 +472,7 @@ def test_nondeterministic(consensus_simulation):
 """
 
 
-class FixtureTests(SynchronousTestCase):
+class PytestFixtureTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_pytest_fixture_passes_a_correct_application_and_explains_a_failure(self) -> None:
         path = Path(self.mktemp()).with_suffix(".py").absolute()

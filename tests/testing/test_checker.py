@@ -56,7 +56,7 @@ class DurabilityTests(SynchronousTestCase):
         reply = AppendReply(term, 1, 1, True, match, NO_LOG, match)
         return self.violated_by(reply, AppendRequest(term, 1, 1, NO_LOG, entries, 0))
 
-    def test_acknowledged_entry_must_be_durable_and_match_the_request(self) -> None:
+    def test_checker_rejects_acknowledgement_unless_the_requested_entries_are_on_disk(self) -> None:
         self.write(entries=(entry(1, 1), entry(2, 1)), hard_state=HardState(2, 0, 0))
         self.assertEqual(self.appended(2, 2, entry(1, 1), entry(2, 1)), "")
         self.assertEqual(self.appended(2, 2, entry(1, 1), entry(2, 2)), "persist before send")
@@ -64,7 +64,7 @@ class DurabilityTests(SynchronousTestCase):
         self.write(durable=False, truncate_after=1, entries=(entry(2, 2),))
         self.assertEqual(self.appended(2, 2, entry(2, 2)), "persist before send")
 
-    def test_term_of_an_acknowledgement_must_be_durable(self) -> None:
+    def test_checker_rejects_acknowledgement_whose_term_is_not_yet_on_disk(self) -> None:
         self.write(entries=(entry(1, 1),), hard_state=HardState(1, 0, 0))
         self.assertEqual(self.appended(2, 1, entry(1, 1)), "persist before send")
         # A late reply to a former leader is not checked against a log that a newer leader has since changed.
@@ -78,7 +78,7 @@ class DurabilityTests(SynchronousTestCase):
         self.write(reset=LogId(1, 10))
         self.assertEqual(self.violated_by(SnapshotChunkReply(1, "installed"), request), "")
 
-    def test_stored_commit_index_must_not_exceed_the_log_or_decrease(self) -> None:
+    def test_checker_reports_stored_commit_index_that_exceeds_the_log_or_decreases(self) -> None:
         mirror = Mirror()
         write = LogWrite(entries=(entry(1, 1),), hard_state=HardState(1, 0, 2))
         mirror.written(write)
@@ -91,7 +91,7 @@ class DurabilityTests(SynchronousTestCase):
         self.assertIn("commit 2 was durable", mirror.opened(start))
 
 
-class VacuousTests(SynchronousTestCase):
+class VacuousVerdictTests(SynchronousTestCase):
     """A run without faults proves nothing about fault tolerance."""
 
     def run_with(self, *faults: Fault) -> Outcome:
@@ -101,6 +101,7 @@ class VacuousTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_run_without_a_harmful_fault_gets_the_vacuous_verdict(self) -> None:
+        """A run in which nothing goes wrong proves nothing. A crash or an isolated node is enough for it to pass."""
         outcome = self.run_with(Fault(0.1, "snapshot", 1))
         self.assertEqual(outcome.verdict, "vacuous")
         self.assertIn("nothing went wrong", outcome.text)
@@ -111,7 +112,7 @@ class VacuousTests(SynchronousTestCase):
 @pytest.mark.slow
 class BitRotTests(SynchronousTestCase):
     def test_node_with_a_damaged_last_record_refuses_to_start(self) -> None:
-        """The cluster goes on without it, and loses nothing (S-02)."""
+        """The run passes, because the other nodes keep working and lose no data (S-02)."""
         plan = Plan.draw(8)
         faults = tuple(Fault(plan.knobs.duration * (0.5 + at / 50), "lost tail", at) for at in range(4))
         outcome = run_plan(plan.evolve(faults=faults))
@@ -163,7 +164,7 @@ class OperationalFaultTests(SynchronousTestCase):
         self.assertEqual((outcome.counts["lost disk"], outcome.counts["lost disk replaced"]), (1, 1))
 
     @pytest.mark.slow
-    def test_simulator_runs_and_passes_every_kind_of_trial(self) -> None:
+    def test_each_kind_of_trial_is_run_once_and_passes_on_a_cluster_without_faults(self) -> None:
         plan = Plan.draw(7)
         config = ConsensusConfig(_loop_probe_interval_ms=0)
         for trial in TRIALS:

@@ -43,6 +43,8 @@ class ClusterTestCase(SynchronousTestCase):
 
 
 class ClientTests(ClusterTestCase):
+    """Tests for creating a ``Cluster``, sending it commands and reads, and waiting for results."""
+
     def test_every_node_serves_commands_and_reads(self) -> None:
         for size in (1, 3, 5):
             cluster = self.cluster(COUNTER, size)
@@ -51,7 +53,7 @@ class ClientTests(ClusterTestCase):
             self.assertEqual({cluster.read(count, at=node_id) for node_id in ids}, {size})
             self.assertRaises(DomainError, cluster.propose, -1)
 
-    def test_cluster_has_the_static_types_of_the_application(self) -> None:
+    def test_propose_and_read_are_typed_with_the_types_of_the_application(self) -> None:
         """mypy checks the assert_type calls, and that the type: ignore comment is needed."""
         with Cluster(Application(Basket(), change, types=TYPES)) as cluster:
             self.assertEqual(assert_type(cluster.propose(Add("tea")), int), 1)
@@ -102,7 +104,7 @@ class ClientTests(ClusterTestCase):
             self.assertIn("zlayer_consensus.Application", str(self.assertRaises(TypeError, self.cluster, wrong)))
 
 
-class TimeTests(ClusterTestCase):
+class SimulatedTimeTests(ClusterTestCase):
     def test_timer_fires_when_it_is_due(self) -> None:
         cluster = self.cluster(ALARMS)
         cluster.propose(["tea", 10_000])
@@ -135,7 +137,8 @@ class TimeTests(ClusterTestCase):
 
 
 class FaultTests(ClusterTestCase):
-    def test_leader_method_ignores_a_leader_that_is_partitioned_off(self) -> None:
+    def test_leader_returns_the_new_leader_when_the_old_one_is_partitioned_off(self) -> None:
+        """The old leader still believes that it leads, but it has no majority and cannot commit."""
         cluster = self.cluster()
         old = cluster.leader()
         cluster.partition([old])
@@ -176,7 +179,7 @@ class FaultTests(ClusterTestCase):
         cluster.crash(leader.node_id)
         self.failureResultOf(waiting, OutcomeUnknown)
 
-    def test_cluster_keeps_working_after_a_node_is_removed(self) -> None:
+    def test_cluster_accepts_commands_after_its_leader_is_removed(self) -> None:
         cluster = self.cluster()
         old = cluster.leader()
         cluster.wait(cluster.node().remove_voter(old))
@@ -195,7 +198,7 @@ class FaultTests(ClusterTestCase):
         self.assertTrue(cluster.propose(new["Take"]("a"), at=1))
 
 
-class BackgroundTests(ClusterTestCase):
+class BackgroundWorkTests(ClusterTestCase):
     def test_main_and_while_leader_run_until_their_node_stops(self) -> None:
         running: set[tuple[str, int]] = set()
 
@@ -218,7 +221,7 @@ class BackgroundTests(ClusterTestCase):
         cluster.close()
         self.assertEqual(running, set())
 
-    def test_background_work_can_share_the_clock(self) -> None:
+    def test_advance_fires_timers_of_background_work_on_a_clock_passed_to_the_cluster(self) -> None:
         clock = Clock()
 
         async def tick(_node: ConsensusNode, leadership: Leadership) -> None:
@@ -238,7 +241,7 @@ class BackgroundTests(ClusterTestCase):
         self.flushLoggedErrors(ZeroDivisionError)
 
     def test_exception_in_background_work_is_raised_to_the_test(self) -> None:
-        """A real node only logs some of these exceptions, and pytest would not notice that."""
+        """A real node only logs some exceptions of background work, and pytest would not notice a log message."""
 
         async def fail(node: ConsensusNode, *_: object) -> None:
             await node.wait_until(count)
@@ -253,7 +256,9 @@ class BackgroundTests(ClusterTestCase):
         self.flushLoggedErrors(KeyError)
 
 
-class NewStateTests(SynchronousTestCase):
+class NewStateWarningTests(SynchronousTestCase):
+    """``Cluster`` warns if ``apply`` returns a new state instead of changing the state in place."""
+
     def warnings(self, state: Any, apply: Any, *commands: Any) -> list[str]:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", UserWarning)
@@ -271,7 +276,9 @@ class NewStateTests(SynchronousTestCase):
             [warning] = self.warnings(state, apply, 1, 2)
             self.assertIn("apply must change its first argument in place", warning)
 
-    def test_result_with_the_same_type_as_the_state_causes_no_warning(self) -> None:
+    def test_result_that_only_resembles_a_new_state_causes_no_warning(self) -> None:
+        """An ``apply`` that works in place may return a dict as its result, or an unchanged copy of the state."""
+
         def toggle(state: dict[str, bool], key: str) -> dict[str, bool]:
             if key:
                 state[key] = True

@@ -27,13 +27,13 @@ class PlanTests(SynchronousTestCase):
 
 
 @pytest.mark.slow
-class RunTests(SynchronousTestCase):
+class CoordinationRunTests(SynchronousTestCase):
     def passed(self, plan: Plan) -> Outcome:
         outcome = run_plan(plan)
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         return outcome
 
-    def test_simulated_clients_use_leases_locks_and_watches(self) -> None:
+    def test_sample_runs_pass_and_exercise_leases_locks_and_watches(self) -> None:
         expected = {"lease expired", "store: KeepAlive", "store: Revoke", "lock: acquired", "lock: guarded write"}
         expected |= {"watch: events", "watch: progress", "watch: compacted", "watch: events at a client"}
         plans = (plan for plan in map(key_value_store().plan, range(9, 40)) if plan.knobs.coordination)
@@ -56,5 +56,6 @@ class RunTests(SynchronousTestCase):
         self.assertEqual(run_plan(with_faults()).invariant, "watches")
 
     def test_lock_holder_that_relies_on_an_expired_lease_is_detected(self) -> None:
+        """The patched client trusts its lease for 1.5 times the TTL, which violates the invariant for locks."""
         self.patch(_lease, "_TRUSTED", 1.5)
         self.assertEqual(run_plan(with_faults()).invariant, "locks")

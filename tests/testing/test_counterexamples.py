@@ -46,6 +46,10 @@ class SoundnessTests(SynchronousTestCase):
             yield f"seed {seed}", rng, without_index(history.operations()), model
 
     def test_closed_subsets_of_linearizable_histories_are_linearizable(self) -> None:
+        """
+        A subset is closed if it contains the writes that its operations depend on. The minimizer tries such subsets, so
+        they must not introduce a violation.
+        """
         for kind in KINDS:
             smaller = 0
             for seed, rng, operations, model in self.histories(kind):
@@ -78,7 +82,8 @@ class SoundnessTests(SynchronousTestCase):
                         self.assertTrue(good, f"{kind} {seed} {start} {part}")
             self.assertGreater(tried, 200)
 
-    def test_leaving_out_unknown_operations_changes_no_verdict(self) -> None:
+    def test_settle_unknown_drops_operations_without_changing_the_verdict(self) -> None:
+        """``settle_unknown`` may drop an operation with unknown outcome only if the verdict does not depend on it."""
         for kind in KINDS:
             settled, bounded = 0, 0
             for seed in range(200):
@@ -96,14 +101,14 @@ class SoundnessTests(SynchronousTestCase):
             self.assertGreater(bounded, 5)
 
     def test_minimized_history_keeps_a_read_only_with_the_write_it_saw(self) -> None:
-        """Without the write, the read would look like a violation."""
+        """A read without the write that it saw would look like a violation."""
         write, read = Operation(1, 0, 1, "write", "x", 5), Operation(2, 2, 3, "read", "x", None, 5)
         closure = Closure([write, read], CasRegister())
         self.assertEqual(closure.largest([1]), [])
         self.assertEqual(closure.largest([0]), [0])
 
 
-class MinimalTests(SynchronousTestCase):
+class MinimizedCounterexampleTests(SynchronousTestCase):
     def counterexamples(self, kind: str, size: int, rounds: int, across_keys: bool = False) -> Any:
         """Yield counterexamples of corrupted histories. With ``across_keys``, also check the rules between keys."""
         for seed in range(rounds):
@@ -131,7 +136,7 @@ class MinimalTests(SynchronousTestCase):
                     self.assertFalse(brute_force(counterexample.operations, kind, state), name)
             self.assertGreater(small, 5, kind)
 
-    def test_counterexamples_are_small(self) -> None:
+    def test_counterexamples_from_histories_of_120_operations_have_fewer_than_15(self) -> None:
         for kind in KINDS:
             sizes = sorted(
                 len(each.operations) for _, _, _, each in self.counterexamples(kind, 120, 25, across_keys=True)
@@ -147,7 +152,7 @@ class MinimalTests(SynchronousTestCase):
                 self.assertTrue(counterexample.stuck, name)
                 self.assertFalse({id(each) for each in order} & {id(each) for each in counterexample.stuck})
 
-    def test_other_keys_and_later_operations_are_left_out(self) -> None:
+    def test_counterexample_omits_other_keys_and_operations_after_the_violation(self) -> None:
         history = History()
         for number, (key, function, argument, result) in enumerate(
             [
@@ -174,7 +179,7 @@ class MinimalTests(SynchronousTestCase):
         self.assertEqual(list(counterexample.operations), reads)
 
 
-class TextTests(SynchronousTestCase):
+class CounterexampleTextTests(SynchronousTestCase):
     def test_stale_read_is_described_as_a_table(self) -> None:
         operations = [
             Operation("alice", 0, 1, "write", "x", 1),
@@ -205,7 +210,8 @@ class TextTests(SynchronousTestCase):
         text = check(operations, StringRegister()).text()
         self.assertIn("cannot be placed", text)
 
-    def test_every_model_describes_its_operations(self) -> None:
+    def test_description_of_an_operation_names_its_function_and_marks_unknown_outcome(self) -> None:
+        """Descriptions are for people, so they must not contain the ``repr`` of a result object."""
         for kind in KINDS:
             do, choose, model = setting(kind)
             operations = generate(random.Random(5), do, choose, operations=60, lost=0.1).operations()
@@ -216,7 +222,7 @@ class TextTests(SynchronousTestCase):
                 self.assertNotIn("Result(", text)
                 self.assertNotIn("KeyValue(", text)
 
-    def test_long_values_are_abbreviated(self) -> None:
+    def test_long_value_is_abbreviated_in_the_description_of_an_operation(self) -> None:
         value = b"begins" + bytes(5000) + b"ends"
         text = VersionedRegister().describe(Operation(1, 0, 9, "cas", b"k", (None, value), True))
         self.assertRegex(text, r"^cas None to b'begins.{15,40}ends' \(5010 bytes\) → done$")

@@ -13,10 +13,12 @@ def configuration(*voters: int, outgoing: tuple[int, ...] = ()) -> Membership:
 
 
 class EvidenceTests(SynchronousTestCase):
+    """``Evidence`` records votes and heartbeats, and decides whether they justify an election or a read."""
+
     def setUp(self) -> None:
         self.evidence = Evidence()
 
-    def test_leader_needs_votes_from_a_quorum_in_its_term(self) -> None:
+    def test_election_is_accepted_only_with_a_quorum_of_votes_for_that_leader_and_term(self) -> None:
         three = configuration(1, 2, 3)
         self.evidence.voted(5, 1, 1)
         self.evidence.voted(4, 2, 1)
@@ -25,7 +27,7 @@ class EvidenceTests(SynchronousTestCase):
         self.evidence.voted(5, 2, 1)
         self.assertEqual(self.evidence.elected(5, 1, [three]), "")
 
-    def test_leader_needs_a_quorum_of_both_halves_of_a_joint_configuration(self) -> None:
+    def test_election_in_joint_configuration_is_accepted_only_with_a_quorum_of_both_halves(self) -> None:
         joint = configuration(1, 2, 3, outgoing=(3, 4, 5))
         for voter in (1, 2, 3):
             self.evidence.voted(5, voter, 1)

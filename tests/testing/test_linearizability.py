@@ -98,6 +98,7 @@ class LinearizableHistoryTests(SynchronousTestCase):
                     self.assertTrue(proves(order, [each for each in operations if each.key == key], model))
 
     def test_wrong_log_indexes_do_not_change_the_verdict(self) -> None:
+        """Log indexes are only a hint. If the order that they give is invalid, the checker searches for another."""
         do, choose, model = setting("register")
         operations = generate(random.Random(7), do, choose, operations=40, processes=4).operations()
         for each in operations:
@@ -106,7 +107,8 @@ class LinearizableHistoryTests(SynchronousTestCase):
         self.assertTrue(verdict.linearizable)
         self.assertEqual((verdict.witnessed, verdict.misled), ((), ("k0",)))
 
-    def test_write_with_unknown_outcome_is_inserted_into_the_log_order(self) -> None:
+    def test_checker_orders_write_with_unknown_outcome_before_the_read_that_saw_it(self) -> None:
+        """The write has no log index, but the checker can still use the order of the log and insert the write."""
         history = History()
         lost = history.invoke(1, "write", "x", 5, 1)
         history.unknown(lost)
@@ -143,7 +145,7 @@ class ViolationTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_stale_reads_are_detected(self) -> None:
-        """A read returns the result of an earlier read, although two writes completed between them."""
+        """A read must not return the result of an earlier read if two writes completed between them."""
 
         def corrupt(rng: random.Random, operations: list[Operation]) -> bool:
             reads = [each for each in operations if each.function in ("read", "get")]
@@ -169,7 +171,7 @@ class ViolationTests(SynchronousTestCase):
         self.assertNotIn(False, self.check_corrupted("register", corrupt))
 
     def test_lost_writes_are_detected(self) -> None:
-        """An acknowledged append is missing from later reads (J-20)."""
+        """A history is not linearizable if an acknowledged append is missing from later reads (J-20)."""
 
         def corrupt(rng: random.Random, operations: list[Operation]) -> bool:
             for change in operations:
@@ -192,7 +194,7 @@ class ViolationTests(SynchronousTestCase):
         self.assertNotIn(False, self.check_corrupted("string", corrupt))
 
     def test_duplicated_appends_are_detected(self) -> None:
-        """A retried append is executed a second time (H-82)."""
+        """A history is not linearizable if reads show one append twice, as after a careless retry (H-82)."""
 
         def corrupt(rng: random.Random, operations: list[Operation]) -> bool:
             appends = [each for each in operations if each.function == "append"]
@@ -206,7 +208,7 @@ class ViolationTests(SynchronousTestCase):
 
         self.assertNotIn(False, self.check_corrupted("string", corrupt))
 
-    def test_swaps_that_should_have_failed_are_detected(self) -> None:
+    def test_checker_rejects_most_histories_in_which_a_failed_cas_is_changed_to_a_success(self) -> None:
         """A compare-and-swap succeeds although the value did not match."""
 
         def corrupt(rng: random.Random, operations: list[Operation]) -> bool:
@@ -231,24 +233,32 @@ def key_value(value: bytes, create: int, mod: int, version: int) -> KeyValue:
     return KeyValue(b"x", value, create, mod, version)
 
 
-class VersionedTests(SynchronousTestCase):
+class VersionedRegisterTests(SynchronousTestCase):
+    """Tests for checking histories of keys that have revisions and versions, as in etcd."""
+
     def assert_verdict(self, expected: bool, operations: list[Operation]) -> None:
         self.assertEqual(check(operations, VersionedRegister()).linearizable, expected)
 
-    def test_first_read_determines_revision_of_put_with_unknown_outcome(self) -> None:
+    def test_checker_rejects_two_reads_that_see_different_revisions_of_one_put(self) -> None:
+        """A put with unknown outcome may have any revision, but all reads of it must agree on that revision."""
         lost = (0, INFINITY, "put", b"a", None)
         first = (1, 2, "get", None, key_value(b"a", 5, 5, 1))
         self.assert_verdict(True, versioned(lost, first, (3, 4, "get", None, key_value(b"a", 5, 5, 1))))
         self.assert_verdict(False, versioned(lost, first, (3, 4, "get", None, key_value(b"a", 6, 6, 1))))
 
-    def test_successful_swap_determines_revision_of_put_with_unknown_outcome(self) -> None:
+    def test_checker_rejects_read_that_contradicts_the_revision_matched_by_a_cas(self) -> None:
+        """
+        A successful compare-and-swap reveals the revision of a put with unknown outcome. That put created the key, so a
+        later read must report the same revision as the creation revision.
+        """
         lost = (0, INFINITY, "put", b"a", None)
         read = (3, 4, "get", None, key_value(b"b", 5, 9, 2))
         for mod, expected in ((5, True), (6, False)):
             swap = (1, 2, "cas_revision", (mod, b"b"), PutResult(9, mod, 2))
             self.assert_verdict(expected, versioned(lost, swap, read))
 
-    def test_failed_swap_rules_out_a_revision_for_put_with_unknown_outcome(self) -> None:
+    def test_checker_rejects_failed_cas_between_two_reads_of_the_revision_it_expected(self) -> None:
+        """If reads before and after a compare-and-swap both see revision 7, a swap that expects 7 must succeed."""
         lost = (0, INFINITY, "put", b"a", None)
         before = (1, 2, "get", None, key_value(b"a", 7, 7, 1))
         for mod, expected in ((7, False), (6, True)):
@@ -259,19 +269,30 @@ class VersionedTests(SynchronousTestCase):
             late = (2.5, 2.6, "cas_revision", (mod, b"b"), False)
             self.assert_verdict(expected, versioned(lost, late, (3, 4, "get", None, key_value(b"a", 7, 7, 1)), before))
 
-    def test_failed_swaps_rule_out_revisions_for_a_put_that_returned_none(self) -> None:
-        """The put has completed, but no client knows its revision until the read."""
+    def test_checker_rejects_read_of_a_revision_that_an_earlier_cas_failed_to_match(self) -> None:
+        """
+        The put does not report its revision. Compare-and-swaps that expect revisions 7, 1 and 2 then fail, so a later
+        read may see any revision except those.
+        """
         done = (0, 1, "put", b"a", None)
         refused = [(2 + n, 2.5 + n, "cas_revision", (mod, b"b"), False) for n, mod in enumerate((7, 1, 2))]
         for mod, expected in ((1, False), (2, False), (3, True), (6, True), (7, False), (8, True)):
             self.assert_verdict(expected, versioned(done, *refused, (9, 10, "get", None, key_value(b"a", mod, mod, 1))))
 
-    def test_ruled_out_revision_raises_the_minimum_for_the_next_change(self) -> None:
+    def test_checker_rejects_delete_whose_revision_is_too_low_given_an_earlier_failed_cas(self) -> None:
+        """
+        A failed compare-and-swap shows that the revision of the put is not 1. It is therefore at least 2, and the
+        revision of the delete is at least 3.
+        """
         done, refused = (0, 1, "put", b"a", None), (2, 3, "cas_revision", (1, b"b"), False)
         for revision, expected in ((1, False), (2, False), (3, True)):
             self.assert_verdict(expected, versioned(done, refused, (4, 5, "delete", None, DeleteResult(revision, 1))))
 
-    def test_each_version_of_a_key_needs_its_own_revision(self) -> None:
+    def test_checker_rejects_key_whose_revisions_do_not_fit_its_number_of_versions(self) -> None:
+        """
+        Each put takes a new revision. After three puts, the last revision of a key is at least 2 above its creation
+        revision; after one put, the two are equal.
+        """
         done = [(n, n + 0.5, "put", b"a", None) for n in range(3)]
         for create, mod, expected in ((5, 7, True), (5, 6, False), (5, 5, False), (1, 3, True)):
             read = (9, 10, "get", None, key_value(b"a", create, mod, 3))
@@ -280,8 +301,8 @@ class VersionedTests(SynchronousTestCase):
             self.assert_verdict(expected, versioned(*done, put))
         self.assert_verdict(False, versioned(done[0], (9, 10, "get", None, key_value(b"a", 5, 6, 1))))
 
-    def test_revisions_of_a_key_must_increase(self) -> None:
-        """This also holds across a deletion, although the key keeps no record of it."""
+    def test_checker_rejects_put_with_a_lower_revision_than_the_preceding_delete(self) -> None:
+        """Revisions must increase even across a deletion, although a deleted key keeps no revision."""
         put, gone = (0, 1, "put", b"a", PutResult(4, 4, 1)), (2, 3, "delete", None, DeleteResult(6, 1))
         self.assert_verdict(True, versioned(put, gone, (4, 5, "put", b"a", PutResult(7, 7, 1))))
         self.assert_verdict(False, versioned(put, gone, (4, 5, "put", b"a", PutResult(5, 5, 1))))
@@ -293,7 +314,7 @@ class VersionedTests(SynchronousTestCase):
         self.assertIs(verdict.outcome, Outcome.NOT_LINEARIZABLE)
         self.assertIn("two changes have the revision 4", verdict.text())
 
-    def test_revisions_must_increase_across_keys(self) -> None:
+    def test_checker_rejects_revision_older_than_an_earlier_reply_for_another_key(self) -> None:
         """A write or read that starts after a reply must not have an older revision than that reply."""
         first = versioned((0, 1, "put", b"a", PutResult(9, 9, 1)))
         for late, expected in (
@@ -307,7 +328,7 @@ class VersionedTests(SynchronousTestCase):
             self.assertEqual(verdict.linearizable, expected, late)
 
 
-class BudgetTests(SynchronousTestCase):
+class SearchBudgetTests(SynchronousTestCase):
     def hard_history(self) -> list[Operation]:
         """Return twelve concurrent appends, followed by a read that only one order explains."""
         appends = [Operation(n, 0, 1, "append", "x", f"{n};") for n in range(12)]
@@ -324,6 +345,7 @@ class BudgetTests(SynchronousTestCase):
             self.assertGreater(verdict.steps, 0)
 
     def test_violation_on_one_key_overrides_an_unknown_verdict_on_another(self) -> None:
+        """One violation makes the history non-linearizable, even if the search on another key exhausts its budget."""
         bad = [Operation(200, 0, 1, "get", "y", None, "never put")]
         verdict = check(self.hard_history() + bad, StringRegister(), budget=1000)
         self.assertIs(verdict.outcome, Outcome.NOT_LINEARIZABLE)
@@ -346,7 +368,7 @@ class BudgetTests(SynchronousTestCase):
         self.assertLess(verdict.steps, 200_000)
 
 
-class RecorderTests(SynchronousTestCase):
+class HistoryRecordingTests(SynchronousTestCase):
     def test_process_cannot_have_two_operations_in_progress(self) -> None:
         history = History()
         history.invoke(1, "write", "x", 1, 0)
@@ -379,7 +401,7 @@ class RecorderTests(SynchronousTestCase):
         history.ok(handle, None, 5)
         self.assertRaises(HistoryError, check, [Operation(1, 2, 1, "write", "x", 1)], CasRegister())
 
-    def test_events_at_one_instant_keep_their_order(self) -> None:
+    def test_events_with_the_same_timestamp_keep_the_order_in_which_they_were_recorded(self) -> None:
         """A read invoked after a write has returned must see it, even if both have the same timestamp."""
         history = History()
         history.ok(history.invoke(1, "write", "x", 1, 5), None, 5)
@@ -393,7 +415,7 @@ class RecorderTests(SynchronousTestCase):
         history.invoke(3, "read", "x", None, 2)
         self.assertEqual((history.operations(), len(history)), ([], 0))
 
-    def test_unfinished_write_may_have_taken_effect(self) -> None:
+    def test_checker_accepts_read_of_a_value_whose_write_never_returned(self) -> None:
         history = History()
         history.invoke(1, "write", "x", 1, 0)
         history.ok(history.invoke(2, "read", "x", None, 1), 1, 2)
@@ -424,7 +446,7 @@ class CustomModelTests(SynchronousTestCase):
                 check([Operation(1, 0, 1, "increment", "x")], model)
 
 
-class EffortTests(SynchronousTestCase):
+class SearchEffortTests(SynchronousTestCase):
     def test_history_with_log_indexes_needs_little_search(self) -> None:
         """The log indexes order most operations, so few are left for the search."""
         for seed in range(1, 8):
@@ -436,8 +458,7 @@ class EffortTests(SynchronousTestCase):
 
 
 class DocumentationTests(SynchronousTestCase):
-    def test_examples_in_the_documentation_work(self) -> None:
-        """The Python blocks of the page run in order, and the Counter that they define works as a model."""
+    def test_documentation_examples_run_and_their_counter_model_gives_correct_verdicts(self) -> None:
         page = (DOCS / "linearizability.rst").read_text(encoding="utf-8")
         names: dict[str, Any] = {}
         blocks = re.findall(r"\.\. code-block:: python\n\n((?:(?: {3}.*)?\n)+)", page)

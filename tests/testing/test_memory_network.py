@@ -81,7 +81,7 @@ class NetworkTestCase(SynchronousTestCase):
 
 
 class DeliveryTests(NetworkTestCase):
-    def test_delay_is_drawn_per_message_and_direction(self) -> None:
+    def test_request_and_reply_are_each_delayed_by_the_link_in_their_own_direction(self) -> None:
         self.network.link("one", "two").delay = (0.25, 0.25)
         self.network.link("two", "one").delay = (0.5, 0.5)
         call = self.heartbeat()
@@ -214,7 +214,7 @@ class FaultTests(NetworkTestCase):
         self.clock.pump([0, 0])
         self.assert_lost(call)
 
-    def test_rejecting_link_fails_the_call_at_once_as_refused(self) -> None:
+    def test_call_fails_at_once_as_refused_if_the_link_rejects_connections(self) -> None:
         self.network.link("one", "two").rejects = True
         call = self.heartbeat()
         self.clock.advance(0)
@@ -269,6 +269,10 @@ class StreamTests(NetworkTestCase):
         self.successResultOf(append)
 
     def test_lost_large_frame_blocks_only_its_own_stream(self) -> None:
+        """
+        The link drops large frames. A small append behind the large one fails too, but heartbeats have their own stream
+        and still arrive.
+        """
         self.network.link("one", "two").max_bytes = 1400
         large, small, heartbeat = self.append(1500), self.append(0), self.heartbeat()
         self.wait(1.1)
@@ -276,14 +280,14 @@ class StreamTests(NetworkTestCase):
         self.assert_lost(large)
         self.assert_lost(small)
 
-    def test_requests_behind_a_full_buffer_are_not_sent(self) -> None:
+    def test_request_queued_behind_a_full_send_buffer_fails_as_not_sent(self) -> None:
         self.network.cut("one", "two")
         first, second = self.append(100_000), self.append(0)
         self.wait(1.1)
         self.assert_lost(first)
         self.assert_lost(second, sent=False)
 
-    def test_reset_fails_the_calls_and_notifies_the_service_once_no_connection_is_left(self) -> None:
+    def test_connection_reset_fails_pending_call_notifies_the_service_and_allows_reconnecting(self) -> None:
         self.network.default.delay = (0.1, 0.1)
         call = self.heartbeat()
         self.network.sever("one", "two")
@@ -296,6 +300,7 @@ class StreamTests(NetworkTestCase):
         self.assertEqual(self.service.rounds, [7])
 
     def test_silently_dropped_connection_is_detected_by_a_ping(self) -> None:
+        """After one call times out, an unanswered ping fails the other pending call early. The next call succeeds."""
         self.network.sever("one", "two", silent=True)
         first, second = self.heartbeat(1, timeout=1.0), self.heartbeat(2, timeout=30.0)
         self.wait(1.1)
@@ -306,7 +311,7 @@ class StreamTests(NetworkTestCase):
         self.successResultOf(third)
         self.assertEqual((self.service.rounds, self.service.disconnections), ([3], 0))
 
-    def test_killed_caller_closes_its_connections_after_the_data_in_transit(self) -> None:
+    def test_service_receives_pending_request_and_a_disconnection_when_the_caller_is_killed(self) -> None:
         self.network.default.delay = (0.1, 0.1)
         call = self.heartbeat()
         self.network.kill("one")
@@ -315,7 +320,7 @@ class StreamTests(NetworkTestCase):
         self.assertEqual(self.service.rounds, [1])
         self.assertGreater(self.service.disconnections, 0)
 
-    def test_power_loss_of_the_caller_does_not_close_its_connections(self) -> None:
+    def test_service_sees_no_disconnection_when_the_caller_loses_power(self) -> None:
         self.network.kill("one", silent=True)
         self.wait(2.0)
         self.assertEqual(self.service.disconnections, 0)

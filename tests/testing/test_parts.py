@@ -74,7 +74,7 @@ class TimelineTests(SynchronousTestCase):
         self.timeline.run(10)
         self.assertEqual(self.seen, [(1, "sooner"), (3, "later")])
 
-    def test_drifting_clock_fires_timers_by_its_own_time(self) -> None:
+    def test_timer_on_a_clock_at_double_speed_fires_after_half_its_delay(self) -> None:
         clock = ProcessClock(self.timeline, rate=2.0, start=100.0)
         timer = clock.callLater(4, self.record, "half")
         self.assertEqual(timer.getTime(), 104.0)
@@ -83,7 +83,7 @@ class TimelineTests(SynchronousTestCase):
         self.assertEqual(clock.seconds(), 106.0)
 
     def test_tiny_positive_delay_still_advances_the_time(self) -> None:
-        """Otherwise code that waits until its clock reaches some value could loop forever."""
+        """If a tiny delay were rounded to zero, code that waits for its clock to reach a value could loop forever."""
         self.timeline.run(16.19)
         clock = ProcessClock(self.timeline, rate=0.97)
         called: list[float] = []
@@ -103,7 +103,7 @@ class TimelineTests(SynchronousTestCase):
         self.timeline.run(5)
         self.assertEqual(self.seen, [(3, "due 1"), (3, "request"), (3, "due 2"), (4, "due 4")])
 
-    def test_resumed_process_can_handle_requests_before_its_overdue_timers(self) -> None:
+    def test_resumed_process_runs_requests_before_overdue_timers_if_timers_late_is_set(self) -> None:
         clock = ProcessClock(self.timeline)
         for delay in (1, 2, 3.25, 4):
             clock.callLater(delay, self.record, f"due {delay}")
@@ -123,7 +123,7 @@ class TimelineTests(SynchronousTestCase):
         self.assertFalse(before.active())
 
     def test_after_hook_is_called_for_events_of_a_process_only(self) -> None:
-        """The checker uses this hook to inspect a node after each of its events."""
+        """The checker uses ``Timeline.after`` to inspect a node after each of that node's events."""
         clock = ProcessClock(self.timeline)
         notified: list[object] = []
         self.timeline.after = notified.append
@@ -157,7 +157,8 @@ class ExecutorTests(SynchronousTestCase):
             timeline.run(5)
             self.assertEqual(ends, [(1.0, "A"), (2.0, "B")])
 
-    def test_executor_runs_function_at_start_or_end_of_its_simulated_duration(self) -> None:
+    def test_executor_runs_function_at_the_start_of_its_duration_unless_late_is_set(self) -> None:
+        """Even if the function has already run, its result is withheld while the simulated duration lasts."""
         for late, early_work in ((False, ["work"]), (True, [])):
             timeline, _, executor = self.make(late=late)
             done: list[str] = []
@@ -247,7 +248,7 @@ class ShrinkTests(SynchronousTestCase):
         self.assertEqual((knobs.duplicate, knobs.voters, knobs.clients, knobs.loss), (0.3, 3, 1, 0.0))
         self.assertEqual(knobs.duration, 25.0)
 
-    def test_faults_after_the_failure_are_removed_in_one_step(self) -> None:
+    def test_shrinking_removes_all_faults_after_the_time_of_failure_in_its_first_attempt(self) -> None:
         tried: list[Plan] = []
 
         def fails(plan: Plan) -> bool:

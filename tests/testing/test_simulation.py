@@ -48,7 +48,7 @@ for seed in map(int, sys.argv[1:]):
 @pytest.mark.slow
 class SeedTests(SynchronousTestCase):
     def test_sample_seeds_pass_and_cover_the_main_faults(self) -> None:
-        """``make simulate`` runs many more seeds."""
+        """Six seeds are a quick check of the simulator; ``make simulate`` runs many more."""
         outcomes = [run_seed(seed) for seed in range(64, 70)]
         self.assertEqual([str(outcome) for outcome in outcomes if outcome.failed], [])
         self.assertGreaterEqual(sum(outcome.verdict == "passed" for outcome in outcomes), 4)
@@ -123,7 +123,7 @@ class VerdictTests(SynchronousTestCase):
         self.assertEqual((outcome.verdict, outcome.failed, outcome.at, outcome.events), ("passed", False, 10.0, 1))
 
     def test_sigint_inside_a_deferred_callback_stops_the_run(self) -> None:
-        """A Deferred would otherwise catch the KeyboardInterrupt and turn it into a Failure."""
+        """Ctrl-C must stop the simulator, although a Deferred normally turns KeyboardInterrupt into a Failure."""
         before = signal.signal(signal.SIGINT, signal.default_int_handler)
         self.addCleanup(signal.signal, signal.SIGINT, before)
         after: list[int] = []
@@ -245,7 +245,11 @@ class CommandLineTests(SynchronousTestCase):
         self.patch(simulate, "run_many", fake)
         self.patch(simulate, "run_plan", lambda plan, _scenario: outcome(plan.seed, "passed"))
 
-    def test_exit_code_reflects_the_worst_verdict(self) -> None:
+    def test_exit_code_is_that_of_the_most_severe_verdict(self) -> None:
+        """
+        Safety (10) outranks crash (12), which outranks liveness (11). Without failures, the exit code is 13 if too many
+        runs are vacuous, and 0 otherwise.
+        """
         cases = [
             (0, ["passed", "passed", "passed", "vacuous"]),
             (13, ["vacuous"]),
@@ -301,7 +305,7 @@ class CommandLineTests(SynchronousTestCase):
         self.with_outcomes(outcome(1, "passed"), outcome(2, "passed"))
         self.assertRegex(self.invoke("--seeds", "1..2", "--quiet").output, r"^2 seeds in \S+ s: 2 passed\n$")
 
-    def test_first_option_stops_after_the_first_failure(self) -> None:
+    def test_command_stops_after_the_first_failing_seed_when_given_the_first_flag(self) -> None:
         self.with_outcomes(outcome(1, "passed"), outcome(2, "crash", "KeyError"), outcome(3, "safety", "x"))
         result = self.invoke("--seeds", "1..3", "--first", "--no-shrink")
         self.assertEqual(result.exit_code, 12)
@@ -397,7 +401,7 @@ def hang(seed: int) -> Outcome:
     return outcome(seed, "passed")
 
 
-class PoolTests(SynchronousTestCase):
+class WorkerPoolTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_parallel_and_serial_runs_have_the_same_outcomes(self) -> None:
         def run(jobs: int) -> list[Outcome]:

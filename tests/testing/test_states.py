@@ -70,7 +70,9 @@ class StatesTestCase(SynchronousTestCase):
         return sum((Counter(each.counts) for each in outcomes), Counter())
 
 
-class FunctionTests(StatesTestCase):
+class ApplyFunctionTests(StatesTestCase):
+    """Tests for simulating an application that consists of a state and an ``apply`` function."""
+
     def test_wall_clock_time_stored_in_the_state_is_detected(self) -> None:
         def stamp(state: dict[str, float], key: str) -> None:
             state[key] = time.time()
@@ -80,6 +82,11 @@ class FunctionTests(StatesTestCase):
         self.assertRegex(outcome.text, r"entry \d+, '(.)': state\['\1'\] is [\d.]+ at .+, but [\d.]+ at node \d")
 
     def test_state_that_is_only_briefly_unsavable_is_detected(self) -> None:
+        """
+        A state that contains the same list twice cannot be saved. The simulator must report that, even though a later
+        command makes the state valid again.
+        """
+
         def share(state: dict[str, list[str]], key: str) -> None:
             state.clear()
             state["one"] = [key]
@@ -118,19 +125,22 @@ class FunctionTests(StatesTestCase):
 
     @pytest.mark.slow
     def test_while_leader_is_not_run_in_a_simulation(self) -> None:
-        """It would propose commands that the simulator has no record of."""
+        """``while_leader`` could propose commands that the simulator has no record of, which would fail the run."""
         application: Application = Application({}, tally, while_leader=lambda node, leadership: leadership.propose("z"))
         self.passes(Scenario(application, commands=keys), (0,))
         self.assertIsNotNone(application.while_leader)
 
     @pytest.mark.slow
-    def test_initial_state_may_be_larger_than_the_random_proposal_limit(self) -> None:
+    def test_simulation_does_not_fail_if_initial_state_exceeds_max_proposal_bytes(self) -> None:
+        """The simulator picks ``max_proposal_bytes`` at random, so a small limit is not the application's fault."""
         scenario = Scenario(Application({str(number): 0 for number in range(50)}, tally), commands=keys)
         seed = next(seed for seed in count() if scenario.plan(seed).knobs.config.max_proposal_bytes <= 200)
         self.assertFalse(run_seed(seed, scenario).failed)
 
 
 class NewStateTests(StatesTestCase):
+    """The simulator explains the mistake if ``apply`` returns a new state instead of changing it in place."""
+
     @pytest.mark.slow
     def test_apply_that_returns_a_new_state_fails_with_advice(self) -> None:
         application = Application({"count": 0}, lambda state, _: {"count": state["count"] + 1})
@@ -146,7 +156,7 @@ class NewStateTests(StatesTestCase):
         self.assertIn("apply must change its first argument in place", outcome.text)
 
 
-class ClassTests(StatesTestCase):
+class StateMachineClassTests(StatesTestCase):
     @pytest.mark.slow
     def test_wall_clock_time_stored_in_the_state_is_detected(self) -> None:
         class Stamping(Tally):
@@ -158,7 +168,9 @@ class ClassTests(StatesTestCase):
         self.assertIn('the snapshot is …b\'{"state": {', outcome.text)
 
     @pytest.mark.slow
-    def test_snapshots_of_equal_states_may_differ(self) -> None:
+    def test_simulation_accepts_machines_whose_snapshots_of_equal_states_differ(self) -> None:
+        """Snapshots may differ in the order of keys or in metadata without the replicas having diverged."""
+
         class Reordering(Tally):
             async def restore(self, chunks: AsyncIterator[bytes]) -> None:
                 await super().restore(chunks)
@@ -206,7 +218,8 @@ class UpgradeTests(StatesTestCase):
         for event in ("versions raised", "failed: command_too_new", "ok read"):
             self.assertTrue(any(each[event] for each in counts), event)
 
-    def test_reads_return_objects_of_the_version_that_serves_them(self) -> None:
+    def test_upgrade_simulation_accepts_reads_that_return_the_whole_state(self) -> None:
+        """The state has a different class in each version, so a read may return an instance of either class."""
         self.assertGreater(self.passes(upgrade(read=lambda limits: limits), (0,))["ok read"], 0)
 
     def test_read_result_that_matches_neither_version_is_detected(self) -> None:
@@ -235,7 +248,8 @@ class UpgradeTests(StatesTestCase):
         self.assertIn("higher version", str(self.assertRaises(ValueError, upgrade, "version=2", "version=1")))
         self.assertRaises(ValueError, Scenario, limiter(2).limiter, upgrade_to=limiter(1).limiter, commands=keys)
 
-    def test_upgraded_nodes_start_from_the_recorded_initial_state(self) -> None:
+    def test_upgrade_that_changes_the_initial_state_passes_only_if_nodes_use_the_recorded_one(self) -> None:
+        """A node that started from the new version's initial state would differ from the other replicas."""
         old, new = Application({"a": 1}, tally), Application({"a": 2, "z": 0}, tally, version=2)
         scenario = Scenario(old, upgrade_to=new, commands=keys)
         self.passes(scenario, (0,))
@@ -249,7 +263,9 @@ class UpgradeTests(StatesTestCase):
         )
         self.assertGreater(self.passes(Scenario(old, upgrade_to=new, commands=alarms.commands))["timer fired"], 0)
 
-    def test_new_untyped_commands_pass_only_with_command_version(self) -> None:
+    def test_upgrade_that_adds_untyped_commands_passes_only_if_it_defines_command_version(self) -> None:
+        """Without ``command_version``, a new command reaches a node of the old version, whose ``apply`` raises."""
+
         def strict(state: dict[str, int], key: str) -> None:
             state[key] = state.get(key, 0) + "abcd".index(key)
 

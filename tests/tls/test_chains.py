@@ -33,7 +33,7 @@ class ChainTestCase(SynchronousTestCase):
 
 class ValidationTests(ChainTestCase):
     def test_certificates_that_would_fail_a_handshake_are_refused(self) -> None:
-        """On reload, the previous files stay in use until valid ones appear."""
+        """Such a certificate is an error at startup. On reload, the previous files stay in use."""
         unknown = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00")
         only_signs_lists = x509.KeyUsage(False, False, False, False, False, False, True, False, False)
         weak = rsa.generate_private_key(65537, 1024)
@@ -97,17 +97,17 @@ class ExpiryTests(ChainTestCase):
         self.signer = issue("signer", self.root, days=1)
         self.node = issue("node-1", self.signer)
 
-    def test_reported_expiry_considers_intermediate_in_the_ca_file(self) -> None:
+    def test_reported_expiry_is_that_of_an_intermediate_in_the_ca_file_if_it_expires_first(self) -> None:
         for kind in (PeerTls, ListenerTls):
             tls = kind(*self.write(self.node, authorities=[self.root, self.signer]))
             self.assertEqual(self.days_left(tls), 1)
             self.assertIn('depends on the authority "CN=signer", which expires in 0 days', tls.warning)
 
-    def test_reported_expiry_considers_intermediate_in_the_certificate_file(self) -> None:
+    def test_reported_expiry_is_that_of_an_intermediate_in_the_certificate_file_if_it_expires_first(self) -> None:
         files = self.write(self.node, self.signer)
         self.assertEqual([self.days_left(PeerTls(*files)), self.days_left(ListenerTls(*files[:2]))], [1, 1])
 
-    def test_reported_expiry_considers_the_root_that_issued_the_certificate(self) -> None:
+    def test_reported_expiry_is_the_root_expiry_if_the_root_expires_first(self) -> None:
         old = issue("old", None, days=5)
         self.assertEqual(self.days_left(PeerTls(*self.write(issue("node-1", old), authorities=[self.root, old]))), 5)
 
@@ -116,8 +116,8 @@ class ExpiryTests(ChainTestCase):
         tls = PeerTls(*self.write(self.good, expired, authorities=[self.signer, expired, self.root]))
         self.assertEqual((self.days_left(tls), tls.warning), (365, ""))
 
-    def test_reported_expiry_uses_the_renewed_intermediate(self) -> None:
-        """OpenSSL switches to it when the old one expires."""
+    def test_reported_expiry_is_the_later_one_if_an_intermediate_was_renewed(self) -> None:
+        """OpenSSL switches to the renewed intermediate when the old one expires."""
         renewed = issue("signer", self.root, key=self.signer.key, days=100)
         for authorities in ([self.signer, renewed], [renewed, self.signer]):
             for kind in (PeerTls, ListenerTls):
@@ -130,6 +130,6 @@ class ExpiryTests(ChainTestCase):
         self.assertEqual((self.days_left(tls), tls.valid), (-1, False))
 
     def test_reported_expiry_is_earliest_among_unexpired_client_cas(self) -> None:
-        """Clients may be using any of them."""
+        """Clients may have certificates from any of the trusted CAs, so the first CA to expire matters."""
         authorities = [self.root, self.signer, issue("expired", None, days=-1)]
         self.assertEqual(self.days_left(ListenerTls(*self.write(self.good, authorities=authorities))), 1)

@@ -20,6 +20,8 @@ DAY = 86400.0
 
 
 class SpeaksForTests(SynchronousTestCase):
+    """``speaks_for(certified, expected)`` says whether the name in a certificate is valid for the expected member."""
+
     def test_member_certificate_is_valid_only_for_its_own_name(self) -> None:
         self.assertTrue(speaks_for("node-2", "node-2"))
         self.assertFalse(speaks_for("node-2", "node-3"))
@@ -36,12 +38,12 @@ class SpeaksForTests(SynchronousTestCase):
         self.assertFalse(speaks_for("db1~2", "db1"))
 
 
-class AuthorityTests(SynchronousTestCase):
+class CertificateAuthorityTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.directory = self.mktemp()
 
     def test_client_certificate_never_identifies_a_member(self) -> None:
-        """This holds even if the client's name looks like a member URI."""
+        """A client cannot pose as a member by choosing a name that looks like a member URI."""
         CertificateAuthority(self.directory).issue({"node-1": ["10.0.0.1"]}, ["zconsensus://member/node-1", "alice"])
         names = []
         for name in ("node-1", "zconsensus://member/node-1", "alice"):
@@ -65,7 +67,7 @@ class AuthorityTests(SynchronousTestCase):
         return [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
 
     def test_renewal_changes_only_the_certificate(self) -> None:
-        """The directory may contain other files, such as those of a running node."""
+        """Renewal keeps the key, the host names and any other files in the directory, such as a node's settings."""
         authority = CertificateAuthority(self.directory)
         authority.issue({"node-1": ["db1.example", "10.0.0.1"]})
         with open(os.path.join(self.directory, "node-1", "node.toml"), "w") as file:
@@ -104,7 +106,7 @@ class AuthorityTests(SynchronousTestCase):
             self.assertFalse(os.path.exists(os.path.join(self.directory, "new")), "all or nothing")
 
     def test_expired_ca_is_refused(self) -> None:
-        """Nobody would accept the certificates that it issues."""
+        """Nobody would accept the certificates that an expired CA issues."""
         CertificateAuthority(self.directory)
         expired = issue("expired", None, days=-1)
         write(Path(self.directory, "authority"), [expired], [expired])
@@ -118,7 +120,7 @@ class AuthorityTests(SynchronousTestCase):
         self.assertIn("cannot be used", str(self.assertRaises(ConfigError, CertificateAuthority, self.directory)))
 
 
-class FilesTests(SynchronousTestCase):
+class CertificateFileTests(SynchronousTestCase):
     """Loading and reloading the files of one node, with a fake clock."""
 
     def setUp(self) -> None:
@@ -177,7 +179,7 @@ class FilesTests(SynchronousTestCase):
             file.write("")
         self.assert_refused("certificate", "has no certificate")
 
-    def test_only_hosts_listed_in_the_certificate_match(self) -> None:
+    def test_names_returns_true_only_for_hosts_listed_in_the_certificate(self) -> None:
         """The result must agree with the host name check of Twisted's clients."""
         tls = self.load()
         for host, named in (("localhost", True), ("127.0.0.1", True), ("node-1", False), ("10.0.0.1", False)):
@@ -212,7 +214,7 @@ class FilesTests(SynchronousTestCase):
         self.assertIn("from now on", self.refresh_and_log(tls)[0][1])
 
     def test_mismatched_certificate_and_key_are_not_reloaded(self) -> None:
-        """The files are replaced one at a time, so the first check reports no problem."""
+        """The files are replaced one at a time, so a mismatch is reported only at the second check."""
         tls = self.load()
         self.renew(days=200)
         self.install("node-1", "certificate")
@@ -249,7 +251,7 @@ class FilesTests(SynchronousTestCase):
         self.refresh_and_log(tls)
         self.assertIn("belongs to node-2, and this node is node-1", tls.refresh())
 
-    def test_warning_starts_a_month_before_expiry(self) -> None:
+    def test_expiry_warning_starts_a_month_before_the_certificate_expires(self) -> None:
         tls = self.load()
         self.time += 334 * DAY
         self.assertEqual(tls.warning, "")

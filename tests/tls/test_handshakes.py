@@ -112,7 +112,7 @@ class HandshakeTests(TestCase):
             self.assertEqual(await deferToThread(choose, *offered), chosen)
 
     async def test_request_is_not_sent_to_a_different_member_at_the_same_address(self) -> None:
-        """This holds even if a connection to that address is already open."""
+        """The caller checks the name in the certificate even if it already has a connection to that address."""
         await self.call("node-2")
         with capturedLogs() as logged:
             error = await self.unreachable(self.call("node-3"))
@@ -181,7 +181,7 @@ class HandshakeTests(TestCase):
                 return b""
 
     async def test_handshake_continues_for_the_next_call_after_a_timeout(self) -> None:
-        """Otherwise, no call could succeed while handshakes take longer than the call timeout."""
+        """If a timeout aborted the handshake, no call could succeed while handshakes take longer than the timeout."""
         clock = Clock()
         network = HttpNetwork(reactor, clock=clock, tls=PeerTls(*self.files("node-1")))
         self.addCleanup(network.stop)
@@ -193,7 +193,7 @@ class HandshakeTests(TestCase):
         self.assertEqual(await self.call("node-2", network), REPLIES["vote"])
         self.assertEqual(len(tracked(network)), 1)
 
-    async def test_reloaded_files_apply_to_new_connections_and_keep_old_ones(self) -> None:
+    async def test_reloaded_certificates_apply_to_new_connections_and_old_connections_stay_open(self) -> None:
         await self.call("node-2")
         fresh = os.path.join(self.directory, "fresh")
         CertificateAuthority(fresh).issue({"node-1": [], "node-2": []})
@@ -250,7 +250,7 @@ class ListenerLimitTests(SynchronousTestCase):
         self.listener: Any = ListenerTls(*files).listen(Factory.forProtocol(Protocol), self.clock)
 
     def test_unfinished_handshake_times_out_without_logging(self) -> None:
-        """Port checks behave in the same way, and must not fill the log."""
+        """Port checks never finish a handshake, and they must not fill the log."""
         caller = MemoryClient(self.listener)
         caller.connection.dataReceived(caller.hello[:5])
         with capturedLogs() as logged:
@@ -276,7 +276,7 @@ class ListenerLimitTests(SynchronousTestCase):
         self.assertEqual(received, [b"x" * 50])
 
     def test_data_sent_with_the_last_handshake_message_stays_in_order(self) -> None:
-        """Part of it waits for a later turn, while the protocol pauses and resumes the transport."""
+        """Part of the data waits for a later turn, and pausing or resuming the transport must not reorder it."""
         data = bytes(range(256)) * 400
         for pauses in (False, True):
             caller = MemoryClient(self.listener)
@@ -331,7 +331,7 @@ class ListenerLimitTests(SynchronousTestCase):
         return float(longest)
 
     def test_flood_of_small_tls_records_is_spread_over_reactor_turns(self) -> None:
-        """This applies from the first record, and also after a record of normal size."""
+        """No turn takes long, whether the small records come first or follow a record of normal size."""
         received: list[bytes] = []
         callers = self.established(20, received)
         for records in ([b"12345678"] * 1500, [bytes(5000), *[b"x"] * 900], [bytes(9000)]):
@@ -341,7 +341,7 @@ class ListenerLimitTests(SynchronousTestCase):
         self.assertEqual({(each.transport.producerState, each.transport.disconnected) for each in callers}, {OPEN})
 
     def test_client_that_sends_many_tiny_records_is_disconnected_and_logged(self) -> None:
-        """Large records that it sent earlier earn it no credit."""
+        """Sending large records first does not allow a client to send more tiny ones."""
         [caller] = self.established(1, [])
         with capturedLogs() as logged:
             self.longest_turn([caller], [bytes(100_000), *[b"x"] * 1300])
@@ -417,7 +417,7 @@ class ListenerLimitTests(SynchronousTestCase):
         self.assertEqual({caller.transport.producerState for caller in callers}, {"producing"})
 
     def test_oldest_unfinished_handshakes_are_evicted_at_the_memory_limit(self) -> None:
-        """Established connections are not evicted."""
+        """Only unfinished handshakes are evicted, so a flood of them cannot close an established connection."""
         established = MemoryClient(self.listener)
         established.finish()
         self.listener.admission.memory = 320 << 10
@@ -427,6 +427,6 @@ class ListenerLimitTests(SynchronousTestCase):
         self.assertFalse(established.transport.disconnected)
 
     def test_connection_is_refused_if_the_wrapped_factory_refuses_it(self) -> None:
-        """A site does this when it is at its connection limit."""
+        """A site returns no protocol when it is at its connection limit."""
         self.listener.wrappedFactory.buildProtocol = lambda _address: None
         self.assertIsNone(self.listener.buildProtocol(None))

@@ -121,7 +121,7 @@ class RevocationTests(SynchronousTestCase):
         self.assertEqual((len(received), len(link.wires[1].value())), (0, 0))
 
     def test_no_data_is_delivered_after_revocation(self) -> None:
-        """The transport reports the end of the connection only in a later turn."""
+        """Data can still arrive after the abort, because the transport reports the close only in a later turn."""
         link = self.links(self.two)[0]
         received: list[bytes] = []
         self.patch(link.ends[1].wrappedProtocol, "dataReceived", received.append)
@@ -155,7 +155,7 @@ class RevocationTests(SynchronousTestCase):
                 self.assertIn('the certificate of its authority "CN=signer" is revoked', link.problems)
 
     def test_revoked_serial_number_applies_only_to_its_issuer(self) -> None:
-        """A CA does not need to have a CRL."""
+        """Certificates of other CAs with the same serial number stay valid, whether or not those CAs have a CRL."""
         second, third = issue("second", None), issue("third", None)
         self.authorities += [second, third]
         self.write(self.one)
@@ -169,7 +169,7 @@ class RevocationTests(SynchronousTestCase):
         self.assertEqual((self.tls.refresh(), self.tls.revoked), ("", 1))
 
     def test_unusable_crl_is_refused(self) -> None:
-        """On reload, it neither lifts a revocation nor delays a certificate renewal."""
+        """An unusable CRL is an error at startup. On reload, it neither lifts a revocation nor delays a renewal."""
         self.revoke(self.two)
         self.tls.refresh()
         empty = revocation_list(self.root)
@@ -196,13 +196,13 @@ class RevocationTests(SynchronousTestCase):
             self.assertEqual(self.tls.expires, renewed.certificate.not_valid_after_utc)
             self.assertFalse(self.links(self.two)[0].open)
 
-    def test_bad_certificate_does_not_delay_a_revocation(self) -> None:
+    def test_new_crl_is_applied_even_if_the_certificate_file_is_unusable(self) -> None:
         Path(self.files[0]).write_text("")
         self.revoke(self.two)
         self.tls.refresh()
         self.assertFalse(self.links(self.two)[0].open)
 
-    def test_crl_that_revokes_the_own_certificate_is_still_applied(self) -> None:
+    def test_node_applies_a_crl_that_revokes_its_own_certificate(self) -> None:
         """Someone who has stolen this node's key must not be able to connect to it either."""
         thief = PeerTls(*self.files)
         self.revoke(self.one)
@@ -241,8 +241,8 @@ class RevocationTests(SynchronousTestCase):
             self.assertIn("is revoked", formatEvent(logged[0]))
             self.tls = PeerTls(*self.files, str(self.crl))  # resets the log's rate limit
 
-    def test_certificate_that_only_openssl_can_parse_is_refused_cleanly(self) -> None:
-        """Anybody can send one, so it must not fill the log with tracebacks."""
+    def test_certificate_that_only_openssl_can_parse_is_refused_without_a_traceback(self) -> None:
+        """Anybody can send such a certificate, so it must not fill the log with tracebacks."""
         party = x509.UnrecognizedExtension(x509.OID_SUBJECT_ALTERNATIVE_NAME, bytes.fromhex("3007a505a1030c0178"))
         unusual = issue("odd", None, [party])
         context = SSL.Context(SSL.TLS_METHOD)
@@ -272,7 +272,7 @@ class RevocationTests(SynchronousTestCase):
         return not wire.disconnecting
 
 
-class AuthorityTests(SynchronousTestCase):
+class CertificateAuthorityRevocationTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.directory = Path(self.mktemp())
         self.authority.issue({"node-1": [], "node-2": ["db2.example"]}, ["alice"])
@@ -289,7 +289,7 @@ class AuthorityTests(SynchronousTestCase):
         return (self.directory / name / f"{kind}.pem").read_bytes()
 
     def test_revoking_a_name_revokes_all_its_certificates_and_issues_a_new_key(self) -> None:
-        """This includes certificates from before a renewal and for earlier keys."""
+        """Certificates from before a renewal and for earlier keys are revoked too, as they may have been stolen."""
         key, old = self.directory / "node-2" / "key.pem", [self.tls("node-2")]
         self.authority.issue({"node-2": []})
         old.append(self.tls("node-2"))
@@ -313,7 +313,7 @@ class AuthorityTests(SynchronousTestCase):
         self.assertEqual([Path(each).name for each in self.authority.revoke(["node-2"])], ["node-2", "alice"])
         self.assertEqual(self.tls("node-1", True).revoked, 2)
 
-    def test_crl_accumulates_revocations(self) -> None:
+    def test_crl_keeps_earlier_revocations_when_another_name_is_revoked(self) -> None:
         """A name can be revoked after its directory is deleted. New directories get the CRL, and OpenSSL accepts it."""
         certificate = crypto.load_certificate(crypto.FILETYPE_PEM, self.read("alice", "certificate"))
         shutil.rmtree(self.directory / "alice")

@@ -53,8 +53,9 @@ class RelayedTestCase(TestCase):
         return self.network.call(self.relay.address, ENVELOPE, REQUESTS[name], timeout)
 
 
-class ForgottenConnectionTests(RelayedTestCase):
+class SilentlyDroppedConnectionTests(RelayedTestCase):
     async def test_heartbeat_timeout_fails_a_pending_call_early(self) -> None:
+        """A heartbeat timeout suggests that all connections are dead, so the proposal does not wait 600 s."""
         await gatherResults([self.call("propose"), self.call("heartbeat")])
         self.clock.advance(1)
         self.relay.forget()
@@ -63,7 +64,7 @@ class ForgottenConnectionTests(RelayedTestCase):
         for call in calls:
             self.failureResultOf(call, PeerUnreachable)
 
-    async def test_slow_calls_survive_a_heartbeat_timeout(self) -> None:
+    async def test_heartbeat_timeout_does_not_fail_a_large_append_or_an_operation(self) -> None:
         """The end of a large request may still be on a slow link, and an operation may wait for a new member."""
         large = AppendRequest(5, 2, 3, LogId(4, 10), (Entry.make(11, 4, EntryKind.COMMAND, bytes(100_000)),), 11)
         self.service.hold()
@@ -88,8 +89,8 @@ class ForgottenConnectionTests(RelayedTestCase):
         await self.assertFailure(lost, PeerUnreachable)
         self.assertEqual(await gatherResults(calls), [REPLIES[name] for name in names])
 
-    async def test_connection_used_since_the_slow_call_started_is_kept(self) -> None:
-        """Otherwise, a slow disk would force a new handshake for each heartbeat."""
+    async def test_timeout_does_not_close_a_connection_that_got_a_reply_since_the_call_started(self) -> None:
+        """A peer with a slow disk must not force a new handshake for each heartbeat."""
         await self.call("heartbeat")
         self.service.hold(AppendRequest)
         slow = self.call("append")
@@ -101,7 +102,7 @@ class ForgottenConnectionTests(RelayedTestCase):
         self.assertEqual(self.relay.accepted, 2)
 
 
-class ForgottenTlsConnectionTests(ForgottenConnectionTests):
+class SilentlyDroppedTlsConnectionTests(SilentlyDroppedConnectionTests):
     def tls(self) -> PeerTls:
         directory = self.enterContext(tempfile.TemporaryDirectory())
         CertificateAuthority(directory).issue({"node-1": []})
@@ -109,7 +110,7 @@ class ForgottenTlsConnectionTests(ForgottenConnectionTests):
             *(os.path.join(directory, "node-1", f"{kind}.pem") for kind in ("certificate", "key", "authority"))
         )
 
-    async def test_timeout_restarts_when_the_request_is_sent(self) -> None:
+    async def test_call_timeout_restarts_when_the_request_is_sent_after_the_handshake(self) -> None:
         """On a high-latency link, the handshake and the reply can each take most of the timeout."""
         self.service.hold()
         self.relay.received = lambda: self.clock.advance(0.9 - min(0.9, self.clock.seconds()))
@@ -120,7 +121,7 @@ class ForgottenTlsConnectionTests(ForgottenConnectionTests):
         self.assertEqual(await call, REPLIES["heartbeat"])
 
 
-class ForgottenStreamTests(RelayedTestCase):
+class SilentlyDroppedStreamTests(RelayedTestCase):
     kind = StreamNetwork
 
     async def open_streams(self, *names: str) -> list[Any]:

@@ -70,7 +70,7 @@ class Receiver:
         self.found = self._found
 
 
-class NamesTests(ResolverTestCase):
+class NameResolverTests(ResolverTestCase):
     def look_up(self, host: str, **options: Any) -> Receiver:
         receiver = Receiver()
         self.names.resolveHostName(cast(Any, receiver), host, 7001, **options)
@@ -185,7 +185,7 @@ class NamedEndpointTests(ResolverTestCase):
         self.assertEqual(self.reactor.tcpClients, [])
 
     def test_refused_connection_is_reported_promptly(self) -> None:
-        """Fast failover depends on this error."""
+        """Fast failover relies on ``ConnectionRefusedError``, so the endpoint must not wait for a timeout."""
         self.records["peer"] = ["::1", "192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         self.finish_lookups()

@@ -36,6 +36,8 @@ _TRICKY = st.sampled_from([b"x", b"\n", b"\r\n", b"\r\n\r\n", b"0\r\n\r\n", b"\r
 
 
 class BodyTests(SiteTestCase):
+    """The server limits the size of request bodies, here to 100 bytes unless the route allows more."""
+
     def test_bodies_within_the_limit_are_served(self) -> None:
         self.post(b"Content-Length: 100", body=b"x" * 100)
         self.assertEqual(self.echo.seen, [b"x" * 100])
@@ -54,7 +56,7 @@ class BodyTests(SiteTestCase):
         self.assert_refused(400)
 
     def test_content_length_over_the_limit_is_refused_before_the_body(self) -> None:
-        """No byte of the body has to arrive for the refusal (A-10)."""
+        """The server decides from the header alone, so it never has to buffer an oversized body (A-10)."""
         self.post(b"Content-Length: 101")
         self.assert_refused(413)
 
@@ -80,7 +82,7 @@ class BodyTests(SiteTestCase):
         self.assertEqual(self.echo.seen, [b"x" * 101])
 
     def test_chunked_body_over_the_limit_is_refused(self) -> None:
-        """One-byte chunks count too, and data after the refusal is discarded (A-11)."""
+        """The limit applies to the sum of all chunks, and data after the refusal is discarded (A-11)."""
         self.post(b"Transfer-Encoding: chunked")
         for _ in range(100):
             self.channel.dataReceived(b"1\r\nx\r\n")
@@ -91,7 +93,7 @@ class BodyTests(SiteTestCase):
         self.assert_refused(413)
 
     def test_enormous_chunk_size_is_refused(self) -> None:
-        """A size that does not fit in 64 bits is a syntax error (A-11)."""
+        """The largest 64-bit chunk size gets 413, and a size that does not fit in 64 bits gets 400 (A-11)."""
         self.post(b"Transfer-Encoding: chunked", body=b"F" * 16 + b"\r\n" + b"x" * 101)
         self.assert_refused(413)
         self.setUp()
@@ -116,7 +118,7 @@ class BodyTests(SiteTestCase):
             self.assertEqual(len(self.echo.seen.pop()), size)
             self.wire.clear()
 
-    def test_forms_are_not_parsed(self) -> None:
+    def test_form_bodies_reach_the_resource_unparsed(self) -> None:
         self.post(b"Content-Type: application/x-www-form-urlencoded", b"Content-Length: 3", body=b"a=b")
         self.wire.clear()
         self.post(b"Content-Type: multipart/form-data; boundary=x", b"Content-Length: 3", body=b"--x")
@@ -148,7 +150,7 @@ class UnauthenticatedTests(SiteTestCase):
         return route._replace(refuse=lambda: HttpResponse(401, b"Why: unknown\r\n", b"go away"))
 
     def test_unauthenticated_body_is_neither_requested_nor_buffered(self) -> None:
-        """This includes the part of the body that arrived with the head."""
+        """The server sends no ``100 Continue``, and drops the part of the body that arrived with the head."""
         for line in (b"Content-Length: 100", b"Transfer-Encoding: chunked"):
             for more in ([], [b"Expect: 100-continue"]):
                 self.setUp()
@@ -253,7 +255,7 @@ class SyntaxTests(SiteTestCase):
             self.assert_refused(431)
 
     def test_empty_lines_between_requests_are_ignored(self) -> None:
-        """They do not start a request, and they do not reset the idle timeout."""
+        """Empty lines neither start a request nor reset the idle timeout."""
         self.post(b"Content-Length: 1", body=b"1\r\n")
         self.post(b"Content-Length: 1", body=b"2\r\n")
         self.turns()
@@ -273,7 +275,7 @@ class SyntaxTests(SiteTestCase):
         self.assertEqual([response[-5:] for response in responses], [b"<%03d>" % n for n in range(100)])
 
     def test_refusal_of_pipelined_request_waits_for_the_earlier_response(self) -> None:
-        """Otherwise, the client would match it to the wrong request (A-16)."""
+        """The client would match a refusal that was sent early to the wrong request (A-16)."""
         self.post(b"Content-Length: 1", path=b"/wait", body=b"1")
         self.post(b"Content-Length: 999")
         self.assertEqual(self.wire.value(), b"")
@@ -330,7 +332,7 @@ class DeadlineTests(SiteTestCase):
         self.assert_refused(408)
 
     def test_body_timeout_grows_with_the_content_length(self) -> None:
-        """Here it is 30 s, plus 10 s for 100 bytes at 10 bytes per second."""
+        """The timeout for 100 bytes is 40 s: a base of 30 s, plus 10 s at the minimum rate of 10 bytes per second."""
         self.post(b"Content-Length: 100")
         self.trickle(b"x" * 99, 0.9, 39.7)
         self.assertEqual(self.wire.value(), b"")
@@ -338,7 +340,7 @@ class DeadlineTests(SiteTestCase):
         self.assert_refused(408)
 
     def test_stalled_chunked_body_times_out(self) -> None:
-        """It declares no length, so only the base timeout applies (A-11)."""
+        """A chunked body declares no length, so only the base timeout of 30 s applies (A-11)."""
         self.post(b"Transfer-Encoding: chunked", body=b"5\r\nab")
         self.clock.advance(30)
         self.assert_refused(408)
@@ -434,8 +436,8 @@ class ConnectionTests(SiteTestCase):
         self.assertIs(self.connect()[1], None)
         self.assertFalse(self.wire.disconnecting)
 
-    def test_one_client_does_not_lock_out_another(self) -> None:
-        """If one client's requests fill all slots, one that has not started is evicted for the other client."""
+    def test_client_that_fills_all_connection_slots_does_not_lock_out_other_clients(self) -> None:
+        """The server makes room by evicting one of that client's connections whose request is still queued."""
         while not self.site.admission.budget.over:
             self.clock.rightNow += 1
         busy = [(self.wire, self.channel), *(self.connect() for _ in range(4))]
@@ -545,7 +547,7 @@ class OverloadTests(SiteTestCase):
             self.turns()
         self.assertEqual(self.site._busy, {})
 
-    def test_time_in_the_queue_does_not_count_against_the_deadline(self) -> None:
+    def test_complete_request_does_not_time_out_while_it_waits_in_the_queue(self) -> None:
         channels = [self.connect()[1] for _ in range(10)]
         for channel in channels:
             self.get(channel)
@@ -564,7 +566,7 @@ class OverloadTests(SiteTestCase):
         self.assertLess(self.response_count(), 20)
 
     def test_waiting_requests_leave_slots_for_probes_and_administration(self) -> None:
-        """This happens when many reads are waiting for a quorum."""
+        """An operator must be able to reach the node even while many reads are waiting for a quorum."""
         wires = []
         for _ in range(1000):
             wire, channel = self.connect()
@@ -583,8 +585,7 @@ class OverloadTests(SiteTestCase):
             self.turns()
             self.assertIn(b"200 OK", wire.value())
 
-    def test_unfinished_bodies_share_one_memory_limit(self) -> None:
-        """The oldest request is refused first."""
+    def test_oldest_unfinished_bodies_get_503_when_their_total_exceeds_the_memory_limit(self) -> None:
         wires = []
         for _ in range(100):
             wire, channel = self.connect()
@@ -614,7 +615,7 @@ class OverloadTests(SiteTestCase):
             self.assertEqual(self.echo.seen, [b"x" * size, b"y" * 90])
 
     def test_header_parsing_per_reactor_turn_is_limited_by_a_time_budget(self) -> None:
-        """Each head takes 1 ms here. A probe waits for earlier requests to be parsed, but not to be served."""
+        """At 1 ms for each head, a turn parses at most ten. A probe is served before the backlog is cleared."""
         route, parsed = self.site.route, []
 
         def slowly(head: Head) -> Route:
@@ -634,7 +635,7 @@ class OverloadTests(SiteTestCase):
         self.assertLess(self.response_count(), 150)
 
     def test_chunk_decoding_per_reactor_turn_is_limited_by_a_time_budget(self) -> None:
-        """Each clock reading takes 1 ms here. A body of line ends is the decoder's worst case."""
+        """A body of line ends is the decoder's worst case, so the server decodes it over several turns."""
         seconds = self.clock.seconds
 
         def ticking() -> float:
@@ -688,7 +689,7 @@ class TargetTests(SiteTestCase):
             self.assert_refused(400)
 
     def test_options_for_url_without_path_is_treated_as_asterisk(self) -> None:
-        """RFC 9112, section 3.2.4, requires this."""
+        """RFC 9112, section 3.2.4, makes such a request equivalent to ``OPTIONS *``, which no resource sees."""
         for target, seen in ((b"http://x:1", b"*"), (b"http://x/", b"/"), (b"http://x?y", b"/?y")):
             self.setUp()
             self.send(b"OPTIONS %s HTTP/1.1" % target, b"Host: x")
@@ -752,6 +753,8 @@ class HalfCloseTestCase(SiteTestCase):
 
 
 class HalfCloseTests(HalfCloseTestCase):
+    """A client that has closed its sending side still gets the responses to its complete requests."""
+
     def test_response_in_progress_is_delivered_after_half_close(self) -> None:
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
         self.half_close()
@@ -790,8 +793,8 @@ class HalfCloseTests(HalfCloseTestCase):
         self.assertEqual(len(lost), 1)
         self.assert_closed()
 
-    def test_connection_with_no_request_to_answer_is_closed(self) -> None:
-        """It is idle, or its request can never be completed."""
+    def test_half_closed_connection_without_a_complete_request_is_closed(self) -> None:
+        """No more input can arrive, so the server will never have anything to respond to."""
         for incomplete in (b"", b"GET / HTTP/1.1\r\nHo", b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nabc"):
             self.setUp()
             self.channel.dataReceived(incomplete)
@@ -802,7 +805,7 @@ class HalfCloseTests(HalfCloseTestCase):
         self.half_close()
         self.assert_closed()
 
-    def test_connection_is_closed_immediately_after_a_refusal(self) -> None:
+    def test_half_close_after_a_refusal_closes_the_connection_immediately(self) -> None:
         """The server need not linger, because no more input can arrive."""
         self.post(b"Content-Length: 999")
         self.half_close()
@@ -834,8 +837,8 @@ class HalfCloseStreamTests(HalfCloseTestCase):
         self.clock.advance(0)
         self.assert_closed()
 
-    def test_finished_response_without_a_length_is_delivered(self) -> None:
-        """It is finished in the turn in which it starts, so it is not a stream."""
+    def test_finished_response_without_a_length_is_delivered_after_half_close(self) -> None:
+        """A response that starts and finishes in the same turn is not a stream, so the half-close does not end it."""
         self.send(b"GET /wait HTTP/1.1", b"Host: x")
         self.half_close()
         request = self.echo.waiting.pop()
@@ -898,7 +901,7 @@ class SmugglingTests(SiteTestCase):
             self.assert_refused(400)
 
     def test_body_of_request_with_upgrade_header_is_read_as_a_body(self) -> None:
-        """Java's client and ``curl --http2`` send it. httptools would drop the body, or parse it as a request."""
+        """Java's client and ``curl --http2`` send ``Upgrade``. httptools would drop or misparse the body."""
         size = len(self.HIDDEN)
         for framing, body in (
             (b"Content-Length: %d" % size, self.HIDDEN),
@@ -907,7 +910,7 @@ class SmugglingTests(SiteTestCase):
             self.post(b"Connection: Upgrade, HTTP2-Settings", b"Upgrade: h2c", framing, body=body)
         self.assertEqual(self.echo.seen, [self.HIDDEN] * 2)
 
-    def test_trailers_are_not_headers(self) -> None:
+    def test_trailers_are_not_added_to_the_headers_of_any_request(self) -> None:
         self.post(self.CHUNKED, body=b"0\r\nAuthorization: late\r\nConnection: close\r\n\r\n")
         self.send(b"GET / HTTP/1.1", b"Host: x")
         self.assertEqual([request.getHeader(b"authorization") for request in self.echo.requests], [None, None])
@@ -919,7 +922,7 @@ class SmugglingTests(SiteTestCase):
     def test_request_boundaries_do_not_depend_on_packet_boundaries(
         self, requests: list[tuple[bool, list[bytes], bool]], sizes: list[int]
     ) -> None:
-        """This holds even for bodies that look like HTTP framing."""
+        """Each body arrives intact however the input is split, even if the body looks like HTTP framing."""
         self.setUp()
         data = b""
         for chunked, parts, trailer in requests:
@@ -1006,7 +1009,7 @@ class ResponseTests(SiteTestCase):
         self.assertEqual((self.wire.disconnecting, self.site.connections), (True, 0))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_response_after_the_site_stops_closes_its_connection(self) -> None:
+    def test_connection_is_closed_after_its_response_if_the_site_has_stopped(self) -> None:
         wire, request = self.start()
         self.site.stopFactory()
         request.finish()
@@ -1028,7 +1031,7 @@ class Socket(ClosingTransport):
         self.options.append((level, option, value))
 
 
-class AcknowledgementTests(SiteTestCase):
+class TcpQuickAckTests(SiteTestCase):
     """A client that sends head and body in two packets waits for the acknowledgement of the first."""
 
     def test_tcp_quickack_is_set_only_for_incomplete_requests(self) -> None:
@@ -1054,7 +1057,7 @@ class AcknowledgementTests(SiteTestCase):
         self.assertEqual(self.status(), 200)
 
 
-class UnbufferedTests(SiteTestCase):
+class UnbufferedWriteTests(SiteTestCase):
     """A complete response is written directly to a plain socket, but never ahead of buffered data."""
 
     direct = True
@@ -1101,6 +1104,8 @@ class UnbufferedTests(SiteTestCase):
 
 
 class DirectBodyTests(BodyTests):
+    """The same tests, with requests served without twisted.web. The other ``Direct`` classes do likewise."""
+
     direct = True
 
 
@@ -1189,7 +1194,7 @@ class SocketTests(TestCase):
         self.assertEqual(self.echo.seen, [])
 
     async def test_client_sending_oversized_chunked_body_receives_413(self) -> None:
-        """The limit is only exceeded in the middle of the body (A-11)."""
+        """The client can read the refusal even though the server sends it in the middle of the body (A-11)."""
         head = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
         received = await self.send_all(head + b"3E8\r\n" + b"x" * 1000 + b"\r\n1\r\nx" * 2)
         self.assertTrue(received.startswith(b"HTTP/1.1 413 "), received)

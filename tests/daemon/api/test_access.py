@@ -24,7 +24,7 @@ from zlayer_consensus.kv import Client, Right
 
 class ClusterIdTests(AccessTestCase):
     def test_request_for_another_cluster_is_refused_before_authentication(self) -> None:
-        """The response does not reveal this cluster's id."""
+        """The client is not authenticated, so the refusal must not reveal this cluster's id."""
         self.add("shop", write=ALL)
         own, other = self.node.cluster_id.hex(), "0" * 32
         response = self.request("PUT", "/v1/kv/a", "unknown", b"", **{"X-ZLayer-Cluster": other})
@@ -73,8 +73,8 @@ class EveryRouteTests(AccessTestCase):
         keys = [(method, "/v1/kv/key") for method in ("GET", "HEAD", "PUT", "DELETE")]
         return [*found, *keys, ("GET", "/app/"), ("POST", "/app/")]
 
-    def test_only_health_checks_work_without_a_token(self) -> None:
-        """Every other route responds with 401 (A-01, A-33)."""
+    def test_every_route_except_the_health_checks_gets_401_without_a_token(self) -> None:
+        """Once a client is configured, only /health, /ready and the CORS preflight are public (A-01, A-33)."""
         self.add("reader", read=ALL)
         self.assertEqual(self.code(*self.PREFLIGHT), 204)
         for method, path in self.routes():
@@ -82,7 +82,7 @@ class EveryRouteTests(AccessTestCase):
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
 
     def test_client_without_rights_can_only_monitor(self) -> None:
-        """It can read status and metrics, but no data (A-04)."""
+        """A known client with no rights can read the status and the metrics, but no data (A-04)."""
         self.add("monitor")
         for method, path in self.routes():
             allowed = path in self.PUBLIC or (path in self.FOR_EVERY_CLIENT and method != "POST")
@@ -91,7 +91,7 @@ class EveryRouteTests(AccessTestCase):
         status = json.loads(self.request("GET", "/v1/status", "monitor").body)
         self.assertEqual((status["store"]["digest"], status["open"], status["rights"]), (None, False, None))
 
-    def test_store_routes_check_rights_before_404_on_a_node_without_the_store(self) -> None:
+    def test_node_without_the_store_checks_token_and_rights_before_responding_404(self) -> None:
         self.add("writer", read=ALL, write=ALL)
         self.add("monitor")
         http: Any = StubTreq(client_resource(self.node, None, self.clock, clients=self.clients))
@@ -104,7 +104,7 @@ class EveryRouteTests(AccessTestCase):
             self.assertEqual((code(method, path, "unknown"), code(method, path, "writer")), (401, 404), path)
         self.assertEqual(code("PUT", "/v1/kv/key", "monitor"), 403)
 
-    def test_root_leads_to_the_web_page_without_a_token(self) -> None:
+    def test_root_path_serves_the_web_page_without_a_token(self) -> None:
         self.add("monitor")
         self.assertIn(b"<title>", self.request("GET", "/").body)
         self.assertEqual(self.code("GET", "//v1/status"), 401)
@@ -146,7 +146,7 @@ class BodyTests(AccessTestCase):
         refuse = self.resource.route(head_for(f"{method} {path}".encode(), content_type=JSON, **headers)).refuse
         return 0 if refuse is None else refuse().status
 
-    def test_request_without_the_needed_right_is_refused_before_its_body(self) -> None:
+    def test_request_without_the_needed_right_is_refused_before_its_body_is_read(self) -> None:
         self.add("reader", read=ALL)
         self.add("writer", write=(b"app/",))
         self.add("operator", administer=ALL)
@@ -161,7 +161,7 @@ class BodyTests(AccessTestCase):
             found = [self.status(method, path, name) for name in ("", "reader", "writer", "operator")]
             self.assertEqual(found, [anonymous, reader, writer, operator], (method, path))
 
-    def test_foreign_host_or_origin_is_refused_before_the_body(self) -> None:
+    def test_foreign_host_or_origin_is_refused_before_the_body_is_read(self) -> None:
         self.assertEqual(self.status("PUT", "/v1/kv/key"), 0)
         self.assertEqual(self.status("PUT", "/v1/kv/key", Host="evil.example"), 421)
         self.assertEqual(self.status("PUT", "/v1/kv/key", Origin="http://evil.example"), 403)
@@ -247,7 +247,7 @@ class PrefixTests(AccessTestCase):
 
 class TokenTests(AccessTestCase):
     def test_wrong_token_gets_401(self) -> None:
-        """This includes near misses, other schemes and non-ASCII characters (A-01)."""
+        """An almost correct token, another scheme and non-ASCII characters are all refused (A-01)."""
         self.add("reader", read=ALL)
         right = self.token("reader")
         for value in ("", "Bearer", "Bearer ", f"Basic {right}", right, f"Bearer {right}x", f"Bearer {right[:-1]}",
@@ -299,7 +299,7 @@ class TokenTests(AccessTestCase):
             self.assertEqual(self.code("GET", "/v1/kv", "reader"), 200)
 
     def test_two_clients_can_swap_their_tokens(self) -> None:
-        """The first file conflicts with the second until that is reloaded, and is then read again."""
+        """The first new token is a duplicate until the second file is reloaded, so two refreshes are needed."""
         self.add("first", read=ALL)
         self.add("second")
         self.write("first", self.token("second"))
@@ -309,7 +309,7 @@ class TokenTests(AccessTestCase):
         self.assertEqual([self.code("GET", "/v1/kv", name) for name in ("first", "second")], [403, 200])
 
     def test_revoking_a_token_aborts_its_open_requests(self) -> None:
-        """Requests with the client's other token continue."""
+        """Idle connections, and requests that use the client's other token, stay open."""
         old, new = self.token("old"), self.token("new")
         self.clients.add(Client("reader", {Right.READ: ALL}), self.write("file", old, new))
         site = Site(client_resource(self.node, self.node.machine, self.clock, clients=self.clients))

@@ -49,7 +49,7 @@ def b64(value: bytes) -> str:
 
 class KeyTests(ApiTestCase):
     def test_key_can_be_put_read_and_deleted(self) -> None:
-        """Responses carry the revisions in their headers."""
+        """Responses to PUT and GET carry the key's revisions in their headers."""
         put = self.request("PUT", "/v1/kv/colour", b"red")
         self.assertEqual(put.json, {"revision": 2, "create_revision": 2, "version": 1})
         put = self.request("PUT", "/v1/kv/colour", b"blue")
@@ -117,7 +117,7 @@ class KeyTests(ApiTestCase):
         self.assertEqual((got.status, got.body), (200, b""))
 
     def test_value_over_the_limit_is_refused(self) -> None:
-        """The error states the limit (A-28)."""
+        """The 413 response to an oversized value states the limit (A-28)."""
         attributes = self.assert_error(self.request("PUT", "/v1/kv/key", bytes(5 << 20)), 413, "proposal_too_large")
         self.assertEqual(attributes["limit"], MAX_PROPOSAL)
 
@@ -144,7 +144,7 @@ class ConsistencyTests(ApiTestCase):
         self.request("GET", "/v1/kv?consistency=linearizable")
         self.assertEqual(self.node.calls, [("read", None, None), ("read", 2.5, None), ("read", None, None)])
 
-    def test_stale_read_works_without_a_leader(self) -> None:
+    def test_stale_read_succeeds_without_a_leader(self) -> None:
         self.put(b"key", b"1")
         self.node.calls.clear()
         self.node.leader_id = None
@@ -166,9 +166,9 @@ class ConsistencyTests(ApiTestCase):
 
 class OptionTests(ApiTestCase):
     def test_invalid_query_option_is_refused_and_named(self) -> None:
-        """A bare ``?retain`` must not be ignored, because that would remove a member permanently.
+        """Ignoring an invalid option would change the meaning of the request.
 
-        A prefix with a malformed escape would select other keys.
+        Without ``retain``, a member is removed permanently. A prefix with a malformed escape would select other keys.
         """
         for method, path, code, field in (
             ("GET", "/v1/kv/key?consistncy=stale", "unknown_option", "consistncy"),
@@ -196,7 +196,7 @@ class OptionTests(ApiTestCase):
         self.assertEqual((self.node.calls, len(self.node.membership.members)), ([], 3))
 
     def test_timeout_must_be_a_plain_number_within_range(self) -> None:
-        """Forms that only Python's ``float`` accepts are refused too."""
+        """Forms that only Python's ``float`` accepts, such as ``1_0`` and ``nan``, are refused."""
         for value in ("0", "nan", "1e9", "soon", "1_0", "%201", "1%0a", "0x1", "+1", "infinity"):
             response = self.request("GET", "/v1/kv/key?timeout=" + value)
             self.assertEqual(self.assert_error(response, 400, "invalid_option")["field"], "timeout", value)
@@ -330,7 +330,7 @@ class SessionTests(ApiTestCase):
         self.assertEqual(self.request("GET", "/v1/kv/key").header("X-ZLayer-Version"), "1")
 
     def test_unknown_session_and_reused_sequence_number_are_refused(self) -> None:
-        """In both cases, the write is not applied (A-31)."""
+        """A write that is refused for its session or sequence number is not applied (A-31)."""
         self.put_in_session("1", b"x")
         self.assert_error(self.put_in_session("1", b"y"), 409, "session_sequence_reused")
         self.assert_error(self.put_in_session("2", b"y", session="999"), 409, "session_expired")
@@ -439,7 +439,7 @@ class StatusTests(ApiTestCase):
         self.assertEqual(status["loop"], expected)
         self.assertEqual(status["collector"], {"full": 7, "longest_full": 0.0456, "longest_young": 0.0008})
 
-    def test_status_without_a_leader_has_no_leader_fields(self) -> None:
+    def test_leader_fields_of_the_status_are_null_without_a_leader(self) -> None:
         self.node.leader_id = None
         status = self.request("GET", "/v1/status").json
         self.assertEqual((status["leader_id"], status["leader_client_address"]), (None, None))
@@ -459,7 +459,7 @@ class StatusTests(ApiTestCase):
         status = self.request("GET", "/v1/status").json
         self.assertEqual((status["ready"], status["not_ready"]), (False, "it lacks 7 entries"))
 
-    def test_reads_forbid_caching(self) -> None:
+    def test_get_responses_have_cache_control_no_store(self) -> None:
         self.request("PUT", "/v1/kv/a")
         for path in ("/v1/kv/a", "/v1/kv/missing", "/v1/kv?prefix=a", "/v1/status", "/ready"):
             self.assertEqual(self.request("GET", path).header("cache-control"), "no-store", path)
@@ -484,8 +484,8 @@ class MemberTests(ApiTestCase):
         self.assertEqual(response.status, 200, response.body)
         return {each["id"]: each["role"] for each in response.json["members"]}
 
-    def test_node_without_membership_responds_not_ready(self) -> None:
-        """It has lost its data. A client must try another node, not conclude that there are no members."""
+    def test_member_list_gets_503_on_a_node_that_has_lost_its_data(self) -> None:
+        """An empty list would make the client conclude that there are no members, instead of trying another node."""
         self.node.membership, self.node.not_ready = Membership(), "its data directory is empty"
         self.assert_error(self.request("GET", "/v1/members"), 503, "not_ready")
 
@@ -545,22 +545,22 @@ class MemberTests(ApiTestCase):
                         self.assertEqual(self.assert_error(response, 400, "invalid_field")["field"], field)
         self.assertEqual(self.node.membership, before)
 
-    def test_omitted_client_address_is_kept(self) -> None:
-        """Otherwise, clients could be referred to a leader that has no address."""
+    def test_address_change_without_a_client_address_keeps_the_old_one(self) -> None:
+        """If the client address were cleared, clients could be referred to a leader that has no address."""
         response = self.request_json("PUT", "/v1/members/2/address", {"peer_address": "10.0.1.2:7000"})
         member = response.json["members"][1]
         self.assertEqual((member["peer_address"], member["client_address"]), ("10.0.1.2:7000", "10.0.0.2:8000"))
         response = self.request_json("PUT", "/v1/members/2/address", {"peer_address": "h:1", "client_address": ""})
         self.assertEqual(response.json["members"][1]["client_address"], "10.0.0.2:8000")
 
-    def test_follower_leaves_promotion_of_an_unknown_member_to_the_leader(self) -> None:
-        """The follower may not have heard of the member yet."""
+    def test_follower_responds_not_leader_to_promotion_of_an_unknown_member(self) -> None:
+        """Only the leader can say that a member is unknown, because a follower may not have heard of it yet."""
         self.node.leader_id = 2
         response = self.request("POST", "/v1/members/9/promote?forward=no")
         self.assert_error(response, 421, "not_leader")
 
     def test_refused_membership_change_gets_409_with_the_reason(self) -> None:
-        """This covers unknown and reused ids, a duplicate address, and removing the last voter (A-32)."""
+        """Unknown and reused ids, a duplicate address, and removal of the last voter are all refused (A-32)."""
         self.request("DELETE", "/v1/members/3")
         for method, path, body, reason in (
             ("DELETE", "/v1/members/9", None, "unknown_member"),
@@ -667,13 +667,15 @@ class ErrorTests(ApiTestCase):
             self.assertEqual(response.header("allow"), allowed)
 
     def test_host_header_that_werkzeug_cannot_parse_is_ignored(self) -> None:
-        """Routing does not depend on the host."""
+        """Routing does not depend on the host, so a malformed Host header must not make it fail."""
         for host in ("127.0.0.1:x:y", "localhost:%", "["):
             response = self.request("GET", "/v1/status", headers={"Host": host})
             self.assertEqual(response.status, 200, host)
 
 
 class ConnectionTests(SynchronousTestCase):
+    """Requests that are sent as raw bytes, to a fake node that can delay its results."""
+
     def setUp(self) -> None:
         self.node = FakeNode()
         self.node.hold = True
@@ -692,8 +694,8 @@ class ConnectionTests(SynchronousTestCase):
     def hang_up(self) -> None:
         self.channel.connectionLost(Failure(ConnectionError()))
 
-    def test_proposal_continues_after_the_client_disconnects(self) -> None:
-        """Only the response is lost, and no error is logged (A-17)."""
+    def test_write_is_applied_even_if_the_client_disconnects_first(self) -> None:
+        """A disconnect loses only the response, and no error is logged (A-17)."""
         for request in (
             b"PUT /v1/kv/one HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx",
             b"POST /v3/kv/txn HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}",
@@ -722,7 +724,7 @@ class ConnectionTests(SynchronousTestCase):
             self.assertTrue(head.endswith(b"\r\n\r\n"))
 
 
-class SiteTests(SynchronousTestCase):
+class ListenerRefusalTests(SynchronousTestCase):
     """Requests that the listener refuses while they arrive get the API's JSON error format too."""
 
     def refusal(self, request: bytes) -> tuple[bytes, Any]:
@@ -740,7 +742,7 @@ class SiteTests(SynchronousTestCase):
         return head.split(b"\r\n")[0], json.loads(body)
 
     def test_body_too_large_error_includes_the_limit(self) -> None:
-        """A client can then read the limit, whether the site or the node refused the request."""
+        """A client can read the limit from the error, whether the listener or the node refused the request."""
         head = b"PUT /v1/kv/key HTTP/1.1\r\nHost: x\r\n"
         status, value = self.refusal(head + b"Content-Length: 5000000\r\n\r\n")
         self.assertIn(b" 413 ", status)
@@ -750,7 +752,7 @@ class SiteTests(SynchronousTestCase):
         status, value = self.refusal(head + b"Transfer-Encoding: chunked\r\n\r\n" + 3 * chunk)
         self.assertEqual((value["code"], value["attributes"]), ("body_too_large", {"limit": 1 << 20}))
 
-    def test_oversized_head_gets_a_json_431(self) -> None:
+    def test_oversized_request_head_gets_431_with_a_json_error(self) -> None:
         status, value = self.refusal(b"GET /v1/kv/" + b"x" * 20_000)
         self.assertIn(b" 431 ", status)
         self.assertEqual((value["code"], value["attributes"]), ("header_too_large", {}))
@@ -786,7 +788,6 @@ class ClusterTests(SynchronousTestCase):
         return Response(results[0], self.successResultOf(results[0].content()))
 
     def test_follower_and_leader_give_the_same_responses(self) -> None:
-        """A request through a follower gets the same response as one sent to the leader."""
         get = json.dumps({"success": [{"request_range": {"key": b64(b"key")}}]}).encode()
         for number, node_id in enumerate((self.leader, self.follower)):
             put = self.request(node_id, "PUT", "/v1/kv/key", b"value %d" % number)
@@ -800,7 +801,7 @@ class ClusterTests(SynchronousTestCase):
             self.assertEqual(deleted.json["deleted"], False)
 
     def test_session_write_is_applied_once_across_nodes(self) -> None:
-        """It may be retried on any node, any number of times (H-82)."""
+        """A client may retry a write in a session on any node, any number of times (H-82)."""
         session = str(self.request(self.follower, "POST", "/v1/sessions").json["session"])
         headers = {"X-ZLayer-Session": session, "X-ZLayer-Sequence": "1"}
         bodies = {
@@ -820,7 +821,7 @@ class ClusterTests(SynchronousTestCase):
         )
 
     def test_full_store_refuses_puts_until_keys_are_deleted(self) -> None:
-        """Only the leader's quota counts, so replicas with different quotas stay equal."""
+        """Only the leader's quota is enforced, so replicas with different quotas keep the same data."""
         lines = log_lines(self)
         self.set_quotas(dict.fromkeys(self.cluster.nodes, 1) | {self.leader: 1000})
         keys = [f"/v1/kv/{number}" for number in range(10)]
@@ -846,7 +847,8 @@ class ClusterTests(SynchronousTestCase):
             len({self.request(each, "GET", "/v1/status").json["store"]["digest"] for each in self.http}), 1
         )
 
-    def test_write_that_fills_the_store_can_be_retried(self) -> None:
+    def test_retry_of_the_write_that_filled_the_store_succeeds(self) -> None:
+        """The retried write has already been applied, so only a new sequence number is refused for the quota."""
         self.set_quotas(dict.fromkeys(self.cluster.nodes, 1))
         session = str(self.request(self.follower, "POST", "/v1/sessions").json["session"])
         for node_id, sequence, status in ((self.leader, 1, 200), (self.follower, 1, 200), (self.leader, 2, 507)):
@@ -883,7 +885,7 @@ class ClusterTests(SynchronousTestCase):
         for node_id in (self.follower, self.leader):
             self.assertEqual(self.request(node_id, "PUT", "/v1/kv/key", b"x", own).json["version"], 1)
 
-    def test_session_works_on_a_follower_that_has_not_applied_it_yet(self) -> None:
+    def test_follower_accepts_a_write_in_a_session_that_it_has_not_applied_yet(self) -> None:
         [owner] = self.with_clients("owner")
         link = self.cluster.address(self.leader), self.cluster.address(self.follower)
         self.cluster.network.clog(*link)
@@ -905,7 +907,7 @@ class ClusterTests(SynchronousTestCase):
         again = self.request(self.follower, "DELETE", f"/v1/members/{other}")
         self.assertEqual((again.status, again.json["attributes"]["reason"]), (409, "unknown_member"))
 
-    def test_leadership_transfer_and_snapshot_work_on_real_nodes(self) -> None:
+    def test_follower_becomes_leader_and_takes_a_snapshot_on_request(self) -> None:
         body = json.dumps({"target": self.follower}).encode()
         moved = self.request(self.follower, "POST", "/v1/transfer", body, JSON)
         self.assertEqual((moved.status, moved.json), (200, {"leader_id": self.follower}))

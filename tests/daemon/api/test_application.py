@@ -118,7 +118,7 @@ def test_types_not_declared_for_clients_are_refused(board: Board) -> None:
         board.query(ANYBODY, {"Secret": {}})
 
 
-def test_command_is_refused_if_its_check_refuses_or_fails(board: Board) -> None:
+def test_command_is_refused_if_check_client_raises_or_returns_false(board: Board) -> None:
     with pytest.raises(zc.CommandRefused, match="bert is not anna"):
         board.propose(BERT, BY_ANNA)
     with pytest.raises(RequestRefused, match="the check of Write has failed with KeyError"):
@@ -128,7 +128,7 @@ def test_command_is_refused_if_its_check_refuses_or_fails(board: Board) -> None:
     assert board.cluster.read(len) == 0
 
 
-def test_application_decides_whether_a_command_frees_space(board: Board) -> None:
+def test_result_of_the_frees_space_function_is_passed_to_propose(board: Board) -> None:
     node, flags = board.cluster.node(), []
     propose = node.propose
 
@@ -170,7 +170,8 @@ def test_malformed_command_does_not_reach_apply(board: Board, note: Any) -> None
     assert board.cluster.read(len) == 0
 
 
-def test_corrupt_command_is_refused_or_does_not_break_snapshots(board: Board) -> None:
+def test_corrupted_commands_that_are_accepted_survive_a_snapshot_and_restart(board: Board) -> None:
+    """A command with one random byte changed is either refused, or leaves a state that can be saved and loaded."""
     random, note = Random(0), [{b"t": [1, 2.5]}, {b"d": [1, {b"N": "1.5"}]}, {b"z": ["a"]}, {b"q": [3, None]}]
     intact = cbor2.dumps({"Write": {"author": "anna", "note": note}})
     applied = 0

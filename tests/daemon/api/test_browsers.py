@@ -27,14 +27,14 @@ class BrowserTests(SynchronousTestCase):
         return status
 
     def test_ip_addresses_and_known_host_names_are_accepted(self) -> None:
-        """DNS rebinding needs a name that the attacker controls."""
+        """These hosts are safe, because DNS rebinding needs a name that the attacker controls."""
         machine = socket.gethostname()
         for host in ("127.0.0.1", "10.0.0.7:80", "[::1]:8001", "localhost", "a.localhost:1", "LOCALHOST.", machine,
                      "store.example:8001", "STORE.example"):  # fmt: skip
             self.assertEqual(self.status_of("GET", "/v1/status", host=host), 200, host)
 
     def test_unknown_host_name_is_refused_on_every_path(self) -> None:
-        """This prevents a page from reading or writing through DNS rebinding."""
+        """A page that uses DNS rebinding sends its own host name, and must not be able to read or write."""
         for method, path in (
             ("GET", "/v1/kv/key"),
             ("PUT", "/v1/kv/key"),
@@ -59,7 +59,7 @@ class BrowserTests(SynchronousTestCase):
             self.assertEqual(self.status_of("GET", "/v1/status", host=host), 200, host)
 
     def test_foreign_origins_are_refused(self) -> None:
-        """This includes another port on this machine, and the ``null`` origin."""
+        """Another port on the same machine and the ``null`` origin are foreign origins too."""
         for origin in (
             "http://evil.example",
             "null",
@@ -77,8 +77,8 @@ class BrowserTests(SynchronousTestCase):
                 self.assertEqual(self.status_of(method, path, {"Origin": origin}), 403, (origin, method, path))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
 
-    def test_embedding_by_other_sites_is_refused_but_links_work(self) -> None:
-        """Image requests have no Origin header, and each could make the node save its state."""
+    def test_embedding_by_other_sites_is_refused_but_links_are_allowed(self) -> None:
+        """Image requests have no Origin header, so the node has to recognize them by their Sec-Fetch headers."""
         for site, kind, status in (
             ("cross-site", "image", 403),
             ("same-site", "iframe", 403),

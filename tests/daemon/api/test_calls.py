@@ -50,7 +50,7 @@ class CallsTests(EtcdCase):
             self.assertEqual(self.request("/v1/calls", cbor2.dumps([put]), HEADERS | headers).json["code"], code)
         self.assertEqual(self.lead.machine.revision, 1)
 
-    def test_invalid_call_fails_alone_and_is_not_proposed(self) -> None:
+    def test_invalid_call_is_not_proposed_and_does_not_fail_the_rest_of_its_batch(self) -> None:
         last = self.lead.metrics().last.index
         wire = self.batch(
             call(COMMAND, b"\2" + b"\x81" * 5000),
@@ -68,13 +68,14 @@ class CallsTests(EtcdCase):
         self.assertEqual(kv.decode(kv.encode(valid)), valid)
         self.assertEqual(self.assertRaises(DomainError, kv.decode, too_many).reason, "invalid_command")
 
-    def test_keepalive_is_not_queued_behind_other_batches(self) -> None:
+    def test_lease_keepalive_is_served_even_if_the_time_budget_is_used_up(self) -> None:
+        """A keepalive that waited behind other batches could let its lease expire."""
         self.patch(TimeBudget, "may_start", lambda *_: True)
         self.patch(TimeBudget, "over", True)
         self.patch(TimeBudget, "wait", lambda *_: Deferred())
         self.assertEqual(codes_of(self.batch(call(COMMAND, kv.KeepAlive(1)))), [""])
 
-    def test_each_call_in_a_batch_takes_a_request_slot_and_is_counted(self) -> None:
+    def test_each_call_in_a_batch_takes_a_request_slot_and_appears_in_the_metrics(self) -> None:
         site = self.sites[self.node.node_id]
         free = site.admission.free_slots(Kind.DATA)
         wire = self.batch(*[call(COMMAND, kv.Put(b"a"))] * free, call(QUERY, kv.Range(b"a")))
@@ -99,7 +100,7 @@ class CallsTests(EtcdCase):
         results: list[Any] = [load_result(each.data) for each in replies[:2]]
         self.assertEqual([each.key for result in results for each in result.kvs], [b"a", b"b", b"c"])
 
-    def test_unread_results_of_commands_count_towards_the_memory_limit(self) -> None:
+    def test_connection_is_aborted_when_unread_results_exceed_the_memory_limit(self) -> None:
         self.put("a", bytes(600_000))
         admission = self.sites[self.node.node_id].admission
         admission.memory = 4 << 20

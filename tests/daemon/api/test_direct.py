@@ -101,7 +101,7 @@ class DirectTestCase(SynchronousTestCase):
         self.direct.node.failure = self.standard.node.failure = error
 
 
-class OrdinaryTests(DirectTestCase):
+class CommonRequestTests(DirectTestCase):
     """Common requests, which must all bypass twisted.web."""
 
     def tearDown(self) -> None:
@@ -139,7 +139,8 @@ class OrdinaryTests(DirectTestCase):
         ):
             self.assertIn(b" 200 ", self.exchange(request(b"GET /v1/kv/key?" + query))[:14])
 
-    def test_header_count_order_case_and_spacing_do_not_matter(self) -> None:
+    def test_requests_take_the_fast_path_regardless_of_header_order_case_and_spacing(self) -> None:
+        """``exchange`` compares the responses of both paths, and ``tearDown`` checks that twisted.web was bypassed."""
         self.exchange(
             request(b"PUT /v1/kv/key", b"content-LENGTH:\t3 ", b"X-Other:", b"Accept: */*", b"host:localhost:80")
             + b"abc"
@@ -165,7 +166,7 @@ class OrdinaryTests(DirectTestCase):
         ):
             self.assertIn(b" 4", self.exchange(request(line))[:14], line)
 
-    def test_session_headers_are_honored_and_validated(self) -> None:
+    def test_retry_in_a_session_succeeds_and_invalid_session_headers_are_refused(self) -> None:
         for listener in (self.direct, self.standard):
             self.assertEqual(self.successResultOf(listener.node.register_session()), 1)
         session = b"X-ZLayer-Session: 1"
@@ -245,7 +246,7 @@ class OrdinaryTests(DirectTestCase):
         response = self.exchange(puts + request(b"GET /v1/kv/key") + request(b"DELETE /v1/kv/key"))
         self.assertEqual(response.count(b"HTTP/1.1 200 OK"), 7)
 
-    def test_response_waits_for_a_slow_node(self) -> None:
+    def test_response_is_sent_only_after_the_node_has_applied_the_write(self) -> None:
         def hold(value: bool) -> None:
             self.direct.node.hold = self.standard.node.hold = value
 
@@ -255,7 +256,7 @@ class OrdinaryTests(DirectTestCase):
         self.assertIn(b" 200 OK", self.exchange(put, then=FakeNode.release))
 
 
-class UnusualTests(DirectTestCase):
+class UnusualRequestTests(DirectTestCase):
     """Rare and invalid requests."""
 
     def test_unusual_requests_get_same_response_on_fast_and_standard_paths(self) -> None:
@@ -333,7 +334,7 @@ def _requests(draw: Any) -> bytes:
     return request(b"%b /v1/kv/%b%b" % (method, draw(_KEYS), draw(_QUERIES)), *headers, body=body)
 
 
-class RandomTests(DirectTestCase):
+class RandomRequestTests(DirectTestCase):
     @pytest.mark.slow
     @settings(max_examples=60)
     @given(st.lists(_requests(), min_size=1, max_size=5), st.lists(st.integers(0, 400), max_size=4), st.booleans())

@@ -75,7 +75,7 @@ class KeyTests(EtcdCase):
             self.assertEqual([kv["key"] for kv in wire.json["kvs"]], [b64(f"k{each}") for each in range(keys)])
             self.assertEqual((wire.json["count"], wire.json.get("more")), ("5", more))
 
-    def test_streamed_range_waits_for_a_slow_reader(self) -> None:
+    def test_streamed_range_pauses_while_the_client_does_not_read(self) -> None:
         """The response is aborted if the reader stalls for too long, or if its revision is compacted meanwhile."""
         last = max(self.put(f"k{number}", bytes(600_000)) for number in range(7))
         resumed, stalled, compacted, disconnected = wires = [self.send("kv/range", ALL) for _ in range(4)]
@@ -95,7 +95,7 @@ class KeyTests(EtcdCase):
         self.cluster.run(60, step=0.1)
         self.assertEqual([(wire.aborted, len(wire.chunks)) for wire in (stalled, compacted)], [(True, 1)] * 2)
 
-    def test_range_sorts_and_parses_fields_as_leniently_as_etcd(self) -> None:
+    def test_range_accepts_the_sort_options_and_field_spellings_that_etcd_accepts(self) -> None:
         for key, value in ("a3", "b1", "c2"):
             self.put(key, value)
         for fields, keys in (
@@ -118,7 +118,7 @@ class KeyTests(EtcdCase):
 
 
 class ErrorTests(EtcdCase):
-    def test_refused_requests_change_nothing(self) -> None:
+    def test_invalid_requests_get_etcd_errors_and_do_not_change_the_store(self) -> None:
         put, too_deep = {"request_put": {"key": "Yg=="}}, dict[str, Any]()
         for _ in range(100):
             too_deep = {"success": [{"request_txn": too_deep}]}
@@ -266,7 +266,7 @@ class WatchTests(EtcdCase):
         self.assertEqual(wire.messages[1]["result"]["events"][0]["kv"]["value"], b64(bytes(3 << 19)))
 
     def test_watch_pauses_while_the_client_does_not_read(self) -> None:
-        """When it reads again, the client gets every event or learns that they were compacted."""
+        """A client that resumes reading gets every event, or learns that the events were compacted."""
         early, late = wires = self.watch("a"), self.watch("a")
         early.reads = late.reads = False
         first = self.put("a")
@@ -358,7 +358,7 @@ class SeveralWatchesTests(EtcdCase):
         self.cluster.until(lambda: wire.is_complete)
         self.assertEqual(len(wire.messages), 2)
 
-    def test_refused_request_opens_no_watch(self) -> None:
+    def test_no_watch_is_opened_if_any_create_request_in_the_body_is_refused(self) -> None:
         self.patch(_etcd, "_MAX_WATCHES", 3)
         first = {"key": b64("a")}
         for others, status in (
@@ -373,6 +373,7 @@ class SeveralWatchesTests(EtcdCase):
 
 class MemoryTests(EtcdCase):
     def test_closed_watch_is_freed_despite_gc_freeze(self) -> None:
+        """The garbage collector skips frozen objects, so a reference cycle would keep the connection in memory."""
         request = b'POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 21\r\n\r\n{"create_request":{}}'
         wire = Wire(self.sites[self.node.node_id], request)
         self.cluster.run(1)
@@ -397,9 +398,9 @@ class FastSocket(socket.socket):
         return len(data)
 
 
-class HistoryTests(EtcdCase):
+class WatchThroughputTests(EtcdCase):
     def test_watch_sends_a_large_message_in_one_reactor_turn(self) -> None:
-        """Otherwise, a few writers could outpace a fast reader until its events are compacted."""
+        """If a message took many turns, a few writers could outpace a fast reader until its events are compacted."""
         fast = FastSocket()
         self.addCleanup(fast.close)
         protocol = self.sites[self.node.node_id].buildProtocol(IPv4Address("TCP", "192.0.2.1", 1))
@@ -417,7 +418,7 @@ class HistoryTests(EtcdCase):
         self.assertGreater(fast.sent, 1 << 20)
 
 
-class BudgetTests(EtcdCase):
+class WatchLimitTests(EtcdCase):
     connections = 16
 
     def test_watches_cannot_take_all_request_slots(self) -> None:
@@ -433,8 +434,8 @@ class BudgetTests(EtcdCase):
 
 
 class StaleNodeTests(EtcdCase):
-    def test_stale_data_is_not_labelled_with_a_newer_term(self) -> None:
-        """Patroni would trust it, and demote the primary that was elected in the meantime."""
+    def test_serializable_read_reports_the_old_term_until_the_node_has_caught_up(self) -> None:
+        """Patroni would trust stale data with a new term, and demote the primary that was elected in the meantime."""
         cluster, old_term = self.cluster, self.node.term
         self.put("leader", "old")
         self.call("kv/range", ALL | {"serializable": True})
@@ -452,7 +453,7 @@ class StaleNodeTests(EtcdCase):
             (response["kvs"][0]["value"], response["header"]["raft_term"]), (b64("new"), str(self.lead.term))
         )
 
-    def test_restarted_node_serves_no_stale_data_while_isolated(self) -> None:
+    def test_restarted_node_refuses_serializable_reads_and_watches_while_isolated(self) -> None:
         self.put("a")
         self.cluster.isolate(self.node)
         self.cluster.crash(self.node.node_id)
@@ -562,9 +563,9 @@ class RightsTests(EtcdCase):
         self.assertEqual([wire.aborted for wire in wires], [True, False])
 
 
-class ClusterTests(EtcdCase):
+class ClusterInformationTests(EtcdCase):
     def test_version_endpoint_ignores_a_request_body(self) -> None:
-        """Patroni sends one with its GET, and does not start without the version."""
+        """Patroni sends a body with its GET request, and does not start without the version."""
         wire = Wire(
             self.sites[self.node.node_id], b"GET /version HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}"
         )

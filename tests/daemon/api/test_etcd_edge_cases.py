@@ -10,7 +10,7 @@ class EdgeCaseTests(EtcdCase):
             found = self.call("kv/range", {"key": "YQ==", bound: -1})
             self.assertEqual((found.get("kvs"), found["count"]), (None, "1"))
 
-    def test_zero_and_negative_revisions_count_as_compacted(self) -> None:
+    def test_zero_and_negative_revisions_are_reported_as_already_compacted(self) -> None:
         revision = self.put("a")
         self.call("kv/compaction", {"revision": revision})
         for earlier in (0, -1):

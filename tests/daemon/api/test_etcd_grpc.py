@@ -107,7 +107,7 @@ class KeyTests(GrpcTestCase):
         self.assertEqual(self.finish(call), (11, "etcdserver: mvcc: required revision has been compacted"))
         self.assertEqual(call.messages, [])
 
-    def test_page_of_large_values_is_shortened_but_has_the_full_count(self) -> None:
+    def test_range_of_large_values_returns_fewer_keys_than_its_limit_but_the_full_count(self) -> None:
         self.fill(8, 600_000)
         page = self.rpc("Range", **ALL, limit=10_000)
         self.assertEqual((page["count"], page["more"]), (8, True))
@@ -227,7 +227,7 @@ class WatchTests(GrpcTestCase):
         self.assertEqual(self.exchange(stream, PROGRESS), [{"revision": revision, "watch_id": -1}])
         self.assertEqual(len(self.exchange(stream, create(b"c", start_revision=revision + 2), PROGRESS)), 1)
 
-    def test_progress_notify_reports_every_five_seconds(self) -> None:
+    def test_watch_with_progress_notify_gets_the_revision_every_five_seconds(self) -> None:
         stream = self.open_stream()
         self.exchange(stream, create(b"a"), create(b"a", progress_notify=True))
         revision = self.put("other")
@@ -267,7 +267,8 @@ class WatchTests(GrpcTestCase):
         self.assertEqual(code, 14)
         self.assertNotIn("etcdserver: no leader", text)
 
-    def test_stopping_node_sends_progress_so_watches_resume_after_compaction(self) -> None:
+    def test_stopping_node_sends_its_current_revision_to_an_idle_watch(self) -> None:
+        """Without a progress message, the client would resume the watch at a revision that has been compacted."""
         stream = self.open_stream()
         self.exchange(stream, create(b"idle"), create(b"busy"))
         self.put("other")

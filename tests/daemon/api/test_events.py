@@ -64,7 +64,7 @@ class Watcher:
             self._channel.connectionLost(Failure(ConnectionDone()))
 
 
-class WatchTests(SynchronousTestCase):
+class EventStreamTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
         self.node = self.cluster.bootstrap(1, 2, 3)
@@ -105,8 +105,8 @@ class WatchTests(SynchronousTestCase):
             (metrics.name, True, metrics.last.index),
         )
 
-    def test_cluster_endpoint_returns_one_state_of_all_members(self) -> None:
-        """The command line uses it instead of the stream."""
+    def test_cluster_endpoint_lists_all_members_and_marks_the_unreachable_one(self) -> None:
+        """The command line client uses ``/v1/cluster`` instead of the event stream."""
         isolated = next(each for each in self.cluster.followers() if each is not self.node)
         self.cluster.isolate(isolated)
         http: Any = StubTreq(client_resource(self.node, self.node.machine, self.cluster.clock))
@@ -122,7 +122,7 @@ class WatchTests(SynchronousTestCase):
         )
 
     def test_member_that_has_lost_its_data_is_flagged(self) -> None:
-        """It still responds, but needs an operator's attention."""
+        """A member with an empty log still responds to polls, but needs an operator's attention."""
         wiped = next(each.node_id for each in self.cluster.followers() if each is not self.node)
         self.cluster.crash(wiped)
         self.cluster.make(wiped, log=MemLogStore(wiped))
@@ -132,7 +132,7 @@ class WatchTests(SynchronousTestCase):
         self.assertEqual([each["id"] for each in members if each["data_lost"]], [wiped])
 
     def test_members_are_polled_only_while_there_are_watchers(self) -> None:
-        """All watchers share one poll."""
+        """All watchers share the same polls, and polling stops when the last one disconnects."""
         self.cluster.run(5.0)
         self.assertEqual(self.status_requests, 0)
         watchers = [self.watch() for _ in range(3)]
@@ -143,8 +143,8 @@ class WatchTests(SynchronousTestCase):
         self.cluster.run(5.0)
         self.assertEqual(self.status_requests, 2 * 3)
 
-    def test_new_watcher_gets_the_latest_samples_of_the_leader(self) -> None:
-        """A follower has them too, including those from before the leader was lost."""
+    def test_new_watcher_on_a_follower_gets_the_recent_history_of_the_leader(self) -> None:
+        """A follower records samples of the leader's status, and keeps them after the leader has crashed."""
         self.patch(_history, "_SAMPLES", 7)
         self.node, other = self.cluster.followers()
         self.serve(Components(site=self.site, history=_history.record_history(self.node, self.cluster.clock)))
@@ -167,7 +167,7 @@ class WatchTests(SynchronousTestCase):
         self.assertEqual(dict(last["lags"]), lags)
 
     def test_unreachable_member_is_shown_with_its_last_status(self) -> None:
-        """The other members are still updated."""
+        """An unreachable member does not stop the stream from sending new states."""
         isolated = next(each for each in self.cluster.followers() if each is not self.node)
         watcher = self.watch()
         self.cluster.run(1.5)
@@ -195,7 +195,7 @@ class WatchTests(SynchronousTestCase):
         self.assertEqual(sorted(each["text"] for events in second.take("events") for each in events), sorted(texts))
 
     def test_watcher_that_does_not_read_is_skipped_and_then_disconnected(self) -> None:
-        """No states are buffered for it in the meantime."""
+        """The node buffers no states for a watcher whose transport is paused."""
         watcher = self.watch()
         self.cluster.run(1.5)
         watcher.take("state")
@@ -214,8 +214,8 @@ class WatchTests(SynchronousTestCase):
         self.cluster.run(10.0)
         self.assertTrue(watcher.wire.aborted)
 
-    def test_number_of_watchers_is_limited(self) -> None:
-        """They must not take the slots of data requests."""
+    def test_watcher_over_the_limit_gets_429_until_another_disconnects(self) -> None:
+        """Event streams must not take the slots of data requests."""
         limit = self.site.limits.reserved // 4
         watchers = [self.watch() for _ in range(limit + 1)]
         self.assertIn(" 429 ", watchers[-1].head)

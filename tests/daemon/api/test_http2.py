@@ -107,7 +107,7 @@ class Http2TestCase(EtcdCase):
 
 
 class CallTests(Http2TestCase):
-    def test_messages_of_any_size_are_echoed_and_counted(self) -> None:
+    def test_empty_small_and_large_messages_are_echoed_and_appear_in_the_metrics(self) -> None:
         for message in (b"", b"small", bytes(range(256)) * 6000):
             call = self.client.call("/t/Echo", message)
             self.assertEqual((call.messages, call.status, call.reset_code), ([message], 0, None))
@@ -124,7 +124,7 @@ class CallTests(Http2TestCase):
         call.close()
         self.assertEqual(call.status, 0)
 
-    def test_bad_calls_get_a_status_and_leave_the_connection_usable(self) -> None:
+    def test_failed_calls_get_an_error_status_and_leave_the_connection_usable(self) -> None:
         for path, data, headers, code, text in (
             ("/t/Nothing", b"", {}, 12, "unknown method Nothing for service t"),
             ("/t/Echo", framed(b"refuse"), {}, 9, "100 % wrong: é\n."),
@@ -245,7 +245,7 @@ class FlowControlTests(Http2TestCase):
         self.assert_nothing_is_held()
 
     def test_response_of_a_cancelled_call_is_freed_without_the_garbage_collector(self) -> None:
-        """It no longer counts towards the memory limit, so it must really be freed."""
+        """The response of a cancelled call no longer counts towards the memory limit, so it must be freed at once."""
         gc.disable()
         self.addCleanup(gc.enable)
         self.client.opens_windows = False
@@ -264,7 +264,7 @@ class FlowControlTests(Http2TestCase):
         client.transport = client.protocol = None
         self.assertIsNone(transport())
 
-    def test_client_cannot_send_more_than_a_window_ahead_of_the_method(self) -> None:
+    def test_server_buffers_at_most_one_window_for_a_method_that_does_not_read(self) -> None:
         call = self.client.call("/t/Wait", end=False)
         call.send_raw(framed(bytes(1000)) * 2000)
         self.assertLessEqual(self.site.admission.kept, 256 << 10)
@@ -366,11 +366,11 @@ class GoAwayTests(Http2TestCase):
         self.assertEqual((self.connect().is_connected, self.site.sent), (False, 0))
         self.assertEqual(self.logged("Refused the gRPC client 127.0.0.1: the node is recovering"), 1)
 
-    def test_node_stops_although_a_call_hangs(self) -> None:
+    def test_drain_finishes_within_three_seconds_even_if_a_call_hangs(self) -> None:
         self.client.call("/t/Wait", b"")
         self.cluster.result(Deferred.fromCoroutine(self.site.drain()), seconds=3)
 
-    def test_streaming_call_ends_with_an_error_that_go_clients_retry(self) -> None:
+    def test_node_stopped_error_ends_a_streaming_call_with_a_status_that_go_clients_retry(self) -> None:
         """etcd's Go client does not resume a watch after the error "etcdserver: no leader"."""
         call = self.client.call("/t/Chat", b"stopped")
         self.assertEqual(call.status, 14)
@@ -437,7 +437,7 @@ class FloodTests(Http2TestCase):
         )
 
     def test_made_you_reset_attack_closes_the_connection(self) -> None:
-        """The client overflows each stream's window, so that the server has to reset the stream."""
+        """In the MadeYouReset attack, the client overflows each stream's window to make the server reset it."""
         overflow = (1 << 31) - 1
         self.assert_flood_is_stopped(
             each for id_ in count(1, 2) for each in (headers_frame(id_), frame.WindowUpdateFrame(id_, overflow))
@@ -468,7 +468,7 @@ class FloodTests(Http2TestCase):
         self.assertLess(len(block), 4000)
         self.assert_flood_is_stopped([frame.HeadersFrame(1, block, flags=["END_HEADERS"])])
 
-    def test_huge_frame_is_refused_by_its_length(self) -> None:
+    def test_oversized_frame_closes_the_connection_before_its_payload_arrives(self) -> None:
         self.assert_flood_is_stopped([b"\xff\xff\xff\0\0\0\0\0\1"], ErrorCodes.FRAME_SIZE_ERROR)
 
     def test_ping_flood_closes_the_connection(self) -> None:
@@ -491,7 +491,7 @@ class FloodTests(Http2TestCase):
         call = self.client.call("/t/Large", b"")
         self.assert_flood_is_stopped(frame.WindowUpdateFrame(call.stream_id, 1) for _ in count())
 
-    def test_responses_to_pings_count_as_memory_while_the_client_does_not_read(self) -> None:
+    def test_connection_is_closed_when_unread_ping_responses_exceed_the_memory_limit(self) -> None:
         self.site.admission.memory = 10_000
         self.client.transport.producer.pauseProducing()
         self.client.protocol.dataReceived(frame.PingFrame(0).serialize() * 1000)

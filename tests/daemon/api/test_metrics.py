@@ -156,8 +156,8 @@ class ClusterTests(SynchronousTestCase):
         watcher.close()
         self.assertEqual(self.scrape().value("etcd_debugging_mvcc_watcher_total"), 0)
 
-    def test_removed_member_has_no_series(self) -> None:
-        """This holds even if it is down, so that the leader keeps trying to notify it."""
+    def test_metrics_have_no_time_series_for_a_removed_member(self) -> None:
+        """The time series must disappear even while the leader keeps trying to notify a removed member that is down."""
         removed = self.others[0]
         self.cluster.crash(removed)
         self.cluster.result(self.leader.remove_voter(removed))

@@ -30,7 +30,7 @@ class PageTests(ApiTestCase):
         self.assertEqual(self.successResultOf(pending).code, 304)
         self.assertEqual(self.request("GET", "/ui/page.js", headers={"If-None-Match": '"old"'}).body, response.body)
 
-    def test_other_paths_and_methods_are_refused(self) -> None:
+    def test_unknown_files_path_traversal_and_delete_are_refused(self) -> None:
         for path in ("/ui/nothing.js", "/ui/../setup.cfg", "/ui/%2e%2e/_page.py", "/ui/page.js/x"):
             self.assert_error(self.request("GET", path, headers={}), 404, "not_found")
         self.assert_error(self.request("DELETE", "/ui/page.js"), 405, "method_not_allowed")

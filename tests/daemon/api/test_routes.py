@@ -101,7 +101,7 @@ class MountTests(RouteTestCase):
         self.successResultOf(closing)
 
 
-class DeclarationTests(RouteTestCase):
+class RouteDeclarationTests(RouteTestCase):
     def test_routes_are_classified_by_request_kind(self) -> None:
         for start, kind in (
             (b"GET /health", Kind.PROBE),
@@ -141,8 +141,8 @@ class DeclarationTests(RouteTestCase):
         ):
             self.assertEqual(self.route(start).label, label, start)
 
-    def test_each_route_has_its_body_limit(self) -> None:
-        """A route that needs no body accepts none."""
+    def test_each_route_declares_a_limit_for_the_request_body(self) -> None:
+        """A route that needs no body has a limit of zero."""
         for start, limit in (
             (b"PUT /v1/kv/key", 1544 << 10),
             (b"PUT /%761/kv/key", 1544 << 10),
@@ -161,7 +161,7 @@ class DeclarationTests(RouteTestCase):
             self.assertEqual(self.route(start).body_limit, limit, start)
 
     def test_encoded_slash_does_not_separate_path_segments(self) -> None:
-        """Klein would decode it after the content type check, which could then be bypassed."""
+        """If Klein decoded ``%2F`` after the content type check, a client could bypass that check."""
         for path, status in (
             ("/v1%2Ftransfer", 404),
             ("/%2Fv1/transfer", 404),
@@ -195,8 +195,8 @@ class AdmissionTests(RouteTestCase):
         self.assertEqual({wire.value()[9:12] for wire in wires}, {b"401"})
 
     @pytest.mark.slow
-    def test_unauthenticated_clients_do_not_take_all_connections(self) -> None:
-        """This also holds for public routes, and for clients at the operator's address."""
+    def test_operator_is_served_while_unauthenticated_clients_flood_the_listener(self) -> None:
+        """The flood comes from the operator's own address, and goes to a protected and to a public route."""
         for start in (b"GET /v1/members", b"GET /health"):
             for _ in range(1000):
                 self.send(self.request_bytes(start) * 10)
@@ -213,7 +213,7 @@ class AdmissionTests(RouteTestCase):
             self.assertEqual((wire.value()[9:12], self.site.admission.refused), (b"404", 0), start)
 
     @pytest.mark.slow
-    def test_headers_count_towards_the_memory_limit(self) -> None:
+    def test_memory_limit_bounds_the_headers_of_waiting_requests(self) -> None:
         """The accounted memory must match the real use, while the request waits for its body or its response."""
         self.node.hold = True
         self.site.admission.memory = 4 << 20

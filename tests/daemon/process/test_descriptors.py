@@ -116,7 +116,7 @@ class LogTests(DescriptorTestCase, TestCase):
         return store
 
     async def test_opening_the_log_fails_when_no_descriptor_is_free(self) -> None:
-        """At startup, the limit is simply too low, and the operator should be told."""
+        """A shortage at startup means that the limit is too low, so the store reports it instead of waiting."""
         store = FileLogStore(self.mktemp(), 1, reactor=reactor)
         await deferLater(cast(Any, reactor), 0)  # starts the reactor, which needs descriptors
         self.forbid()
@@ -170,7 +170,7 @@ class BodyTests(SiteTestCase):
 
 
 class LimitTests(DescriptorTestCase):
-    def test_soft_descriptor_limit_is_raised(self) -> None:
+    def test_soft_descriptor_limit_is_raised_to_the_hard_limit_up_to_65536(self) -> None:
         resource.setrlimit(FILES, (100, self.limits[1]))
         usable = raise_descriptor_limit(Clock())
         self.assertEqual(usable, min(self.limits[1], 65_536))
@@ -223,7 +223,7 @@ class NodeTests(ProcessesTestCase):
         return clients
 
     async def test_idle_clients_cannot_use_the_descriptors_that_storage_needs(self) -> None:
-        """Reaching the connection limit is logged once."""
+        """The node limits client connections so that writes still succeed, and logs once that the limit is reached."""
         cluster, client = await self.node(0)
         self.idle_clients(cluster)
         await self.write(client)

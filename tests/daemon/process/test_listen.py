@@ -62,7 +62,7 @@ class AcceptingTests(TestCase):
 
 class ClosingTests(TestCase):
     async def test_queued_connections_are_accepted_before_the_port_closes(self) -> None:
-        """Their clients have already sent requests. After a reset, they would not know the outcome."""
+        """Clients in the backlog have already sent requests. After a reset, they would not know the outcome."""
         from twisted.internet import reactor
 
         directory = self.mktemp()
@@ -110,8 +110,11 @@ class ReplyOnHalfClose(Protocol):
 class MassCloseTests(TestCase):
     timeout = 60
 
-    async def test_timers_run_while_many_connections_close(self) -> None:
-        """Each close takes 1 ms by the listener's clock. Half of the clients reset, the others wait for a reply."""
+    async def test_closing_many_connections_is_spread_over_several_reactor_turns(self) -> None:
+        """Timers must still run during a mass disconnect, so the listener closes only a few connections per turn.
+
+        Each close takes 1 ms by the listener's clock. Half of the clients reset, and the others wait for a reply.
+        """
         from twisted.internet import reactor
 
         clock, progress = Clock(), [0]
@@ -182,7 +185,7 @@ class UnixSocketTests(TestCase, DirectoryTestCase):
         await self.listening()
 
     async def test_socket_in_use_is_not_replaced(self) -> None:
-        """This holds even if its owner has stopped accepting and its backlog is full."""
+        """A socket is still in use if its owner has stopped accepting and its backlog is full."""
         with self.bind_socket() as alive:
             alive.listen(0)
             waiting = []

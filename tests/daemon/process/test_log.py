@@ -33,7 +33,7 @@ class LogLevelTests(SynchronousTestCase):
         self.assertTrue(self.passes("info", LogLevel.info, Logger("shop.app").namespace))
 
 
-class JsonTests(SynchronousTestCase):
+class JsonFormatTests(SynchronousTestCase):
     def line(self, **event: Any) -> dict[str, Any]:
         line = as_json({"log_time": 1800000000.25, "log_namespace": "shop", "log_level": LogLevel.warn, **event})
         self.assertEqual(line.count("\n"), 1)

@@ -81,7 +81,10 @@ class BackgroundWriterTests(SynchronousTestCase):
             self.assertEqual(file.read(), "".join(f"{number} é\n" for number in range(100)))
 
     def test_forked_child_writes_only_its_own_lines(self) -> None:
-        """twistd forks after the first lines. No writer thread may exist then, because it could hold a lock."""
+        """twistd forks after it has logged its first lines, and the child must not repeat them.
+
+        No writer thread may exist at the fork, because it could hold a lock.
+        """
         program = (
             "import os, sys\n"
             "from zlayer_consensus.daemon.process._log_writer import BackgroundWriter\n"

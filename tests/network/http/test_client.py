@@ -59,8 +59,8 @@ class Missing(Resource):
 
 
 class CallTests(LoopbackCase):
-    async def test_bytes_are_counted_for_each_peer(self) -> None:
-        """Both ends count the same, and a request that was not sent does not count."""
+    async def test_both_ends_record_the_same_byte_counts_for_each_other(self) -> None:
+        """A request that was not sent adds nothing to the counts."""
         for name in ("vote", "append"):
             await self.call(REQUESTS[name])
         await self.unreachable(self.call(VOTE, "127.0.0.1:1"), sent=False)
@@ -70,14 +70,14 @@ class CallTests(LoopbackCase):
         self.assertEqual(here.received, {called: self.served.sent[caller]})
 
     async def test_connections_are_reused(self) -> None:
-        """There is one for each lane, however many calls are made, and a new one for each probe."""
+        """The client opens one connection for each lane, however many calls it makes, and a new one for each probe."""
         for _ in range(5):
             for request in REQUESTS.values():
                 await self.call(request)
         self.assertEqual(self.made, len({endpoint.lane for endpoint in ENDPOINTS.values()} - {"probe"}) + 5)
 
     async def test_connections_are_not_logged(self) -> None:
-        """Twisted logs each one by default, and an unreachable peer is called several times a second."""
+        """Twisted logs each connection by default, and an unreachable peer is called several times a second."""
         port = self.reactor.listenTCP(0, Factory(), interface="127.0.0.1")
         closed_address = f"127.0.0.1:{port.getHost().port}"
         await port.stopListening()
@@ -102,7 +102,7 @@ class CallTests(LoopbackCase):
             traced.append(tracemalloc.get_traced_memory()[0])
         self.assertLess(traced[1] - traced[0], 2 << 20)
 
-    async def test_oversized_request_fails_definitely_and_next_call_succeeds(self) -> None:
+    async def test_oversized_request_fails_with_invalid_message_and_next_call_succeeds(self) -> None:
         """The refused request never reaches the node (A-10)."""
         entry = Entry.make(1, 5, 1, b"x" * (18 << 20))
         await self.assertFailure(self.call(AppendRequest(5, 1, 0, NO_LOG, (entry,), 0)), InvalidMessage)
@@ -136,7 +136,7 @@ class CallTests(LoopbackCase):
 
 class DeadlineTests(LoopbackCase):
     async def test_timeout_without_a_reply_is_reported_as_sent(self) -> None:
-        """The request may have been executed, and the connection is not reused."""
+        """The peer may have executed a request that timed out. The next call uses a new connection."""
         self.node.hold(VoteRequest)
         call = self.call(VOTE, timeout=0.75)
         await self.node.holds(1)
@@ -203,7 +203,7 @@ class BadPeerTests(LoopbackCase):
             self.assertIn("the reply is invalid: vote_reply", reason)
 
     async def test_reply_to_another_call_or_from_another_node_is_refused(self) -> None:
-        """Otherwise a caller could act on a result that is not its own (J-41, J-12)."""
+        """A caller must not act on a result that is not its own (J-41, J-12)."""
         other = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"x" * 16, ENVELOPE.sender_run_id)
 
         def of_another_call(body: bytes) -> bytes:
@@ -233,7 +233,7 @@ class BadPeerTests(LoopbackCase):
             self.assertEqual(await self.call(VOTE, address), GRANTED)
         self.assertEqual([b"cookie:" in request.lower() for request in peer.requests], [False, False])
 
-    async def test_error_status_is_mapped_to_exception(self) -> None:
+    async def test_each_http_error_status_fails_the_call_with_the_matching_exception(self) -> None:
         """Without one of our error bodies, a 5xx status does not show whether the request was executed."""
         for status, kind in (
             (b"404 Not Found", InvalidMessage),
@@ -247,7 +247,7 @@ class BadPeerTests(LoopbackCase):
         await self.assertFailure(self.call(VOTE, self.listen(Peer(http_response(stopped, b"503 Busy")))), NodeStopped)
 
     async def test_client_reconnects_after_peer_closes_idle_connection(self) -> None:
-        """No request is sent twice."""
+        """The next call succeeds on a new connection, and the node receives its request only once."""
         await self.call(VOTE)
         [connection] = self.site._idle
         cast(Any, connection).close()
@@ -259,7 +259,7 @@ class BadPeerTests(LoopbackCase):
 
 
 class StopTests(LoopbackCase):
-    async def test_stop_leaves_no_connection_with_unsent_data(self) -> None:
+    async def test_stop_aborts_a_connection_that_still_has_unsent_data(self) -> None:
         """A peer that refused a large body and stopped reading must not delay the stop."""
         peer = Peer(http_response(b"", b"413 No", b"Connection: close"), at_head=True)
         entry = Entry.make(1, 5, 1, b"x" * (16 << 20))
@@ -287,8 +287,8 @@ class SilentAgent:
         self.cancelled += 1
 
 
-class InjectedTests(SynchronousTestCase):
-    """FakeAgentTests|Uses fake agents, for cases that loopback sockets cannot produce."""
+class FakeAgentTests(SynchronousTestCase):
+    """Uses fake agents, for cases that loopback sockets cannot produce."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -371,7 +371,7 @@ class InjectedTests(SynchronousTestCase):
         self.failureResultOf(call, PeerUnreachable)
 
     def test_identity_headers_match_envelope(self) -> None:
-        """They are cached for each peer, and rebuilt when an identity changes."""
+        """The client caches these headers for each peer, so it must rebuild them when an identity changes."""
         network = self.network(self.silent)
         for envelope, target in (
             (ENVELOPE, b"2:" + b"32" * 16),

@@ -91,7 +91,8 @@ class ProbeTests(TestCase):
         self.assertTrue(await self.refused(b""))
         self.assertTrue(await self.refused(b"", tls=True))
 
-    async def test_silence_http_errors_and_tls_alerts_do_not_count_as_refusals(self) -> None:
+    async def test_probe_that_gets_silence_an_http_error_or_a_tls_alert_is_not_reported_as_refused(self) -> None:
+        """A refused probe triggers a fast failover, and none of these failures shows that the peer has died."""
         self.assertFalse(await self.refused(None))
         self.assertFalse(await self.refused(b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n"))
         self.assertFalse(await self.refused(b"\x15\x03\x03\x00\x02\x02\x28", tls=True))  # handshake_failure

@@ -99,7 +99,7 @@ class ResponseTests(ServiceTestCase):
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
 
 
-class RawTests(SynchronousTestCase):
+class RawConnectionTests(SynchronousTestCase):
     """Requests that treq cannot send, and errors after the connection was lost."""
 
     def setUp(self) -> None:
@@ -164,7 +164,7 @@ class RawTests(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
 
     def test_cancellation_inside_node_becomes_status_500(self) -> None:
-        """The caller did not cause it, so it still gets a response."""
+        """A caller that has not cancelled its request is still waiting for a response."""
         self.send()
         self.waiting.errback(CancelledError())
         self.assertIn(b"500", self.status())
@@ -175,7 +175,7 @@ class RefusalTests(ServiceTestCase):
     """Requests from broken or hostile clients, none of which may reach the node."""
 
     def test_unknown_paths_get_404(self) -> None:
-        """This includes paths that Klein would normalize, redirect or fail on (A-05)."""
+        """Even paths that Klein would normalize, redirect or fail on get a plain 404 (A-05)."""
         for path in (
             "",
             "/",
@@ -226,7 +226,7 @@ class RefusalTests(ServiceTestCase):
         self.assertEqual(response.headers.getRawHeaders("X-ZLayer-Raft-Protocol"), ["1-1"])
 
     def test_wrong_identity_headers_get_400(self) -> None:
-        """Each must appear once, in canonical form, and match the body (A-09)."""
+        """Each identity header must appear once, in canonical form, and match the body (A-09)."""
         for name, bad in (
             ("X-ZLayer-Cluster", ["64" * 16, "63" * 15, "6363", "-", "", "63" * 15 + "6A"]),
             ("X-ZLayer-From", ["3:" + "31" * 16, "1:" + "32" * 16, "1", "01:" + "31" * 16, "1:-", "+1:" + "31" * 16]),
@@ -258,7 +258,7 @@ class RefusalTests(ServiceTestCase):
         self.assertEqual(self.send().code, 200)
 
     def test_body_of_unadmitted_sender_is_not_decoded(self) -> None:
-        """The node decides from the headers alone."""
+        """The node refuses the sender from the headers alone, so the invalid body causes no decoding error."""
         self.body = b"\x80" * 4000
         for error, status in ((ClusterMismatch("aa", "bb"), 412), (NodeRemoved(1), 410), (NodeStopped(), 503)):
             self.node.refusal = error
@@ -267,7 +267,7 @@ class RefusalTests(ServiceTestCase):
         self.assert_refused(400, "invalid_message")
 
     def test_malformed_bodies_get_400(self) -> None:
-        """There is one case of each kind here, and the codec's tests have the rest (A-18 to A-22, A-24)."""
+        """A body that the codec refuses never reaches the node. The codec tests have more (A-18 to A-22, A-24)."""
         good = self.body
         for bad in (
             good[:-1],
@@ -292,7 +292,7 @@ class RefusalTests(ServiceTestCase):
         self.assert_refused(400, "invalid_message")
 
     def test_empty_body_gets_400(self) -> None:
-        """It must be refused like any other malformed message (A-18)."""
+        """An empty body is refused like any other malformed message (A-18)."""
         self.body = b""
         self.assert_refused(400, "invalid_message")
 
@@ -311,7 +311,7 @@ class RefusalTests(ServiceTestCase):
         self.assert_refused(403, "foreign_origin")
 
     def test_malformed_host_header_gets_400(self) -> None:
-        """Klein would respond to these with status 500 and a traceback."""
+        """Klein would respond to a malformed host name with status 500 and a traceback."""
         for host in (
             "a" * 64,
             "a" * 64 + ".example",
@@ -332,7 +332,7 @@ class RefusalTests(ServiceTestCase):
             self.assertEqual(self.send().code, 200, host)
             self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_resource_accepts_no_children(self) -> None:
+    def test_adding_a_child_to_the_raft_resource_raises_type_error(self) -> None:
         self.assertRaises(TypeError, self.resource.putChild, b"x", Resource())
 
 
@@ -376,8 +376,7 @@ class LogTests(ServiceTestCase):
 
 
 class LimitTests(SynchronousTestCase):
-    def test_body_limit_depends_on_path(self) -> None:
-        """Each RPC has its own limit, and other paths accept no body."""
+    def test_each_rpc_path_has_its_own_body_limit_and_other_paths_accept_no_body(self) -> None:
         limits = request_limits()
         resource = raft_service_resource(FakeNode(), clock=Clock())
 

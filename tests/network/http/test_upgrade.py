@@ -73,7 +73,7 @@ class ListenerTests(ListenerCase):
         self.assertFalse(wire.disconnecting)
 
     def test_stock_site_refuses_streams_but_serves_post_requests(self) -> None:
-        """The refusal is not logged."""
+        """A plain twisted.web ``Site`` responds to an upgrade request with 501, and logs nothing."""
         root = Resource()
         root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock))
         self.site = Site(root, reactor=self.clock)
@@ -83,7 +83,7 @@ class ListenerTests(ListenerCase):
         self.headers |= {b"Content-Type": b"application/cbor", b"Content-Length": b"%d" % len(VOTE_BODY)}
         self.assertTrue(self.ask(b"POST /raft/vote", VOTE_BODY)[1].value().endswith(REPLY_BODY))
 
-    def test_upgrade_is_refused_in_same_way_as_post_request(self) -> None:
+    def test_refused_upgrade_gets_the_same_status_and_body_as_a_refused_post(self) -> None:
         """A refused caller never reaches the node."""
         for name, value in (
             (b"X-ZLayer-Cluster", b"zz"),
@@ -129,7 +129,7 @@ class ListenerTests(ListenerCase):
             self.assertEqual((site.admission.kept, self.node.asked), (0, []))
             channel.connectionLost(Failure(ConnectionDone()))
 
-    def test_streams_share_the_time_budget_of_the_site(self) -> None:
+    def test_stream_requests_wait_for_the_next_turn_when_the_site_time_budget_is_used_up(self) -> None:
         site: Any = self.site
         streams = [self.ask() for _ in range(2)]
         for _, wire in streams:
@@ -143,7 +143,7 @@ class ListenerTests(ListenerCase):
         self.assertEqual([wire.value() for _, wire in streams], [GRANTED, GRANTED])
 
     def test_streams_count_towards_connection_and_memory_limits(self) -> None:
-        """The least recently used stream is closed first."""
+        """The site includes streams in both totals, and closes the least recently used stream to make room."""
         site: Any = self.site
         assert isinstance(site, LimitedSite)
         streams = [self.ask() for _ in range(2)]
@@ -159,7 +159,7 @@ class ListenerTests(ListenerCase):
 
 
 class ClientTests(LoopbackCase):
-    """Uses loopback sockets."""
+    """``StreamNetwork`` opens streams over loopback sockets, and uses single HTTP requests while it has none."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -182,8 +182,7 @@ class ClientTests(LoopbackCase):
             self.assertEqual(await self.call(REQUESTS["heartbeat"]), REPLIES["heartbeat"])
         self.assertEqual(self.made, 2)
 
-    async def test_stream_opened_during_a_call_is_kept(self) -> None:
-        """The response to the earlier HTTP request does not replace it."""
+    async def test_late_http_response_does_not_replace_a_stream_that_was_opened_meanwhile(self) -> None:
         self.node.hold(HeartbeatRequest)
         slow = self.call(REQUESTS["heartbeat"])
         await self.node.holds(1)
@@ -214,7 +213,7 @@ class ClientTests(LoopbackCase):
         self.assertEqual(sum("accepts no stream" in event["log_format"] for event in events), 1)
 
     async def test_peer_without_streams_is_retried_with_backoff(self) -> None:
-        """Meanwhile calls are sent as single HTTP requests."""
+        """The delay between upgrade attempts grows, and calls are sent as single HTTP requests in the meantime."""
 
         def reply(body: bytes) -> bytes:
             if not body:

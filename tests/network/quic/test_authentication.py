@@ -41,6 +41,8 @@ class AuthenticationTestCase(SimulatedCase):
 
 
 class CallerTests(AuthenticationTestCase):
+    """The listener authenticates each caller before it delivers a request."""
+
     def assert_refused(self, reason: str, *chain: pki.Holder, key: Any = None) -> None:
         admitted: list[object] = []
         self.patch(self.service, "admit", lambda *caller: admitted.append(caller))
@@ -51,7 +53,7 @@ class CallerTests(AuthenticationTestCase):
         self.assertEqual(self.listener._port.connections, {})
 
     def test_member_is_accepted_and_its_certified_name_is_passed_on(self) -> None:
-        """The node compares that name with the sender's id."""
+        """The node needs the name from the certificate to compare it with the sender's id."""
         self.timed(self.connect().call(REQUESTS["vote"]))
         self.assertEqual(self.service.arrived[0][0].sender_name, "node-1")
 
@@ -61,7 +63,7 @@ class CallerTests(AuthenticationTestCase):
         self.assertTrue(self.connect(Quic(self.tls("node-1", [own, middle]))).accepted)
 
     def test_large_certificates_are_accepted(self) -> None:
-        """They overflowed a buffer in earlier versions of aioquic."""
+        """Large certificates overflowed a buffer in earlier versions of aioquic."""
         padding = x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier("1.2.3"), ["x" * 10_000])])
         self.listen(self.presenting([pki.issue("node-2", self.authority, [padding])]))
         self.assertTrue(self.connect(Quic(self.presenting([pki.issue("node-1", self.authority, [padding])]))).accepted)
@@ -185,7 +187,7 @@ class CallerTests(AuthenticationTestCase):
         self.assertIn("protocol version 99 is not supported", self.connect(version=99).reason)
 
     def test_replayed_datagrams_deliver_no_request_twice(self) -> None:
-        """This holds for the same listener and for a new one."""
+        """A replay has no effect on the open connection, after the connection has closed, or on a new listener."""
         caller = self.connect()
         self.timed(caller.call(REQUESTS["heartbeat"]))
         recorded = [each for each in self.network.sent if each[2] == SERVER]
@@ -198,6 +200,8 @@ class CallerTests(AuthenticationTestCase):
 
 
 class ServerTests(AuthenticationTestCase):
+    """The caller authenticates the server before it sends its own certificate."""
+
     def assert_refused(self, reason: str, *chain: pki.Holder) -> None:
         """Check that the caller refuses the server before it sends its own certificate or its greeting."""
         seen: list[object] = []
@@ -248,7 +252,7 @@ class ReloadTests(AuthenticationTestCase):
         self.assertIn("revoked", caller.reason)
 
     def test_new_connections_use_reloaded_certificates(self) -> None:
-        """Both sides move to another CA, and the existing connection stays open."""
+        """After both sides move to another CA, new connections succeed and the existing connection stays open."""
         before = self.connect()
         self.authority = pki.issue("next", None)
         self.revoke()

@@ -31,7 +31,7 @@ def append(state: list[str], command: str) -> int:
     return len(state)
 
 
-class EmbeddedTests(CertificateTestCase, TestCase):
+class EmbeddedNodeTests(CertificateTestCase, TestCase):
     timeout = 300
 
     def services(self, count: int) -> list[Any]:

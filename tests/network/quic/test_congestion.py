@@ -69,14 +69,15 @@ def shares(
 
 class SingleFlowTests(SynchronousTestCase):
     def test_random_loss_is_not_treated_as_congestion(self) -> None:
+        """At 3% random loss, CUBIC uses less than a fifth of the bandwidth, but our controller must use most of it."""
         self.assertLess(shares([(CUBIC, 0)], 10, loss=0.03)[0], 0.2)
         for loss in (0.0, 0.03, 0.05):
             used, dropped = shares([(OURS, 0)], 10, loss=loss)
             self.assertGreater(used, 0.85, loss)
             self.assertLess(dropped, 0.01, loss)
 
-    def test_path_without_queue_is_used_well_with_few_drops(self) -> None:
-        """Heavy loss is the only sign of congestion on such a path."""
+    def test_flow_uses_most_of_the_bandwidth_with_few_drops_on_a_path_with_a_tiny_queue(self) -> None:
+        """Such a path adds almost no delay, so heavy loss is the only sign of congestion."""
         used, dropped = shares([(OURS, 0)], 10, queue=0.004)
         self.assertGreater(used, 0.7)
         self.assertLess(dropped, 0.1)
@@ -87,7 +88,7 @@ class SingleFlowTests(SynchronousTestCase):
         self.assertLess(dropped, 0.2)
 
     def test_throughput_recovers_after_route_gets_longer(self) -> None:
-        """The added delay is mistaken for a queue, but only for a minute."""
+        """The controller mistakes the added delay for a queue, but only for a minute."""
         used, _ = shares([(OURS, 0)], 120, rate=5e6, loss=0.03, round_trip=lambda now: 0.08 if now < 1 else 0.16)
         self.assertGreater(used, 0.65)
 

@@ -31,7 +31,7 @@ def append(size: int) -> AppendRequest:
 
 
 class LossTests(SimulatedCase):
-    def test_one_lost_packet_costs_no_round_trip(self) -> None:
+    def test_call_completes_in_one_round_trip_when_one_packet_is_lost(self) -> None:
         """Whichever packet of an exchange is lost, the request is handled once and the reply is not delayed."""
         caller = self.connect()
         for lost in range(8):
@@ -43,7 +43,7 @@ class LossTests(SimulatedCase):
 
     @pytest.mark.slow
     def test_most_calls_take_one_round_trip_under_load_and_loss(self) -> None:
-        """At 200 calls per second and 3% loss, this holds for nine calls in ten."""
+        """At 200 calls per second and 3% loss, nine calls in ten must not wait for a retransmission."""
         caller, network = self.connect(), self.network
         network.lose(0.03)
         self.timed(caller.call(append(50_000)))  # small messages must be duplicated again after a large one
@@ -57,7 +57,7 @@ class LossTests(SimulatedCase):
         self.assertLess(sorted(times)[360], 1.1 * ROUND_TRIP)
 
     def test_requests_arrive_once_and_in_order_under_heavy_loss(self) -> None:
-        """This includes large requests, and losses during the handshake."""
+        """A loss of 15%, which starts before the handshake, neither reorders nor duplicates small or large requests."""
         self.network.lose(0.15)
         caller = self.connect()
         requests = [append(20_000) if number % 10 == 0 else ReadIndexRequest(5, number) for number in range(100)]
@@ -70,7 +70,7 @@ class LossTests(SimulatedCase):
         self.assertTrue([request for _, request in self.service.arrived] == requests)
 
     def test_large_message_is_transferred_quickly_under_loss(self) -> None:
-        """CUBIC would take about 120 round trips for this."""
+        """At 3% loss, 1 MiB takes fewer than 15 round trips, where CUBIC would take about 120."""
         caller = self.connect()
         self.network.lose(0.03)
         self.assertLess(self.timed(caller.call(append(1 << 20))), 15)
@@ -95,7 +95,7 @@ class LossTests(SimulatedCase):
         self.assertGreater(update.call_count, 2)
 
     def test_connection_survives_change_of_caller_address(self) -> None:
-        """This happens when a NAT forgets its mapping."""
+        """A caller's address changes when a NAT forgets its mapping."""
         caller = self.connect()
         moved = self.network.sockets.pop(caller.port._socket.address)
         moved.address = "10.0.0.9", 9
@@ -141,7 +141,7 @@ class SilenceTests(SimulatedCase):
             self.network.run(0.001)
         self.assertLessEqual(caller.quic.open_streams, 257)
 
-    def test_sender_paused_by_unacknowledged_data_resumes(self) -> None:
+    def test_sender_pauses_at_the_limit_of_unacknowledged_data_and_later_resumes(self) -> None:
         self.patch(_connection, "_MAX_UNACKNOWLEDGED", 10_000)
         caller = self.connect()
         first = caller.call(append(100_000))
@@ -150,7 +150,7 @@ class SilenceTests(SimulatedCase):
         self.timed(caller.call(REQUESTS["append"]))
         self.successResultOf(first)
 
-    def test_data_buffered_behind_missing_segment_is_limited(self) -> None:
+    def test_call_fails_if_too_much_data_is_buffered_behind_a_missing_segment(self) -> None:
         self.patch(_connection, "_MAX_HELD", 50_000)
         caller = self.connect()
         caller.connection._sent += 1
@@ -185,7 +185,7 @@ class AbuseTests(SimulatedCase):
         return self.network.sent[-1][:2]
 
     def test_spoofed_initial_packets_create_no_state(self) -> None:
-        """They get only a few small responses, and do not disturb a member."""
+        """Spoofed packets get a limited number of small responses, and do not delay a member's call."""
         caller, datagram = self.connect(), self.first_datagram()
         before = dict(self.listener._port.connections)
         self.network.run(1)
@@ -212,7 +212,7 @@ class AbuseTests(SimulatedCase):
         self.assertEqual((sum(each.accepted for each in flood), member.accepted), (16, True))
 
     def test_handshakes_from_many_hosts_are_limited(self) -> None:
-        """Both their rate and the number of unfinished ones are limited."""
+        """The listener limits both the rate of new handshakes and the number of unfinished ones."""
         self.patch(_server, "_HANDSHAKES", 4)
         hosts: set[str] = set()
         for second in range(2):
@@ -232,7 +232,7 @@ class AbuseTests(SimulatedCase):
             self.listener._port.datagramReceived(datagram, sender)
         self.assertEqual(self.listener._unfinished, {})
 
-    def test_ended_connection_needs_no_garbage_collection(self) -> None:
+    def test_closed_connection_is_freed_without_garbage_collection(self) -> None:
         """A node freezes objects that survive a long collection, so cycles from a flood of handshakes would stay."""
         gc.disable()
         self.addCleanup(gc.enable)
@@ -268,7 +268,7 @@ class AbuseTests(SimulatedCase):
             self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_reset_stream_closes_connection(self) -> None:
-        """A segment may have been lost with the stream, and the connection would hang."""
+        """A reset stream may have lost a segment, and the connection would wait for that segment forever."""
         caller = self.connect()
         caller.quic.reset_stream(caller.quic.get_next_available_stream_id(is_unidirectional=True), 0)
         self.network.run(1)

@@ -88,7 +88,7 @@ class QuicContractTests(NetworkContract, SocketTestCase):
         raise SkipTest("each node needs a certificate; see test_cluster.py")
 
 
-class FallbackTests(SocketTestCase):
+class TcpFallbackTests(SocketTestCase):
     """The network's timers run on a simulated clock, which only moves when a test says so."""
 
     async def start(self, **settings: Any) -> None:
@@ -153,8 +153,8 @@ class FallbackTests(SocketTestCase):
         await self.reaches("stream")
         self.assertEqual(await self.call("vote"), REPLIES["vote"])
 
-    async def test_killed_peer_is_detected_through_tcp_connection(self) -> None:
-        """Calls over QUIC fail when the TCP connection closes, and the new process is reached over QUIC again."""
+    async def test_quic_call_fails_when_the_tcp_connection_to_a_killed_peer_closes(self) -> None:
+        """A killed process sends nothing over UDP. After a restart, the peer is reached over QUIC again."""
         await self.start()
         await self.call("append")
         await self.reaches("quic")
@@ -170,7 +170,7 @@ class FallbackTests(SocketTestCase):
             self.clock.advance(0.1)
 
     async def test_one_tcp_connection_stays_open_while_calls_use_quic(self) -> None:
-        """It outlasts its idle timeout, so that the peer notices when this process dies."""
+        """The TCP connection is kept beyond its idle timeout, so that the peer notices when this process dies."""
         await self.start(idle_timeout=3.0)
         await self.call("heartbeat")
         await self.reaches("quic")

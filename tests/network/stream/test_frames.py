@@ -38,7 +38,7 @@ frames = st.one_of(
 )
 
 
-class ReaderTests(SynchronousTestCase):
+class FrameReaderTests(SynchronousTestCase):
     def read(self, reader: FrameReader, data: bytes) -> list[Frame]:
         reader.feed(data)
         return list(iter(reader.next, None))
@@ -78,7 +78,7 @@ class ReaderTests(SynchronousTestCase):
             self.assertEqual(self.assertRaises(BadFrame, reader.next).status, 404)
 
     def test_rejected_body_is_skipped_without_buffering(self) -> None:
-        """The callback is asked only once about the frame."""
+        """The reader asks its callback once, discards the rejected body as it arrives, and parses the next frame."""
         asked: list[tuple[int, int, int]] = []
 
         def reject(*head: int) -> bool:

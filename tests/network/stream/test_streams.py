@@ -149,7 +149,7 @@ class StreamTestCase(SynchronousTestCase):
 
 
 class CallTests(StreamTestCase):
-    def test_replies_may_arrive_in_any_order(self) -> None:
+    def test_replies_that_arrive_out_of_order_are_matched_to_their_calls(self) -> None:
         self.node.hold()
         calls = [self.call(ReadIndexRequest(5, number)) for number in range(3)]
         self.pump()
@@ -159,8 +159,7 @@ class CallTests(StreamTestCase):
             self.pump()
         self.assertEqual([self.successResultOf(call).context for call in calls], [0, 1, 2])  # type: ignore[union-attr]
 
-    def test_bytes_are_counted_for_each_peer(self) -> None:
-        """Both ends count the same."""
+    def test_both_ends_record_the_same_byte_counts_for_each_other(self) -> None:
         for name in ("vote", "append"):
             _ = self.call(REQUESTS[name])
             self.pump()
@@ -169,8 +168,8 @@ class CallTests(StreamTestCase):
         self.assertGreater(here.sent[called], 50)
         self.assertEqual((here.sent[called], here.received[called]), (there.received[caller], there.sent[caller]))
 
-    def test_only_run_ids_may_change_in_envelope_of_a_stream(self) -> None:
-        """The rest of the envelope was checked when the connection was opened."""
+    def test_stream_accepts_a_changed_run_id_but_refuses_a_changed_cluster_id(self) -> None:
+        """Everything in the envelope except the run ids is checked once, when the connection is opened."""
         older = replace(ENVELOPE, sender_run_id=RunId(2, b"2" * 8))
         for envelope in (ENVELOPE, older, ENVELOPE):
             self.assertTrue(self.client.serves(envelope))
@@ -237,7 +236,7 @@ class SlowPeerTests(StreamTestCase):
         self.assertEqual([request for _, request in self.node.arrived], [LARGE])
         self.successResultOf(self.first)
 
-    def test_queued_requests_are_limited_in_size(self) -> None:
+    def test_requests_beyond_the_queue_size_limit_fail_as_not_sent(self) -> None:
         self.patch(_client, "_MAX_WAITING", 3 << 20)
         waiting = [self.call(LARGE) for _ in range(4)]
         self.assertIn("does not read", self.unreachable(waiting.pop(), sent=False))
@@ -306,7 +305,7 @@ class SilentPeerTests(StreamTestCase):
         self.assertEqual((self.ended, self.here.open), ([self.client], False))
 
     def test_slow_call_times_out_without_closing_connection(self) -> None:
-        """The peer still responds to pings."""
+        """A peer that still responds to pings is alive, so the other calls on the connection can still succeed."""
         self.node.hold()
         call, other = self.call(REQUESTS["append"], 5.0), self.call(REQUESTS["append"], 300.0)
         self.pump()
@@ -317,7 +316,8 @@ class SilentPeerTests(StreamTestCase):
         self.pump()
         self.assertEqual(self.successResultOf(other), REPLIES["append"])
 
-    def test_stalled_socket_is_detected_even_if_only_unsent_calls_remain(self) -> None:
+    def test_queued_call_fails_early_if_peer_stops_reading_and_no_call_is_in_flight(self) -> None:
+        """The client must detect the stalled socket, even though the only request that it sent was cancelled."""
         self.there.reads = False
         self.call(LARGE).addErrback(lambda _: None).cancel()
         call = self.call(REQUESTS["append"], 600.0)
@@ -326,6 +326,7 @@ class SilentPeerTests(StreamTestCase):
         self.assertEqual(self.died, [0.0])
 
     def test_idle_stream_is_closed_when_another_connection_has_died(self) -> None:
+        """An idle stream is kept only if it has received data since the other connection to the peer went silent."""
         self.successResultOf(self.completed_call())
         self.client.suspect(silent_since=0.0)
         self.assertEqual(self.ended, [])
@@ -333,7 +334,7 @@ class SilentPeerTests(StreamTestCase):
         self.client.suspect(silent_since=1.0)
         self.assertEqual((self.ended, self.died), ([self.client], []))
 
-    def test_busy_stream_gets_a_ping_when_another_connection_has_died(self) -> None:
+    def test_busy_stream_is_pinged_when_another_connection_dies_and_fails_without_a_pong(self) -> None:
         self.node.hold()
         call = self.call(REQUESTS["propose"], 600.0)
         for reads in (True, False):
@@ -350,7 +351,7 @@ class SilentPeerTests(StreamTestCase):
         self.pass_time(101.0)
         self.assertEqual((self.ended, self.here.open), ([self.client], False))
 
-    def test_keep_open_holds_idle_connection_until_peer_stops_responding(self) -> None:
+    def test_keep_open_prevents_the_idle_timeout_until_the_peer_stops_responding(self) -> None:
         for _ in range(20):
             self.client.keep_open()
             self.pump()
@@ -382,7 +383,7 @@ class ServerTests(StreamTestCase):
             self.successResultOf(call)
 
     def test_connection_is_closed_when_unread_replies_exceed_limit(self) -> None:
-        """The memory that they take is reported to the listener."""
+        """The stream reports the size of unread replies to the listener, and closes just above the limit."""
         kept: list[int] = []
         self.server.report_memory = kept.append
         self.patch(_server, "_MAX_UNREAD", 1000)
@@ -470,7 +471,7 @@ class ServerTests(StreamTestCase):
         self.assertEqual((self.node.arrived, self.refusals), ([], ["vote"]))
 
     def test_stream_to_stopped_node_closes_after_last_reply(self) -> None:
-        """It takes no new calls, because another node may start at that address."""
+        """A stream to a stopped node takes no new calls, because another node may start at that address."""
         self.node.hold()
         calls = [self.call(REQUESTS["vote"], 9.0) for _ in range(2)]
         self.pump()

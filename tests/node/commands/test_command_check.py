@@ -22,7 +22,7 @@ class CommandCheckTests(NodeTestCase):
             raise KeyError("bug")
 
     def test_command_check_runs_once_for_write_that_waited_for_a_leader(self) -> None:
-        """One of the two nodes wins the election, and the other forwards to it."""
+        """Each command is checked once, whether its node wins the election or forwards it to the winner."""
         cluster = self.cluster
         cluster.crash(self.leader.node_id)
         keys = ("large", "bug", "small")

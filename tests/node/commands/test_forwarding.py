@@ -115,6 +115,7 @@ class ForwardingTests(NodeTestCase):
         return held
 
     def test_leader_does_not_delay_entries_for_follower_that_forwards(self) -> None:
+        """A follower has the entry of its forwarded write when the result arrives, even if no quorum needs it."""
         cluster, node = self.cluster, self.follower
         cluster.network.default.delay, cluster.step = (0.0001, 0.0001), 0.0001
         # The quorum does not need this follower.
@@ -124,7 +125,7 @@ class ForwardingTests(NodeTestCase):
             self.assertEqual(node.metrics().last.index, index)
 
     def test_thousands_of_forwarded_proposals_are_applied_in_order(self) -> None:
-        """They are sent in full batches, with one batch in flight at a time (H-88, A-28)."""
+        """The follower sends proposals in large batches, with one batch in flight at a time (H-88, A-28)."""
         spy, node = self.watch(), self.follower
         waiting = [node.propose_with_index(["set", "x", n]) for n in range(3000)]
         results = outcomes(self.cluster, waiting)
@@ -164,8 +165,8 @@ class ForwardingTests(NodeTestCase):
         self.propose_behind_another(self.leader, 3)
         self.assertEqual(sizes, [1, 4])
 
-    def test_proposals_of_callers_from_one_batch_share_the_next_batch(self) -> None:
-        """The batch waits for the last of those callers, and no longer."""
+    def test_callers_from_one_batch_that_propose_again_share_the_next_batch(self) -> None:
+        """A node holds the next batch briefly, so that proposals that arrive slightly apart are not split up."""
         for node in (self.leader, self.follower):
             sizes = self.appended()
             outcomes(self.cluster, [node.propose(["set", "x", n]) for n in range(10)])
@@ -266,7 +267,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(self.cluster.states(), [{"x": 3}] * 3)
 
     def test_leader_crash_gives_unknown_outcome_only_to_sent_proposals(self) -> None:
-        """The other proposals go to the next leader or are definitely refused (J-42, J-44)."""
+        """Proposals that the follower had not sent yet go to the next leader or fail definitely (J-42, J-44)."""
         node, dead = self.follower, self.leader
         waiting = [node.propose(["add", "n", 1], timeout=10.0) for _ in range(1000)]
         self.cluster.clock.pump([0.001] * 3)
@@ -305,7 +306,7 @@ class ForwardingTests(NodeTestCase):
             self.assertEqual([each.error for each in reply.outcomes], ["not_leader"] * 2)
 
     def test_duplicated_requests_are_applied_only_once(self) -> None:
-        """The network delivers every request twice, with a random delay (J-42, J-43)."""
+        """A forwarded command is applied at most once if the network delivers every request twice (J-42, J-43)."""
         self.cluster.network.default.duplicate = 1.0
         self.cluster.network.default.delay = (0.001, 0.1)
         node = self.follower
@@ -342,7 +343,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(1, self.leader.machine.state["n"])
 
     def test_duplicate_filter_uses_bounded_memory(self) -> None:
-        """The bound holds even if the oldest pending request never reaches the leader."""
+        """The filter keeps at most 1024 request numbers for a sender, even if its oldest request never arrives."""
         seen = DuplicateFilter(1, HardState())
         run_id = RunId(1, b"l" * 8)
         for number in range(2, 5000):
@@ -379,7 +380,7 @@ class ForwardingTests(NodeTestCase):
             self.assertEqual([each.error for each in reply.outcomes], [error])
 
     def test_duplicate_request_has_unknown_outcome_after_leader_steps_down(self) -> None:
-        """``not_leader`` would mean that the command was not executed (J-42, J-44)."""
+        """The first delivery executed the command, so a ``not_leader`` reply would wrongly deny that (J-42, J-44)."""
         old = self.leader
         envelope = envelope_from(self.follower, old)
         proposal = ForwardedProposal(old._types.encode_request(["add", "n", 1]), 1, 0, 0, 1000, False)
@@ -390,8 +391,8 @@ class ForwardingTests(NodeTestCase):
         reply: Any = self.cluster.result(old.handle(envelope, request))
         self.assertEqual([each.error for each in reply.outcomes], ["outcome_unknown"])
 
-    def test_follower_shutdown_completes_every_forwarded_proposal(self) -> None:
-        """Those that were sent have an unknown outcome, and those still queued fail definitely (J-45)."""
+    def test_follower_shutdown_fails_queued_proposals_and_gives_sent_ones_unknown_outcome(self) -> None:
+        """A proposal that was sent may have reached the leader, but one that was still queued cannot have (J-45)."""
         node = self.follower
         self.cluster.network.cut(node.address, self.leader.address)
         waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(2000)]
@@ -404,8 +405,8 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(Counter(kinds[:sent]), {OutcomeUnknown: sent})
         self.assertEqual(Counter(kinds[sent:]), {NodeStopped: 2000 - sent})
 
-    def test_leader_shutdown_completes_every_forwarded_proposal(self) -> None:
-        """The outcomes agree with the state, and the follower keeps running (J-44)."""
+    def test_every_forwarded_proposal_gets_an_outcome_when_leader_shuts_down(self) -> None:
+        """Every proposal that succeeded is applied, and none that failed definitely is (J-44)."""
         node = self.follower
         waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(1000)]
         self.cluster.clock.advance(0)
@@ -458,7 +459,7 @@ class ForwardingTests(NodeTestCase):
         self.assertTrue(self.leader.is_leader)
 
     def test_results_that_exceed_reply_size_are_reported_as_unavailable(self) -> None:
-        """All commands are applied, and the results that fit are returned (A-28)."""
+        """The leader applies all commands of a batch, and returns the results that fit into one reply (A-28)."""
         size = MAX_OUTCOME_BYTES // 3
 
         def big(state: dict[str, Any], command: Any) -> str:
@@ -474,7 +475,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(cluster.states(), [{"n": 4}] * 3)
 
     def test_leader_limits_concurrent_forwarded_operations(self) -> None:
-        """It executes at most 64 at a time for other nodes (A-28)."""
+        """The leader executes at most 64 operations at a time for other nodes, and refuses further ones (A-28)."""
         envelope = envelope_from(self.follower, self.leader)
         forever: list[Deferred[Any]] = []
 
@@ -530,6 +531,7 @@ class PipelineTests(NodeTestCase):
         return [each.outcomes[0].error for each in outcomes(self.cluster, list(replies), 0.5)]
 
     def test_pipelined_write_takes_two_round_trips(self) -> None:
+        """A write at a follower takes one round trip to forward and one to replicate, and waits for no other batch."""
         clock, took = self.cluster.clock, list[float]()
         for _ in range(60):
             _ = self.node.propose(["set", "x", 1]).addCallback(
@@ -567,7 +569,7 @@ class PipelineTests(NodeTestCase):
         self.assertEqual(outcomes(self.cluster, waiting), [None, *range(89)])
 
     def test_refused_batch_is_not_resent_once_a_later_batch_is_accepted(self) -> None:
-        """This holds whichever of the two replies arrives first."""
+        """Resending the batch would reorder the writes, whichever of the two replies arrives first."""
         not_leader = ForwardedOutcome(*encode_forwarded_error(NotLeader()), 0)
         for delay in (0.0, 0.3):
             refusal: Deferred[RpcReply] = Deferred()
@@ -587,6 +589,7 @@ class PipelineTests(NodeTestCase):
             self.assertEqual(self.leader.machine.state["x"], 2)
 
     def test_leader_applies_out_of_order_batch_after_a_limited_wait(self) -> None:
+        """The missing earlier batch may be lost. If it arrives after all, its outcome is reported as unknown."""
         second = self.send(2)
         self.cluster.run(self.leader._node.config.control_timeout - 0.1)
         self.assertNotIn("x", self.leader.machine.state)
@@ -596,10 +599,12 @@ class PipelineTests(NodeTestCase):
     def test_duplicate_of_out_of_order_batch_has_unknown_outcome(self) -> None:
         self.assertEqual(self.errors(self.send(2), self.send(2), self.send(1)), ["", "outcome_unknown", ""])
 
-    def test_leader_limits_number_of_out_of_order_batches(self) -> None:
+    def test_leader_stops_waiting_for_missing_batch_when_too_many_later_ones_are_held(self) -> None:
+        """The leader applies batches 2 to 33 promptly, although batch 1 never arrives, so that memory stays bounded."""
         self.assertEqual(self.errors(*map(self.send, range(2, 34))), [""] * 32)
 
-    def test_leader_limits_total_size_of_out_of_order_batches(self) -> None:
+    def test_leader_stops_waiting_for_missing_batch_when_later_ones_are_too_large(self) -> None:
+        """The leader applies three large batches promptly, although batch 1 never arrives, to bound its memory."""
         self.assertEqual(self.errors(*(self.send(number, padding=600_000) for number in (2, 3, 4))), [""] * 3)
 
     def test_out_of_order_batch_is_dropped_when_its_sender_restarts(self) -> None:

@@ -58,7 +58,7 @@ class LeaderWorkTestCase(NodeTestCase):
         self.cluster.settle()
 
 
-class StartAndEndTests(LeaderWorkTestCase):
+class LeaderWorkLifecycleTests(LeaderWorkTestCase):
     def test_leader_work_runs_only_on_current_leader(self) -> None:
         work, first = self.start_on_all_nodes(), self.leader.metrics().term
         self.assertEqual(list(work.running), [self.leader.node_id])
@@ -127,7 +127,7 @@ class StartAndEndTests(LeaderWorkTestCase):
         self.assertEqual((len(work.started), work.running), (1, {}))
 
 
-class ProposeTests(LeaderWorkTestCase):
+class LeadershipProposeTests(LeaderWorkTestCase):
     def setUp(self) -> None:
         super().setUp()
         [self.leadership] = self.start_on_all_nodes().started
@@ -183,7 +183,8 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.until(lambda: not self.leader.is_leader)
         self.assertEqual(errors, [OutcomeUnknown, CancelledError])
 
-    def test_leader_work_that_ignores_errors_cannot_block_reactor(self) -> None:
+    def test_leader_work_that_retries_on_every_error_is_cancelled_when_leader_steps_down(self) -> None:
+        """A retry loop whose proposals all failed immediately would block the reactor."""
         attempts: list[None] = []
 
         async def work(_node: ConsensusNode, leadership: Leadership) -> None:
@@ -199,7 +200,7 @@ class ProposeTests(LeaderWorkTestCase):
         self.assertEqual(len(attempts), 1)
 
     def test_leader_work_that_ignores_cancellation_cannot_retry_in_a_busy_loop(self) -> None:
-        """The attempts fail during a transfer, then after the term has ended, and then on a stopped node."""
+        """Failed proposals yield to the reactor: during a transfer, after the term has ended, and on a stopped node."""
         times: list[float] = []
 
         async def work(_node: ConsensusNode, leadership: Leadership) -> None:
@@ -216,12 +217,13 @@ class ProposeTests(LeaderWorkTestCase):
         self.assertLess(max(map(times.count, times)), 5)
 
     def test_leadership_propose_delivers_refusal_in_later_reactor_turn(self) -> None:
+        """An immediate failure would let work that retries in a loop block the reactor."""
         refused = self.leadership.propose(object())
         self.assertNoResult(refused)
         self.cluster.error(refused, ConversionError)
 
 
-class FailureTests(LeaderWorkTestCase):
+class LeaderWorkFailureTests(LeaderWorkTestCase):
     def test_failed_leader_work_is_reported_and_restarted(self) -> None:
         work, attempts = Work(), list[float]()
 

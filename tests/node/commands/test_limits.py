@@ -51,7 +51,7 @@ class TimeoutTests(NodeTestCase):
         self.cluster.error(self.follower.wait.metrics(lambda metrics: False, 1e-9))
 
 
-class CallerTests(NodeTestCase):
+class ReadLimitTests(NodeTestCase):
     def test_flood_of_reads_from_non_member_does_not_block_reads_of_members(self) -> None:
         """Lazy reads wait for the next heartbeat, and one stream can deliver thousands of them before then."""
         self.cluster.settle()

@@ -15,7 +15,9 @@ from zlayer_consensus.raft import HeartbeatRequest, LogId, VoteRequest
 from ...kits.node_cluster import NodeTestCase, envelope_from
 
 
-class UnknownOutcomeTests(NodeTestCase):
+class OutcomeTests(NodeTestCase):
+    """A proposal fails definitely only if it cannot have been executed. Otherwise its outcome is unknown."""
+
     def test_timeout_after_append_is_an_unknown_outcome(self) -> None:
         """The entry is in the log and may still be committed (H-87, J-44)."""
         self.cluster.isolate(self.leader)
@@ -98,7 +100,7 @@ class UnknownOutcomeTests(NodeTestCase):
         self.assertIsNone(error.leader_id)
 
     def test_lost_reply_to_forwarded_proposal_is_an_unknown_outcome(self) -> None:
-        """The request arrived, so it must not be sent again (J-42)."""
+        """The leader may have executed the command, so the follower must not send it again (J-42)."""
         node = self.follower
         self.cluster.network.cut(self.leader.address, node.address)
         waiting = node.propose(["add", "n", 1], timeout=1.0)
@@ -116,8 +118,8 @@ class UnknownOutcomeTests(NodeTestCase):
         self.cluster.error(node.propose(["add", "n", 1]), NotLeader)
         self.cluster.network.attach(self.leader.address, self.leader)
 
-    def test_forwarded_proposal_is_not_forwarded_again(self) -> None:
-        """A node that is no longer the leader refuses it."""
+    def test_former_leader_refuses_forwarded_proposal_instead_of_forwarding_it_again(self) -> None:
+        """The caller gets ``NotLeader`` with the id of the new leader, and the command is not executed."""
         old = self.leader
         node, other = self.cluster.followers()
         self.cluster.network.cut(other.address, node.address)  # it does not learn of the new leader
@@ -129,6 +131,8 @@ class UnknownOutcomeTests(NodeTestCase):
 
 
 class DeposedTests(NodeTestCase):
+    """A leader steps down because it has seen a later term."""
+
     def depose(self) -> None:
         """Have a follower ask for the leader's vote in a later term, as after a transfer."""
         node, metrics = self.follower, self.leader.metrics()

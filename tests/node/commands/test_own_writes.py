@@ -42,18 +42,21 @@ class OwnWriteTests(NodeTestCase):
         self.assertEqual(self.cluster.result(write), (DomainError, before + 1))
 
     def test_follower_lacking_the_entry_returns_result_after_heartbeat_interval(self) -> None:
+        """A follower waits only briefly to apply a write that it forwarded, because the result is already known."""
         write = self.waiting_write()
         self.cluster.run(ConsensusConfig().heartbeat_interval)
         self.assertEqual(self.successResultOf(write), 7)
         self.assertEqual((self.follower.machine.state, self.follower.metrics().pending_proposals), ({}, 0))
 
     def test_follower_lacking_the_entry_returns_result_at_deadline(self) -> None:
+        """The write has succeeded on the leader, so the caller gets its result and not a timeout."""
         write = self.waiting_write(timeout=0.05)
         self.cluster.run(0.02)
         self.assertEqual(self.successResultOf(write), 7)
         self.assertEqual(self.follower.metrics().failed_proposals, 0)
 
     def test_follower_lacking_the_entry_returns_result_when_it_stops(self) -> None:
+        """The write has succeeded on the leader, so the caller gets its result and not an error."""
         write = self.waiting_write()
         NodeInternals(self.follower).abort()
         self.cluster.clock.advance(0)

@@ -54,7 +54,7 @@ def test_isolated_node_serves_only_stale_queries() -> None:
             cluster.query(Count(), at=old)
 
 
-def test_query_result_is_a_copy_of_the_state() -> None:
+def test_changing_a_query_result_does_not_change_state() -> None:
     with Cluster(GROUPS) as cluster:
         cluster.propose("ann")
         cluster.query(Members("a")).clear()

@@ -176,7 +176,7 @@ class ConversionTests(ResultTestCase):
 
     @pytest.mark.slow
     def test_result_with_too_many_items_is_unavailable(self) -> None:
-        """A node that has forwarded a command decodes the result in one turn of the event loop."""
+        """Results are limited because a node that forwarded the command decodes them in one turn of the event loop."""
         for propose in self.ways():
             error = self.cluster.error(propose(["count"]), ResultUnavailable)
             self.assertIn("more than 65536 items", str(error))
@@ -187,6 +187,7 @@ class ConversionTests(ResultTestCase):
         self.assertEqual(len(self.cluster.states()[0]["jobs"]), len(self.ways()))
 
     def test_retried_command_gets_same_error_from_new_leader(self) -> None:
+        """A retry in a session gets the same ``ResultUnavailable`` as the first attempt, even after a failover."""
         session = self.cluster.result(self.leader.register_session())
 
         def ask(node: ConsensusNode) -> ConsensusError:
@@ -202,7 +203,7 @@ class ConversionTests(ResultTestCase):
         tables = {tuple(parts(node).applied.sessions.snapshot()) for node in self.cluster.nodes.values()}
         self.assertEqual(len(tables), 1)
 
-    def test_domain_error_with_unencodable_details_is_unavailable(self) -> None:
+    def test_domain_error_with_unencodable_details_is_reported_as_result_unavailable(self) -> None:
         for propose in self.ways():
             error = self.cluster.error(propose(["refuse strangely"]), ResultUnavailable)
             self.assertIn("['it']: a value of type Unencodable", str(error))
@@ -212,7 +213,7 @@ class ConversionTests(ResultTestCase):
         self.assert_healthy()
 
 
-class RaisingTests(ResultTestCase):
+class ExceptionsAreResultsTests(ResultTestCase):
     """With ``exceptions_are_results``, the application promises that ``apply`` changes nothing when it raises."""
 
     exceptions_are_results = True
@@ -241,7 +242,7 @@ class RaisingTests(ResultTestCase):
                 self.assertIsInstance(cluster.result(node.when_stopped()), ApplyFailed)
                 self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-    def test_unrelated_os_error_being_handled_does_not_make_apply_error_fatal(self) -> None:
+    def test_apply_error_does_not_stop_node_if_its_context_is_an_unrelated_os_error(self) -> None:
         """``apply`` may run inside an unrelated ``except`` block, whose exception becomes the ``__context__``."""
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
@@ -253,7 +254,7 @@ class RaisingTests(ResultTestCase):
         self.assertEqual(error.reason, "KeyError")
 
     def test_undecodable_command_stops_node(self) -> None:
-        """It cannot be a result, because another version may be able to decode it."""
+        """A decoding error cannot be the command's result, because a node of another version may decode the command."""
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
         node = cluster.bootstrap(1)

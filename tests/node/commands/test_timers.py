@@ -59,7 +59,7 @@ class TimersTestCase(SynchronousTestCase):
         return self.cluster.clock.seconds()
 
 
-class FiringTests(TimersTestCase):
+class TimerFiringTests(TimersTestCase):
     def test_timer_of_function_application_fires_in_idle_cluster(self) -> None:
         self.assert_fires_in_idle_cluster(self.start_cluster(digest_interval=0))  # a digest would add an entry
 
@@ -84,8 +84,8 @@ class FiringTests(TimersTestCase):
         self.cluster.run(0.2)
         self.assertEqual([each.result for each in self.fired[1]], ["early"])
 
-    def test_only_timer_entries_fire_timers(self) -> None:
-        """A command may clear a timer that is already due. No timer entry is then written for it."""
+    def test_due_timer_does_not_fire_if_next_command_clears_it(self) -> None:
+        """Only a timer entry fires a timer, and the leader writes none for a timer that has been cleared."""
         leader = self.start_cluster()
         self.cluster.result(leader.propose_many([["a", 0], ["a", None]]))
         self.cluster.run(1.0)
@@ -119,7 +119,9 @@ class FiringTests(TimersTestCase):
         self.assertLessEqual(len(asked), 2)
 
 
-class FailureTests(TimersTestCase):
+class ClusterFaultTests(TimersTestCase):
+    """Timers during elections, partitions and full disks."""
+
     @pytest.mark.slow
     def test_elections_delay_timer_by_only_a_few_seconds(self) -> None:
         """The leader records the elapsed time regularly. Otherwise each new leader would restart the 30 seconds."""
@@ -189,7 +191,9 @@ class FailureTests(TimersTestCase):
         self.until_none_left()
 
 
-class MistakeTests(TimersTestCase):
+class ApplicationMistakeTests(TimersTestCase):
+    """Mistakes in an application's ``next_timer`` and ``on_timer``."""
+
     @pytest.mark.slow
     def test_timer_that_stays_due_is_reported(self) -> None:
         lines, leader = log_lines(self), self.start_cluster(lambda: function_machine(on_timer=lambda *_: None))
@@ -218,7 +222,7 @@ class MistakeTests(TimersTestCase):
         self.assertEqual([line for line in lines if "is still due" in line], [])
 
     def test_invalid_next_timer_result_is_reported_on_leader_only(self) -> None:
-        """Nothing is in the log, so no node has to stop."""
+        """The invalid result never reaches the log, so no node has to stop."""
         leader = self.start_cluster(
             lambda: function_machine(next_timer=lambda alarms: "soon" if "a" in alarms else None)
         )
@@ -232,7 +236,7 @@ class MistakeTests(TimersTestCase):
         self.assertIn("running timers", failing_tasks(self.cluster.leader()))
         self.flushLoggedErrors(TypeError)
 
-    def test_next_timer_may_return_a_decimal(self) -> None:
+    def test_timer_fires_if_next_timer_returns_a_decimal(self) -> None:
         self.start_cluster(
             lambda: function_machine(next_timer=lambda alarms: Decimal(alarms["a"]) if "a" in alarms else None)
         )

@@ -19,7 +19,7 @@ def count(node: ConsensusNode, number: int, **options: Any) -> list[Deferred[Any
 
 class BootstrapTests(SynchronousTestCase):
     def test_write_right_after_bootstrap_waits_for_first_leader(self) -> None:
-        """This also holds if the node waited a long time for the other initial members."""
+        """Time spent waiting for the other initial members does not shorten a write's wait for a leader."""
         cluster = DiskCluster(self)
         members = [cluster.member(node_id) for node_id in (1, 2, 3)]
         first = cluster.make(1)
@@ -30,9 +30,9 @@ class BootstrapTests(SynchronousTestCase):
         self.assertEqual(cluster.result(written), 1)
 
 
-class WaitingTests(NodeTestCase):
+class WaitForLeaderTests(NodeTestCase):
     def test_writes_during_leader_crash_wait_for_new_leader_and_stay_in_order(self) -> None:
-        """One of the two remaining nodes becomes the leader, and the other forwards to it."""
+        """Writes keep their order both on the node that wins the election and on the node that forwards to it."""
         cluster = self.cluster
         cluster.crash(self.leader.node_id)
         writes: dict[int, list[Deferred[Any]]] = {node_id: [] for node_id in cluster.nodes}
@@ -69,7 +69,7 @@ class WaitingTests(NodeTestCase):
         self.assertEqual([self.cluster.result(write) for write in writes], list(range(1, 41)))
 
     def test_refused_write_is_not_resent_after_a_later_write(self) -> None:
-        """The old leader's refusal arrives after the next write has gone to the new leader."""
+        """Resending a write that the old leader refused would put it after one that the new leader has applied."""
         cluster, network = self.cluster, self.cluster.network
         node, target = cluster.followers()
         network.clog(node.address, self.leader.address)
@@ -113,7 +113,7 @@ class WaitingTests(NodeTestCase):
         self.assertEqual(self.leader.machine.state["k"], "next")
 
     def test_large_write_on_a_slow_link_is_not_overtaken(self) -> None:
-        """A single HTTP request shows no progress for seconds, and the leader would refuse it after a later one."""
+        """The follower holds back the next write, because the leader would refuse the large one if it came second."""
         cluster, node = self.cluster, self.follower
         link = cluster.network.link(node.address, self.leader.address)
         link.delay = (3.0, 3.0)

@@ -122,7 +122,7 @@ class QuorumTests(LogTestCase):
         self.cluster.run(30.0)
         self.assertEqual([line for line in self.logged("quorum") if f"node {old} has" not in line], [])
 
-    def test_suspended_machine_logs_no_loss_of_quorum(self) -> None:
+    def test_clock_jump_after_suspend_is_not_logged_as_loss_of_quorum(self) -> None:
         """A jump of this process's clock is no evidence that the cluster had no quorum."""
         self.cluster.clock.advance(3600.0)
         self.cluster.run(20.0)
@@ -138,6 +138,7 @@ class StartAndStopTests(LogTestCase):
     """Failures that are normal while a node joins or stops are not logged."""
 
     def test_new_node_does_not_log_its_leader_as_unresponsive(self) -> None:
+        """A new learner that has heartbeats but no entries yet does not report that its leader is not responding."""
         node = self.cluster.make(4)
         with mock.patch.object(node, "handle", self.without_entries(node.handle)):
             self.cluster.result(self.leader.add_learner(4, node.address, blocking=False))
@@ -249,7 +250,7 @@ class MembershipTests(LogTestCase):
 
 
 class PeerTests(LogTestCase):
-    def test_unreachable_peer_is_logged_once_and_again_when_it_returns(self) -> None:
+    def test_node_logs_once_that_peer_is_unreachable_and_once_that_it_is_back(self) -> None:
         away, address = self.follower.node_id, self.follower.address
         self.cluster.isolate(self.follower)
         self.cluster.run(60.0)
@@ -276,7 +277,9 @@ class PeerTests(LogTestCase):
         self.assertTrue(self.logged(f"node {other} follows node {new.node_id} in term {new.metrics().term}"))
 
 
-class WaitingTests(SynchronousTestCase):
+class WaitingForClusterTests(SynchronousTestCase):
+    """A node that is bootstrapping or joining logs what it waits for."""
+
     def setUp(self) -> None:
         self.lines = log_lines(self)
 
@@ -307,7 +310,7 @@ class WaitingTests(SynchronousTestCase):
             cluster.result(each)
 
     def test_joining_node_logs_what_it_waits_for(self) -> None:
-        """It names an address that does not respond, or else the command that adds it to the cluster."""
+        """The log names the join address that does not respond, or else the command that adds the node."""
         cluster = NodeCluster(self)
         cluster.bootstrap(1)
         node = cluster.make(4)
@@ -322,7 +325,7 @@ class WaitingTests(SynchronousTestCase):
         self.assertIn(f"{waits}. What to do: zconsensus member add 5 node5:7000", self.lines)
 
     def test_nodes_that_join_each_other_log_that_there_is_no_cluster(self) -> None:
-        """Otherwise both would wait forever without an explanation."""
+        """Two blank nodes that try to join each other wait forever, so the log has to explain why."""
         cluster = NodeCluster(self)
         for one, other in ((4, 5), (5, 4)):
             _ = cluster.make(one).join([cluster.address(other)]).addErrback(lambda _: None)

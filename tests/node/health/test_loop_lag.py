@@ -84,7 +84,7 @@ class ProbeTests(SynchronousTestCase):
         self.assertEqual(intervals, [0.25, 0.25, 0.02, 0.02, 0.25])
 
     def test_work_in_idle_loop_is_a_stall_only_if_it_overruns_interval(self) -> None:
-        """Many short turns fit into the longer interval of an idle loop."""
+        """CPU time within the long interval of an idle loop may come from many short turns, so it proves no stall."""
         probe, _ = self.idle_then((0.25, 0.25))
         found = probe.metrics()
         assert found is not None
@@ -103,7 +103,7 @@ class ProbeTests(SynchronousTestCase):
         self.assertEqual(clock.getDelayedCalls(), [])
         self.assertIsNone(probe.metrics())
 
-    def test_node_runs_probe_with_its_own_interval_and_clock(self) -> None:
+    def test_node_measures_loop_lag_at_configured_interval_on_its_own_clock(self) -> None:
         """The cluster's cleanup checks that the probe leaves no timer behind."""
         cluster = NodeCluster(self, _loop_probe_interval_ms=10)
         leader = cluster.bootstrap(1)

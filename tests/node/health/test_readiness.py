@@ -31,7 +31,7 @@ class ReadinessTests(NodeTestCase):
         )
 
     def test_node_is_not_ready_until_it_has_caught_up(self) -> None:
-        """Knowing the leader and applying its own log is not enough while it lacks newer entries."""
+        """A restarted node must have applied what the cluster committed while it was down, not only its own log."""
         victim = self.follower.node_id
         self.cluster.crash(victim)
         self.fill()
@@ -50,7 +50,7 @@ class ReadinessTests(NodeTestCase):
         self.assertTrue([reason for reason in seen if "entries that the cluster" in reason], set(seen))
 
     def test_no_node_is_ready_without_a_quorum(self) -> None:
-        """This includes an isolated node that still considers itself the leader."""
+        """When all nodes are isolated, even the leader stops being ready. All are ready again once they reconnect."""
         for node in list(self.cluster.nodes.values()):
             self.cluster.isolate(node)
         self.cluster.run(2 * 3.0 + 0.1)
@@ -77,7 +77,7 @@ class ReadinessTests(NodeTestCase):
         self.assertFalse(node.metrics().ready)
 
     def test_node_that_lost_its_log_is_not_ready_after_catching_up(self) -> None:
-        """It has every entry again, but the leader does not count it towards a quorum."""
+        """The node has every entry again, but the leader does not count it towards a quorum."""
         self.fill(10)
         self.cluster.settle()
         node = self.follower
@@ -92,8 +92,8 @@ class ReadinessTests(NodeTestCase):
         self.cluster.result(self.leader.add_learner(4, node.address))
         self.cluster.result(node.wait.ready(timeout=5.0))
 
-    def test_future_voter_is_not_ready_until_it_is_promoted(self) -> None:
-        """The first entry that names the node already says that it will be promoted."""
+    def test_learner_awaiting_promotion_is_not_ready_until_it_is_a_voter(self) -> None:
+        """A learner does not count towards a quorum yet, so it is not safe to stop another voter."""
         self.fill()
         self.cluster.network.default.delay = (0.05, 0.05)
         for node_id, add in ((4, self.leader.add_voter), (5, self._add_learner_for_promotion)):

@@ -28,7 +28,7 @@ class StatusTests(NodeTestCase):
             self.assertEqual(status.writes.total > 0, node is leader)
 
     def test_status_with_a_problem_fits_into_one_packet(self) -> None:
-        """It has to arrive over a link that drops large packets."""
+        """A status reply has to arrive even over a link that drops large packets."""
         self.cluster.run(5.0)
         self.leader.repeat("counting", lambda: "the file is empty", 0.1)
         self.cluster.run(0.2)
@@ -36,7 +36,7 @@ class StatusTests(NodeTestCase):
         self.assertLess(len(reply.status), 1000)
 
     def test_status_with_unknown_fields_is_accepted(self) -> None:
-        """A member of a later version may send more."""
+        """A member that runs a later version may send additional fields."""
         reply = StatusReply(zlib.compress(b'{"id": 2, "term": 7, "new": [1]}'), ())
         self.patch(parts(self.follower).status, "reply", lambda _: reply)
         status, _ = self.cluster.result(self.leader.ask_status(self.follower.node_id))
@@ -59,7 +59,7 @@ class StatusTests(NodeTestCase):
         self.assertIn("no longer leads", after[0].text)
 
     def test_event_times_keep_increasing_when_clock_is_set_back(self) -> None:
-        """Otherwise a client that polls for newer events would miss some."""
+        """A client polls for events after the last time it saw, so it would miss an event with an earlier time."""
         events = EventLog()
         for time in (5.0, 1.0, 1.0, 7.0):
             events({"log_level": LogLevel.info, "log_format": "at {time}", "log_time": time, "time": time})

@@ -54,7 +54,7 @@ class AddressTests(NodeTestCase):
         self.assertEqual(error.reason, "unknown_member")
 
     def test_address_change_is_refused_if_nothing_listens_there(self) -> None:
-        """This includes the leader's own address, which forwarded requests depend on."""
+        """The leader verifies its own new address as well as a follower's, because forwarded requests depend on it."""
         for node in (self.follower, self.leader):
             detail = self.refused(node, "unreachable", "elsewhere:1")
             self.assertIn(f"node {node.node_id} does not respond at elsewhere:1: the connection was refused", detail)
@@ -72,7 +72,7 @@ class AddressTests(NodeTestCase):
         self.assertIn("a node of another cluster", self.refused(node, "wrong_node", "elsewhere:1"))
 
     def test_address_change_to_loopback_is_refused(self) -> None:
-        """It may work for the leader, but not for members on other machines."""
+        """A loopback address may work for the leader, but not for members on other machines."""
         for address in ("127.0.0.1:7001", "localhost:7001", "[::1]:7001"):
             with self.subTest(address):
                 self.cluster.network.attach(address, self.leader)
@@ -115,7 +115,7 @@ class AddressTests(NodeTestCase):
         self.cluster.settle()
 
     def test_learner_with_planned_address_can_be_promoted(self) -> None:
-        """The learner is still reached at its current address."""
+        """The leader still reaches the learner at its current address, so a planned move does not block promotion."""
         node = self.cluster.make(4)
         self.cluster.result(self.leader.add_learner(4, node.address))
         self.cluster.result(self.leader.change_address(4, "planned:1", force=True))
@@ -125,20 +125,20 @@ class AddressTests(NodeTestCase):
         self.assertEqual(membership.members[4].peer_address, "planned:1")
 
     def test_forced_change_refuses_client_address_of_another_member(self) -> None:
-        """Clients would be sent to the wrong node."""
+        """If two members shared a client address, clients would be sent to the wrong node."""
         taken = self.leader.client_address
         changing = self.leader.change_address(self.follower.node_id, "planned:1", taken, force=True)
         error = self.cluster.error(changing, MembershipRefused)
         self.assertEqual((error.reason, taken in error.detail), ("duplicate", True))
 
-    def test_planned_address_change_can_be_withdrawn(self) -> None:
+    def test_changing_back_to_current_address_withdraws_planned_address(self) -> None:
         node = self.follower
         self.cluster.result(self.leader.change_address(node.node_id, "planned:1", force=True))
         member = self.cluster.result(self.leader.change_address(node.node_id, node.address)).members[node.node_id]
         self.assertEqual((member.peer_address, member.former_address, member.planned), (node.address, "", False))
 
-    def test_forwarding_works_if_followers_cannot_reach_new_leader_address(self) -> None:
-        """An example is the address of a local bridge, which every machine has."""
+    def test_followers_still_forward_writes_if_they_cannot_reach_new_address_of_leader(self) -> None:
+        """The leader may verify an address that only it can reach, such as that of a local bridge."""
         self.cluster.network.attach("bridge:1", self.leader)
         for node in self.cluster.followers():
             self.cluster.network.cut(node.address, "bridge:1")

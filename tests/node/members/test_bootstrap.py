@@ -93,7 +93,7 @@ class BootstrapTests(SynchronousTestCase):
         waiting[1].cancel()
         _ = waiting[1].addErrback(lambda _: None)
 
-    def test_cluster_name_is_ignored_after_bootstrap(self) -> None:
+    def test_restarted_node_keeps_stored_cluster_name_and_ignores_configured_one(self) -> None:
         node = self.cluster.make(1, cluster_name="red")
         self.cluster.result(node.bootstrap(self.members(1)))
         self.cluster.leader()
@@ -104,7 +104,7 @@ class BootstrapTests(SynchronousTestCase):
         self.assertEqual(again.cluster_id, node.cluster_id)
         self.assertEqual(again.cluster_name, "red")
 
-    def test_bootstrap_with_longer_list_does_not_add_a_member(self) -> None:
+    def test_new_node_cannot_enter_existing_cluster_by_bootstrapping_with_a_longer_list(self) -> None:
         """The error tells the new node to use ``join``."""
         self.cluster.bootstrap(1)
         newcomer = self.cluster.make(2)
@@ -112,7 +112,7 @@ class BootstrapTests(SynchronousTestCase):
         self.assertIn("has no member 2: start this node with 'join'", error.detail)
 
     def test_invalid_member_lists_are_refused(self) -> None:
-        """They are refused immediately, without contacting any peer (H-50)."""
+        """``bootstrap`` fails at once for a list that omits this node or has duplicate or invalid entries (H-50)."""
         node = self.cluster.make(1)
         for members in (
             self.members(2, 3),
@@ -135,7 +135,7 @@ class BootstrapTests(SynchronousTestCase):
         self.assertIn("node 2 responds at node3:7000, not node 3", error.detail)
 
     def test_repeated_bootstrap_changes_nothing(self) -> None:
-        """It may be called at every start with any list, whose addresses are only used as hints."""
+        """A member may call ``bootstrap`` at every start with any list, whose addresses are only used as hints."""
         leader = self.cluster.bootstrap(1, 2, 3)
         last = leader.metrics().last
         lists = ((3, 1, 2), (1, 2), (leader.node_id, 7, 8), (7, 8), ())
@@ -191,7 +191,7 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.settle()
 
     def test_late_bootstrap_skips_peer_that_has_no_entries_yet(self) -> None:
-        """A member that has just joined knows only its cluster's id."""
+        """A peer that has just joined knows only the cluster id, so the bootstrapping node asks another peer."""
         late = self.late_member()
         identity = self.cluster.logs[1].identity
         self.cluster.crash(1)
@@ -213,7 +213,7 @@ class BootstrapTests(SynchronousTestCase):
         self.assertEqual(self.cluster.logs[3].identity.origin, self.cluster.logs[1].identity.origin)
 
     def test_interrupted_bootstrap_resumes_with_stored_list(self) -> None:
-        """The power failed after the node stored its cluster identity, but before it wrote the first entry."""
+        """A node that stored its cluster identity but crashed before the first entry ignores a new list of members."""
         node = self.cluster.make(1)
         self.cluster.result(node.bootstrap())
         cluster_id = node.cluster_id
@@ -313,7 +313,7 @@ class EnvelopeTests(NodeTestCase):
         self.assertEqual(self.node.metrics(), before)
         return error
 
-    def test_large_term_jump_is_adopted_and_counted(self) -> None:
+    def test_node_adopts_much_higher_term_and_reports_the_jump_in_its_metrics(self) -> None:
         """The term is legal, but too high for elections to explain it (H-15)."""
         term = self.node.metrics().term + 2_000_000
         self.deliver(request=HeartbeatRequest(term, 0, 1))
@@ -337,12 +337,12 @@ class EnvelopeTests(NodeTestCase):
         self.assertEqual(error.node_id, self.leader.node_id)
 
     def test_unknown_sender_from_same_cluster_is_accepted(self) -> None:
-        """The receiver's membership may be out of date."""
+        """The sender may be a new member that the receiver has not learned of yet."""
         reply = self.deliver(sender_id=77, sender_incarnation=bytes(16), request=HeartbeatRequest(0, 0, 1))
         self.assertIsInstance(self.cluster.result(reply), HeartbeatReply)
 
     def test_request_from_removed_member_is_refused(self) -> None:
-        """This applies once the receiver has committed the removal (H-47, J-65)."""
+        """A node that has committed a member's removal refuses its requests with ``NodeRemoved`` (H-47, J-65)."""
         gone = next(node for node in self.cluster.followers() if node is not self.node)
         incarnation = bytes.fromhex(gone.metrics().incarnation)
         self.cluster.result(self.leader.remove_voter(gone.node_id))
@@ -378,6 +378,7 @@ class EnvelopeTests(NodeTestCase):
         self.failureResultOf(self.deliver(blank, **there, cluster_id=bytes(16)), ClusterMismatch)
 
     def test_bootstrapping_node_does_not_adopt_another_cluster(self) -> None:
+        """A blank node that is waiting to bootstrap refuses a heartbeat from the leader of an existing cluster."""
         blank = self.cluster.make(4)
         waiting = blank.bootstrap([self.cluster.member(4), self.cluster.member(5)])
         self.cluster.run(0.5)
@@ -386,7 +387,7 @@ class EnvelopeTests(NodeTestCase):
         waiting.cancel()
         _ = waiting.addErrback(lambda _: None)
 
-    def test_identify_request_may_omit_cluster_and_target_but_not_misstate_them(self) -> None:
+    def test_identify_request_is_accepted_without_cluster_and_target_but_refused_with_wrong_ones(self) -> None:
         request = IdentifyRequest(b"")
         open_one: dict[str, Any] = {"cluster_id": b"", "target_id": 0, "target_incarnation": b""}
         reply = self.cluster.result(self.deliver(request=request, **open_one))

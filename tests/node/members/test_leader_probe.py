@@ -40,6 +40,7 @@ class LeaderProbeTests(SynchronousTestCase):
         self.assert_leader_kept()
 
     def test_leader_is_kept_if_probe_gets_no_reply(self) -> None:
+        """Silence does not prove that the leader is gone, so followers do not start an early election."""
         self.cluster.isolate(self.leader)
         self.reset_connections()
         self.assert_leader_kept()

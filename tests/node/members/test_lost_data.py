@@ -27,7 +27,7 @@ class LostDataTestCase(NodeTestCase):
 
 class LostDataTests(LostDataTestCase):
     def test_member_that_lost_its_data_waits_and_logs_what_to_do(self) -> None:
-        """It is not replaced automatically, because its data may come back."""
+        """By default, an empty member is not replaced automatically, because its data may come back."""
         lines = log_lines(self)
         victim = self.follower.node_id
         log = self.cluster.logs[victim]
@@ -48,7 +48,7 @@ class LostDataTests(LostDataTestCase):
         self.assertEqual(back.machine.state, {"a": 1})
 
     def test_replace_member_gives_new_id_to_member_that_lost_its_data(self) -> None:
-        """The request may go to a follower. The node becomes a voter once it has caught up."""
+        """The empty node keeps its name, gets a new id, and becomes a voter once it has caught up."""
         self.cluster.result(self.leader.propose(["set", "a", 1]))
         victim = self.follower.node_id
         node = self.restart_empty(victim)
@@ -85,7 +85,7 @@ class LostDataTests(LostDataTestCase):
         self.assertEqual(self.leader.membership.members[victim + 1000].peer_address, "new:7000")
 
     def test_member_running_with_its_data_is_not_replaced(self) -> None:
-        """A second machine was started with the same configuration."""
+        """``replace_member`` refuses to put a second machine in the place of a member that still runs with its data."""
         victim = self.follower.node_id
         second = self.cluster.make(9)
         error = self.cluster.error(self.leader.replace_member(victim, second.address), MembershipRefused)
@@ -94,7 +94,7 @@ class LostDataTests(LostDataTestCase):
         self.assertEqual(self.leader.voter_ids, set(self.ids))
 
     def test_member_that_moved_with_its_data_is_not_replaced_at_old_address(self) -> None:
-        """The leader has the new address from its configuration, but has not tried it yet."""
+        """Before it accepts a blank node at the old address, the leader tries the new one from its configuration."""
         victim = self.follower.node_id
         log = self.cluster.logs[victim]
         blank = self.restart_empty(victim)
@@ -105,7 +105,7 @@ class LostDataTests(LostDataTestCase):
         self.bootstrap(self.leader)
         self.assertIn("has its data", self.cluster.error(self.leader.replace_member(victim), MembershipRefused).detail)
 
-    def test_unknown_running_or_unreachable_member_is_not_replaced(self) -> None:
+    def test_replace_member_refuses_member_that_is_unknown_or_running_or_unreachable(self) -> None:
         victim = self.follower.node_id
         self.assertEqual(self.cluster.error(self.leader.replace_member(9), MembershipRefused).reason, "unknown_member")
         self.assertEqual(self.cluster.error(self.leader.replace_member(victim), MembershipRefused).reason, "invalid")
@@ -149,8 +149,10 @@ class ReplaceLostTestCase(LostDataTestCase):
 
 
 class ReplaceLostTests(ReplaceLostTestCase):
+    """With ``replace_lost``, the leader automatically replaces a member that restarts without its data."""
+
     def test_member_that_loses_its_data_twice_gets_next_id_each_time(self) -> None:
-        """This holds even if the second disk is lost before the first replacement has learned its id."""
+        """A member gets a second new id even if it loses its data again before it has learned the first one."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
         for generation in (1, 2):
@@ -162,8 +164,8 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.cluster.until(lambda: self.settled(*rest, victim + 2000), 60.0)
         self.assertEqual(self.leader.membership.tombstones, {victim, victim + 1000})
 
-    def test_replacement_member_survives_restart_before_it_learns_its_id(self) -> None:
-        """It finds itself in the membership by the incarnation of its data directory."""
+    def test_replacement_member_becomes_voter_although_it_restarts_before_learning_its_id(self) -> None:
+        """The restarted node finds itself in the membership by the incarnation of its data directory."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
         self.bootstrap(self.restart_empty(victim))
@@ -173,7 +175,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.cluster.until(lambda: self.settled(*rest, victim + 1000))
 
     def test_node_with_old_data_directory_stops_after_member_was_replaced(self) -> None:
-        """Its id was removed, so its data can do no harm."""
+        """The replacement removed the old id, so a node that returns with the old data stops with ``NodeRemoved``."""
         victim = self.follower.node_id
         log = self.cluster.logs[victim]
         self.bootstrap(self.restart_empty(victim))
@@ -184,7 +186,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.assertIsInstance(self.cluster.result(back.when_stopped()), NodeRemoved)
 
     def test_replaced_learner_stays_a_learner(self) -> None:
-        """It is already a member, so its log does not ask the operator to add it."""
+        """A learner that lost its data gets a new id but no vote, and the operator is not asked to add it again."""
         self.cluster.make(6)
         self.cluster.result(self.leader.add_learner(6, self.cluster.address(6)))
         lines = log_lines(self)
@@ -221,7 +223,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.assert_not_replaced(victim, "has another cluster_name than 'zlayer'")
 
     def test_node_bootstrapping_another_cluster_does_not_replace_member(self) -> None:
-        """All names are the defaults, and only its list of members differs."""
+        """A blank node with another list of initial members is meant for another cluster, even if all names match."""
         victim = self.follower.node_id
         waiting = self.restart_empty(victim).bootstrap([self.cluster.member(victim), self.cluster.member(9)])
         self.addCleanup(lambda: waiting.addErrback(lambda _: None))
@@ -233,12 +235,14 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.assertEqual(self.leader.membership.tombstones, set())
 
 
-class SeveralLostTests(ReplaceLostTestCase):
+class FiveMemberReplaceLostTests(ReplaceLostTestCase):
+    """Automatic replacement in a cluster of five, where several members can lose their data."""
+
     ids = (1, 2, 3, 4, 5)
 
     @pytest.mark.slow
     def test_two_members_that_lost_their_data_are_replaced_one_at_a_time(self) -> None:
-        """The second waits until the first is a voter again."""
+        """The leader starts the second replacement only when the first replacement has become a voter."""
         one, two = (node.node_id for node in self.cluster.followers()[:2])
         rest = set(self.ids) - {one, two}
         both = [self.restart_empty(one), self.restart_empty(two)]
@@ -257,7 +261,7 @@ class SeveralLostTests(ReplaceLostTestCase):
 
     @pytest.mark.slow
     def test_second_member_is_replaced_although_member_lists_are_outdated(self) -> None:
-        """Every configuration file still lists the first member by its old id."""
+        """A replacement succeeds even if every configuration still lists an earlier replaced member by its old id."""
         one, two = sorted(node.node_id for node in self.cluster.followers())[:2]
         rest = set(self.ids) - {one, two}
         self.bootstrap(self.restart_empty(one))

@@ -61,7 +61,7 @@ class MembershipTests(NodeTestCase):
         self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
 
     def test_node_can_be_added_by_name(self) -> None:
-        """The call can be repeated and forwarded, like one with an id."""
+        """Adding a node by name is idempotent and can be requested at a follower, like adding it by id."""
         node = self.blank()
         for _ in range(2):
             self.assertEqual(self.cluster.result(self.follower.add_learner("node-4", node.address)).learners, {4})
@@ -77,7 +77,7 @@ class MembershipTests(NodeTestCase):
         self.assertEqual(self.leader.learner_ids, set())
 
     def test_learner_can_be_promoted_through_follower_that_does_not_know_it(self) -> None:
-        """The leader uses its own record of the learner's address."""
+        """The leader uses its own record of the learner's address, so the forwarding follower does not need it."""
         node = self.cluster.make(4)
         lagging = self.follower
         self.cluster.isolate(lagging)
@@ -168,7 +168,7 @@ class MembershipTests(NodeTestCase):
         self.cluster.result(self.leader.propose(["set", "a", 1]))
 
     def test_removed_leader_commits_its_removal_and_then_stops(self) -> None:
-        """It stays the leader until the change is committed, and responds to the request (H-42)."""
+        """A leader that removes itself leads until the change is committed, so that the caller gets a result (H-42)."""
         stopped = self.leader.when_stopped()
         membership = self.cluster.result(self.leader.remove_voter(self.leader.node_id))
         self.assertEqual(membership.voters, {1, 2, 3} - {self.leader.node_id})
@@ -178,7 +178,7 @@ class MembershipTests(NodeTestCase):
         self.cluster.result(new.propose(["set", "a", 1]))
 
     def test_member_removed_while_isolated_stops_when_it_reconnects(self) -> None:
-        """It learns of its removal when its requests are refused (H-47)."""
+        """An isolated member learns of its removal when the other members refuse its requests (H-47)."""
         node = self.follower
         self.cluster.isolate(node)
         stopped = node.when_stopped()
@@ -189,7 +189,7 @@ class MembershipTests(NodeTestCase):
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
 
     def test_removed_node_refuses_to_start(self) -> None:
-        """Its own snapshot has the removal, so it cannot rely on a peer to report it (H-47)."""
+        """A node whose own snapshot records its removal fails to start, even if no peer reports it (H-47)."""
         node = self.follower
         stopped = node.when_stopped()
         removing = self.leader.remove_voter(node.node_id)
@@ -208,7 +208,7 @@ class MembershipTests(NodeTestCase):
         self.cluster.error(again.propose(["time"]), NodeStopped)
 
     def test_wiped_member_is_refused_and_does_not_disturb_cluster(self) -> None:
-        """Both sides refuse the same id with another data directory (H-29, J-11, S-19)."""
+        """A node with a member's id but a new directory gets no entries and causes no election (H-29, J-11, S-19)."""
         node = self.follower
         self.cluster.crash(node.node_id)
         self.cluster.network.heal()
@@ -267,7 +267,7 @@ class QuorumTests(NodeTestCase):
         self.cluster.result(self.leader.propose(["set", "a", 1]))
 
     def test_just_crashed_learner_is_not_promoted(self) -> None:
-        """A cluster of two voters needs both for a quorum (H-44)."""
+        """Two voters are both needed for a quorum, so promoting a crashed learner would stop all writes (H-44)."""
         for follower in self.cluster.followers():
             self.cluster.result(self.leader.remove_voter(follower.node_id))
         node = self.cluster.make(4)

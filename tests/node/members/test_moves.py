@@ -63,6 +63,8 @@ class MoveTestCase(SynchronousTestCase):
 
 
 class AllMovedTests(MoveTestCase):
+    """Several or all members change their addresses at the same time."""
+
     def test_cluster_recovers_after_all_members_change_address(self) -> None:
         """The members find each other through their configured lists, and the log is corrected once."""
         self.move_all("new1:7000", "new2:7000", "new3:7000")
@@ -86,7 +88,7 @@ class AllMovedTests(MoveTestCase):
         self.move_all("node1:7000", "node3:7000", "node2:7000")
 
     def test_moved_cluster_recovers_if_one_member_list_is_up_to_date(self) -> None:
-        """The node with that list becomes the leader and corrects the log."""
+        """The one node whose configuration has the new addresses can reach the others, so the log gets corrected."""
         old = self.listed(1, 2, 3)
         self.stop(1, 2, 3)
         self.cluster.addresses = {2: "new2:7000", 3: "new3:7000"}
@@ -109,7 +111,7 @@ class AllMovedTests(MoveTestCase):
         self.assertEqual(self.logged(1).name, "node-1")
 
     def test_joined_member_finds_moved_leader_at_its_join_addresses(self) -> None:
-        """The join list has only addresses, without ids, and no other node knows where the leader is."""
+        """A member finds the leader among its join addresses, although they do not say which node is at each."""
         cluster = NodeCluster(self, seed=2)
         leader = cluster.bootstrap(1)
         cluster.result(leader.add_learner(4, cluster.make(4).address))
@@ -138,6 +140,8 @@ class AllMovedTests(MoveTestCase):
 
 
 class OneMovedTests(MoveTestCase):
+    """A single member changes its address."""
+
     def victim(self, *, leads: bool = False) -> int:
         leader = self.cluster.leader().node_id
         return leader if leads else min({1, 2, 3} - {leader})
@@ -163,7 +167,7 @@ class OneMovedTests(MoveTestCase):
         self.cluster.settle()
 
     def test_join_list_of_new_member_confirms_address_of_moved_member(self) -> None:
-        """No other node knows the address, and the new member has not restarted since it joined."""
+        """The leader records a moved member's address even if only a member that has just joined lists it."""
         moved, leader = self.cluster.followers()[0].node_id, self.cluster.leader()
         self.stop(moved)
         self.cluster.addresses = {moved: "new:7000"}
@@ -174,8 +178,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.result(joined)
         self.until_logged(**{f"_{moved}": "new:7000"})
 
-    def test_member_is_not_sought_at_address_of_another_member(self) -> None:
-        """A new member knows the address from its join list, and its owner from the log."""
+    def test_node_does_not_look_for_lost_leader_at_address_of_another_member(self) -> None:
+        """A join address is not tried for other members once the log says which member it belongs to."""
         leader, known = self.cluster.leader(), self.cluster.followers()[0]
         new = self.cluster.make(4)
         joined = new.join([known.address])
@@ -197,8 +201,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.run(10.0)
         self.assertEqual(sought, {f"node-{known.node_id}"})
 
-    def test_member_that_responds_at_its_recorded_address_is_not_moved(self) -> None:
-        """A second address in the lists may be a copy, or another interface of the same machine."""
+    def test_recorded_address_is_kept_while_member_still_responds_there(self) -> None:
+        """A second address in the configured lists may be a copy of the member, or another interface of its machine."""
         node_id = self.victim()
         self.cluster.network.attach("second:7000", self.cluster.nodes[node_id])
         hint = InitialMember(node_id, "second:7000")
@@ -209,7 +213,7 @@ class OneMovedTests(MoveTestCase):
         self.assertEqual(self.cluster.leader().metrics().last, last)
 
     def test_moved_member_is_found_if_member_lists_were_updated_beforehand(self) -> None:
-        """The list of one running follower is enough."""
+        """The leader records the new address even if only one running follower has it in its configured list."""
         moved = self.victim()
         self.cluster.addresses[moved] = "new:7000"
         for node in self.cluster.followers():
@@ -234,7 +238,7 @@ class OneMovedTests(MoveTestCase):
         self.until_logged(**{f"_{moved}": old})
 
     def test_planned_address_stays_pending_until_member_responds_there(self) -> None:
-        """Until then the member, whether follower or leader, is reached at its old address."""
+        """A follower or leader with a planned address is reached at its old address until it has really moved."""
         for leads in (False, True):
             with self.subTest(leads=leads):
                 moving, where = self.victim(leads=leads), f"planned{leads}:7000"
@@ -255,8 +259,8 @@ class OneMovedTests(MoveTestCase):
         """Return whether each node has the member's address as planned."""
         return [node.membership.members[moving].planned for node in self.cluster.nodes.values()]
 
-    def test_member_is_found_if_it_moves_to_an_unplanned_address(self) -> None:
-        """The list of any other member is enough, as it is without a plan."""
+    def test_member_is_found_if_it_moves_to_another_address_than_the_planned_one(self) -> None:
+        """An address from another member's configured list replaces the planned address in the log."""
         moved = self.victim()
         self.cluster.result(self.cluster.leader().change_address(moved, "planned:7000", force=True))
         other = next(each.node_id for each in self.cluster.followers() if each.node_id != moved)
@@ -283,7 +287,7 @@ class OneMovedTests(MoveTestCase):
         self.until_logged(**{f"_{moved}": "new:7000"})
 
     def test_moved_member_gets_no_votes_until_a_peer_lists_its_new_address(self) -> None:
-        """The node might be running on a copy of the data directory."""
+        """A node at an address that no peer knows might be running on a copy of the member's data directory."""
         moved, old = self.victim(), self.cluster.leader().node_id
         other = self.cluster.nodes[({1, 2, 3} - {moved, old}).pop()]
         self.stop(moved, old)
@@ -353,9 +357,9 @@ class OneMovedTests(MoveTestCase):
         cluster.until(lambda: cluster.leader().membership.members[1].peer_address == "new:7000")
 
 
-class ReplacedTests(MoveTestCase):
+class ReplacedMemberTests(MoveTestCase):
     def test_member_restarts_although_its_member_list_is_newer_than_its_log(self) -> None:
-        """Another member was replaced while it was down."""
+        """A member that was down while another was replaced starts with the new list, and learns the new voters."""
         down, gone = (node.node_id for node in self.cluster.followers())
         self.stop(down)
         new = self.cluster.make(4)

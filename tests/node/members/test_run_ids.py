@@ -94,7 +94,7 @@ class RunIdTests(NodeTestCase):
         cluster.settle()
 
     def test_follower_accepts_original_after_contact_from_node_with_copied_directory(self) -> None:
-        """The follower confirms the run id at the member's recorded address."""
+        """A follower confirms a run id at the member's recorded address, so a copy cannot lock the original out."""
         copied = self.stop()
         other = next(node for node in self.cluster.followers() if node.node_id != self.victim)
         self.cluster.network.cut(self.cluster.address(self.victim), other.address)
@@ -109,7 +109,7 @@ class RunIdTests(NodeTestCase):
         self.assert_works(original, self.leader, other)
 
     def test_run_id_from_sender_that_was_not_yet_known_as_member_is_ignored(self) -> None:
-        """Otherwise the follower would refuse the real member after it has caught up."""
+        """A lagging follower that kept a copy's run id would refuse the real member after catching up."""
         behind = self.cluster.nodes[self.victim]
         new = self.cluster.make(4)
         self.cluster.isolate(behind)
@@ -134,7 +134,7 @@ class RunIdTests(NodeTestCase):
             del self.cluster.nodes[9]
 
     def test_node_with_outdated_directory_stops_at_first_message_it_receives(self) -> None:
-        """The directory was restored from a backup made before the last start."""
+        """A directory restored from an old backup lacks the node's latest run id, which the peers' messages carry."""
         old = self.stop()
         self.start()
         self.stop()
@@ -142,7 +142,7 @@ class RunIdTests(NodeTestCase):
         self.assertIsInstance(self.cause(self.cluster.make(self.victim, old.reopened())), DirectoryOutdated)
 
     def test_outdated_directory_is_detected_even_with_higher_start_counter(self) -> None:
-        """Its run does not descend from the run that the other members know."""
+        """Restarting an old copy raises its start counter, but its run does not descend from the one peers know."""
         old = self.stop()
         self.start()
         self.stop()
@@ -169,7 +169,7 @@ class RunIdTests(NodeTestCase):
         self.assert_works(*self.cluster.nodes.values())
 
     def test_briefly_unreachable_restarted_member_is_refused_without_log_message(self) -> None:
-        """The others refuse its requests until it has confirmed its run id."""
+        """Peers refuse a restarted member until it confirms its run id. A short delay is normal and is not logged."""
         lines = log_lines(self)
         self.stop()
         node = self.cluster.make(self.victim)
@@ -188,7 +188,7 @@ class RunIdTests(NodeTestCase):
         return self.leader.handle(replace(envelope, **changes), HeartbeatRequest(1, 0, 1))
 
     def test_certificate_of_one_member_cannot_be_used_for_another(self) -> None:
-        """Any member's certificate is accepted for a node that is not known yet (A-02)."""
+        """A known sender must use its own certificate. A sender that is not known yet may use any member's (A-02)."""
         envelope, leader = envelope_from(self.cluster.nodes[self.victim], self.leader), f"node-{self.leader.node_id}"
         for sender, certified in ((self.victim, leader), (self.victim, ""), (99, "")):
             refused = self.leader.handle(replace(envelope, sender_id=sender, sender_name=certified), DIGEST)
@@ -198,7 +198,7 @@ class RunIdTests(NodeTestCase):
             self.cluster.result(self.leader.handle(message, DIGEST))
 
     def test_non_member_with_incarnation_of_a_member_is_refused(self) -> None:
-        """Otherwise it could announce a later run, which would stop the member permanently."""
+        """A non-member that used a member's incarnation could announce a later run and stop that member for good."""
         later = self.cluster.nodes[self.victim]._log_store.run_id.next(b"x" * 8)
         self.failureResultOf(self.message(sender_id=99, sender_run_id=later), InvalidMessage)
         self.assert_works(*self.cluster.nodes.values())
@@ -211,7 +211,7 @@ class RunIdTests(NodeTestCase):
         parts(node).run_ids.refused(error)
         self.assert_works(*self.cluster.nodes.values())
 
-    def test_absurd_run_id_is_refused_and_locks_no_member_out(self) -> None:
+    def test_run_id_with_implausibly_high_start_counter_is_refused_and_locks_no_member_out(self) -> None:
         """A faulty node may send a wrong run id for the sender or for the receiver."""
         absurd = RunId(1 << 50, b"x" * 8)
         self.failureResultOf(self.message(sender_run_id=absurd), InvalidMessage)
@@ -221,7 +221,7 @@ class RunIdTests(NodeTestCase):
         self.assert_works(*self.cluster.nodes.values())
 
     def test_non_member_cannot_stop_a_node_with_forged_run_ids(self) -> None:
-        """Its run ids are not saved to disk, and only a few are kept in memory."""
+        """A node does not save the run ids of non-members to disk, and keeps only a few of them in memory."""
         later = self.leader._log_store.run_id.next(b"x" * 8)
         self.patch(self.leader._log_store, "save_run_ids", self.fail)
         for n in range(1000):
@@ -232,7 +232,7 @@ class RunIdTests(NodeTestCase):
         self.assert_works(*self.cluster.nodes.values())
 
     def test_member_stops_when_a_peer_knows_a_newer_run_id_for_it(self) -> None:
-        """It refuses every request from then on, including the one that named the later run."""
+        """A newer run id proves that the member's data directory is outdated, so it refuses this and later requests."""
         mine = self.leader._log_store.run_id
         self.failureResultOf(self.message(target_run_id=mine.next(b"x" * 8)), DirectoryOutdated)
         self.failureResultOf(self.message(), NodeStopped)

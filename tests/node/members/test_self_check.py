@@ -49,7 +49,7 @@ class OwnAddressTests(SynchronousTestCase):
         self.cluster.run(200.0, step=0.1)
         self.assertEqual(len(self.checks), calls)
 
-    def test_another_node_at_own_address_is_logged(self) -> None:
+    def test_node_logs_that_another_node_responds_at_its_address(self) -> None:
         """The host name may resolve to another machine, or the port may belong to another node."""
         one, two = self.cluster.make(1), self.cluster.make(2)
         self.cluster.network.attach(one.address, two)
@@ -57,7 +57,7 @@ class OwnAddressTests(SynchronousTestCase):
         (line,) = self.lines
         self.assertIn("node 2 responds at node1:7000, not node 1", line)
 
-    def test_node_with_same_id_at_own_address_is_logged(self) -> None:
+    def test_node_logs_that_its_address_leads_to_same_id_with_another_data_directory(self) -> None:
         one = self.cluster.make(1)
         self.cluster.dead.append(one)
         twin = self.cluster.make(1, log=MemLogStore(1, random_bytes=lambda size: b"t" * size))
@@ -66,7 +66,7 @@ class OwnAddressTests(SynchronousTestCase):
         (line,) = self.lines
         self.assertIn("a node 1 with another data directory responds at node1:7000", line)
 
-    def test_cluster_works_even_if_nodes_cannot_reach_themselves(self) -> None:
+    def test_cluster_commits_writes_even_if_nodes_cannot_reach_their_own_addresses(self) -> None:
         """Some networks do not let a machine connect to its own public address."""
         for node_id in (1, 2, 3):
             self.cluster.network.cut(self.cluster.address(node_id), self.cluster.address(node_id))

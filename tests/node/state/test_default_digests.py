@@ -47,7 +47,7 @@ class DigestCase(SynchronousTestCase):
         self.assertEqual((seen, digest_of(self.leader).alarms), ({(last, last)}, 0))
 
 
-class EntryTests(DigestCase):
+class DigestEntryTests(DigestCase):
     def test_digest_entries_are_appended_after_a_change_but_not_while_idle(self) -> None:
         self.start_cluster()
         self.assertEqual(self.wait(25), 0)
@@ -55,7 +55,7 @@ class EntryTests(DigestCase):
         self.assertEqual(self.wait(45), 2)
         self.assert_all_agree()
 
-    def test_election_and_session_do_not_trigger_a_digest(self) -> None:
+    def test_leader_change_and_session_registration_append_no_digest_entry(self) -> None:
         self.start_cluster()
         self.write()
         self.wait()
@@ -122,9 +122,9 @@ class EntryTests(DigestCase):
         self.assertEqual(digest_of(node).agreed, self.leader.metrics().last.index - 1)
 
 
-class CostTests(DigestCase):
+class SlowDigestTests(DigestCase):
     def test_slow_digest_covers_exactly_the_state_at_its_entry(self) -> None:
-        """One member hashes for longer than an election timeout, while later entries are committed."""
+        """A member applies no later entry while it hashes, so its digest equals the leader's however long it takes."""
         self.start_cluster()
         slow = self.cluster.followers()[0]
         slow.machine.seconds = 12.0
@@ -218,7 +218,7 @@ class AlarmTests(DigestCase):
         self.cluster.result(self.leader.add_learner(3, learner.address))
         self.check_alarm(learner)
 
-    def test_new_leader_raises_digest_alarm_again(self) -> None:
+    def test_digest_alarm_moves_to_new_leader_after_leadership_transfer(self) -> None:
         self.start_cluster()
         self.leader.machine.state["count"] = 3
         self.write()
@@ -238,7 +238,7 @@ class AlarmTests(DigestCase):
         self.assertEqual((digest_of(wrong).agreed, digest_of(right).agreed), (0, self.leader.metrics().last.index))
 
     def test_unencodable_state_is_reported_as_failing_task(self) -> None:
-        """It raises the alarm only while some members can still be hashed, and an unchanged state is not retried."""
+        """The digest alarm is raised only while some members can still hash. An unchanged state is not hashed again."""
         self.start_cluster()
         for node, differs in zip(self.cluster.nodes.values(), (True, True, False), strict=True):
             node.machine.state["jobs"] = defaultdict(int)
@@ -349,7 +349,7 @@ class UpgradeTests(UpgradeTestCase):
                 self.assertEqual(cluster.read(lambda state: state.value), 1000)
         self.flushLoggedErrors(KeyError)
 
-    def test_change_without_version_check_raises_alarm_and_can_be_rolled_back(self) -> None:
+    def test_apply_changed_without_version_check_raises_digest_alarm_until_rolled_back(self) -> None:
         self.start_cluster(snapshot_policy="never")
         self.replace(1, UNGUARDED)
         self.replace(2, UNGUARDED)
@@ -360,7 +360,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(self.alarm_after(25), "")
         self.assertEqual(self.cluster.states(), [Count(1)] * 3)
 
-    def test_divergence_found_during_upgrade_raises_alarm_and_blocks_it(self) -> None:
+    def test_diverged_states_raise_alarm_and_block_the_upgrade(self) -> None:
         self.diverge(digest_interval=3600)
         self.assertTrue(self.alarm_after(5))
         last = self.cluster.leader().metrics().last

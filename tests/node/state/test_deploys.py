@@ -74,6 +74,7 @@ class DeployCase(SynchronousTestCase):
 
 class ShutdownTests(DeployCase):
     def test_new_code_starts_from_snapshot_taken_at_shutdown(self) -> None:
+        """Starting from the snapshot keeps a changed ``apply`` from replaying old commands with different results."""
         self.start_cluster(1, 2, 3)
         self.stop(1, 2, 3)
         nodes = [self.start(node_id, seats.careless) for node_id in (1, 2, 3)]
@@ -120,6 +121,7 @@ class ShutdownTests(DeployCase):
         self.assertIn("stops without a new snapshot", "".join(self.lines))
 
     def test_blank_member_gets_snapshot_even_if_log_is_complete(self) -> None:
+        """A new member may run newer code, which could replay the old commands with different results."""
         self.start_cluster(1)
         leader = self.cluster.leader()
         self.cluster.result(leader.trigger("snapshot"))
@@ -128,7 +130,7 @@ class ShutdownTests(DeployCase):
         self.assertEqual((leader.metrics().purged, self.holder(new)), (0, "Ann"))
 
 
-class RecordTests(DeployCase):
+class RecordedDigestTests(DeployCase):
     def test_digest_is_recorded_once_even_if_leader_changes(self) -> None:
         self.start_cluster(1, 2, 3)
         self.compare()
@@ -188,7 +190,7 @@ class RecordTests(DeployCase):
         self.assertEqual(found, [records[20], records[20], None, records[2500], None])
 
 
-class CheckTests(DeployCase):
+class StartupCheckTests(DeployCase):
     def test_members_stop_if_replay_diverges_and_old_code_still_starts(self) -> None:
         self.start_cluster(1, 2, 3)
         self.compare()
@@ -211,7 +213,8 @@ class CheckTests(DeployCase):
         self.stop(1)
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
 
-    def test_startup_check_skips_commands_after_newest_recorded_digest(self) -> None:
+    def test_changed_replay_goes_undetected_for_commands_that_no_recorded_digest_covers(self) -> None:
+        """The node is killed before it records a digest, so the new code starts and gives Ann's seat to Bob."""
         self.start_cluster(1)
         self.kill(1)
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
@@ -227,6 +230,7 @@ class CheckTests(DeployCase):
         self.assertEqual(self.cluster.result(node.read_state(list, linearizable=False)), ["A1"])
 
     def test_killed_member_can_be_rolled_back_to_old_code(self) -> None:
+        """A killed member saves no snapshot of its wrong state, so the old code rebuilds the state from the log."""
         self.start_cluster(1, 2, 3)
         node_id = self.cluster.followers()[0].node_id
         self.stop(node_id)
@@ -237,7 +241,7 @@ class CheckTests(DeployCase):
         self.assertEqual(self.holder(self.start(node_id, seats.first)), "Ann")
 
 
-class SlowCheckTests(DeployCase):
+class SlowStartupCheckTests(DeployCase):
     def setUp(self) -> None:
         """Restart a follower whose check takes 20 seconds."""
         super().setUp()

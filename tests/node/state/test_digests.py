@@ -186,7 +186,7 @@ class ComparisonTests(DigestCase):
         self.assertEqual(len({node.machine.total for node in self.cluster.nodes.values()}), 1)
         self.assertIn(f"node {wrong.node_id} stops", "".join(self.critical_lines))
 
-    def test_diverged_member_keeps_running_unless_its_class_asks_to_stop(self) -> None:
+    def test_diverged_member_keeps_running_if_stops_if_diverged_is_false(self) -> None:
         wrong = self.follower
         wrong.machine.stops_if_diverged = False
         wrong.machine.total += 1
@@ -232,7 +232,7 @@ class ComparisonTests(DigestCase):
         self.cluster.result(self.leader.propose(1))
 
     def test_diverged_member_stops_once_third_member_returns_to_break_the_tie(self) -> None:
-        """While the third member is unreachable, there is only an alarm."""
+        """Two members that disagree only raise an alarm, because neither has a majority without the third."""
         wrong, away = self.cluster.followers()
         self.cluster.isolate(away)
         wrong.machine.total += 1
@@ -283,7 +283,7 @@ class ComparisonTests(DigestCase):
         self.cluster.until(lambda: wrong.metrics().stopped, seconds=120.0)
         self.assertIsInstance(wrong._lifecycle.cause, StateDiverged)
 
-    def test_deposed_leader_raises_no_alarm_from_late_replies(self) -> None:
+    def test_deposed_leader_ignores_digest_replies_that_arrive_late(self) -> None:
         judged: list[str] = []
         self.patch(parts(self.leader).digests, "_set_alarm", judged.append)
         self.work()
@@ -384,7 +384,9 @@ class TwoNodesTests(DigestCase):
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
 
 
-class OtherApplicationsTests(DigestCase):
+class DigestSupportTests(DigestCase):
+    """State machines with no digest, a faulty one or one of another kind, and digests that are switched off."""
+
     def test_state_machine_without_digest_is_never_compared(self) -> None:
         cluster = NodeCluster(self)
         cluster.network.watch = self.record_request

@@ -53,7 +53,7 @@ class PauseTests(SynchronousTestCase):
         saved.start_from(b"zstate" + b"".join(chunks).partition(b"zstate")[2])
         self.assertEqual(saved.state, {"a": 1})
 
-    def test_snapshot_triggered_from_a_callback_pauses_later_entries(self) -> None:
+    def test_later_entries_are_not_applied_while_snapshot_triggered_from_a_callback_runs(self) -> None:
         leader = self.start_cluster(1)
         leader.machine.seconds = 0.1
         snapshot = leader.propose(["set", "a", 2]).addCallback(lambda _: leader.trigger("snapshot"))

@@ -91,7 +91,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_deletions_succeed_although_other_programs_take_all_freed_space(self) -> None:
-        """A node refills its own reserves first."""
+        """A node refills its own reserves with the space that it frees, before other programs can take it."""
         for kind, size, snapshot in (
             (SmallDiskCluster, 1000, True),
             (SmallDiskCluster, 1000, False),
@@ -139,8 +139,8 @@ class NoFreeSpaceTests(SynchronousTestCase):
         self.assertEqual([False] * 3, [node.metrics().stopped for node in cluster.nodes.values()])
 
     @pytest.mark.slow
-    def test_deleting_transaction_larger_than_reserve_is_refused(self) -> None:
-        """The largest single deletion is still accepted."""
+    def test_full_cluster_refuses_oversized_delete_transaction_but_accepts_largest_delete(self) -> None:
+        """A transaction that only deletes can still be too large for the space reserved for the log."""
         cluster = self.filled(SmallDiskStoreCluster, 100)
         cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
         cluster.run(2.0)
@@ -151,7 +151,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_full_followers_accept_first_entry_of_new_leader(self) -> None:
-        """Otherwise nothing could be committed or purged, and no space would be freed."""
+        """Until a new leader's first entry is committed, no deletion can commit, so no space could be freed."""
         cluster = self.filled(SmallDiskCluster, 100)
         leader, others = cluster.leader(), cluster.followers()
         wanted = leader.metrics().last.index + 50

@@ -32,7 +32,7 @@ class Replaceable(ChunkedMachine):
         await super().restore(chunks)
 
 
-class ReplacingTests(NodeTestCase):
+class RestoreInPlaceTests(NodeTestCase):
     settings: ClassVar[dict[str, Any]] = {"snapshot_logs_since_last": 100, "max_in_snapshot_log_to_keep": 10}
 
     def setUp(self) -> None:
@@ -80,7 +80,7 @@ class ReplacingTests(NodeTestCase):
             self.cluster.run(0.01)
 
     def test_reads_wait_until_restore_is_complete(self) -> None:
-        """This includes stale reads, and reads that the old state could have served."""
+        """The old state is gone and the new one is incomplete, so even stale reads have to wait."""
         known = self.node.metrics().last_applied
         self.start_restore()
         self.let_through(5)
@@ -109,7 +109,7 @@ class ReplacingTests(NodeTestCase):
         self.assertEqual(seen, [])
 
     def test_batch_of_reads_pauses_when_restore_starts(self) -> None:
-        """The remaining reads of the batch see the new state."""
+        """The remaining reads of the batch must not see an incomplete state, so they run after the restore."""
         seen: list[int] = []
         reads = parts(self.node).reads
 

@@ -46,13 +46,13 @@ class SessionTableTests(SynchronousTestCase):
         return type(known) if isinstance(known, ConsensusError) else known
 
     def test_retried_command_gets_stored_reply(self) -> None:
-        """The command is not executed again (H-82)."""
+        """A command with a known session and sequence number must not be executed again (H-82)."""
         self.register(7)
         self.assertEqual(self.command(7, 1), "new")
         self.assertEqual(self.command(7, 1), b"reply to 1")
 
     def test_owner_with_many_sessions_evicts_only_its_own_sessions(self) -> None:
-        """This also holds on a replica that has loaded a snapshot."""
+        """One client must not push out the sessions of others, even after the table was loaded from a snapshot."""
         self.table.register(1, 0, self.settings.encode("victim"))
         for session in range(2, 20):
             self.table.register(session, session, self.settings.encode("greedy"))
@@ -61,20 +61,20 @@ class SessionTableTests(SynchronousTestCase):
         owners = {session: owner for session in range(20) if (owner := self.table.owner_of(session))}
         self.assertEqual(owners, {1: "victim", 2: "greedy", 19: "greedy"})
 
-    def test_longest_idle_session_is_evicted_if_owners_have_equally_many(self) -> None:
+    def test_longest_idle_session_is_evicted_if_all_owners_have_equally_many_sessions(self) -> None:
         for session, owner in enumerate("bcad", 1):
             self.table.register(session, session, self.settings.encode(owner))
             self.command(1, 1, session)
         self.assertEqual([self.table.owner_of(session) for session in range(1, 5)], ["b", None, "a", "d"])
 
-    def test_unknown_session_is_refused(self) -> None:
-        """The command is not executed (H-83)."""
+    def test_command_with_unknown_session_is_refused_as_expired(self) -> None:
+        """Without its session, a retry cannot be told from a new command, so it must not be executed (H-83)."""
         self.assertIs(self.command(7, 1), SessionExpired)
         self.register(7)
         self.assertIs(self.command(8, 1), SessionExpired)
 
-    def test_idle_sessions_expire_by_time_in_log_entries(self) -> None:
-        """Each use of a session extends its lifetime (H-83)."""
+    def test_session_expires_when_idle_for_longer_than_its_ttl(self) -> None:
+        """Idle time is measured by the times in the log entries, and each use of a session resets it (H-83)."""
         self.register(7, 0)
         self.register(8, 0)
         self.assertEqual(self.command(8, 1, 600), "new")
@@ -108,7 +108,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertEqual([self.command(7, n) for n in (1, 2, 3, 4)], [b"reply to %d" % n for n in (1, 2, 3, 4)])
 
     def test_sequence_number_below_window_is_refused_as_stale(self) -> None:
-        """Its reply is gone, and it must not be executed a second time (H-84)."""
+        """The reply to such an old command is gone, and the command must not be executed a second time (H-84)."""
         self.register(7)
         for n in range(1, 7):
             self.assertEqual(self.command(7, n), "new")
@@ -159,7 +159,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertIs(self.command(8, 1, payload=b"other"), SessionSequenceReused)
 
     def test_all_replicas_drop_the_same_stored_replies(self) -> None:
-        """This holds even if some replicas restore a snapshot and sessions expire meanwhile."""
+        """Replicas must answer retries alike, even if some were loaded from a snapshot and sessions expire."""
         random = Random(5)
         self.settings = SessionSettings(1000, 30, 5, reply_bytes=5000)
         replicas, now, sessions, total = [self.table], 0, [1], 0
@@ -185,7 +185,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertLess(total, 5000 + 30 * (5 * 100 + 20))
 
     def test_snapshot_ignores_changes_made_while_it_is_written(self) -> None:
-        """It must match the state at the snapshot's index (H-82)."""
+        """The saved session table must match the state at the snapshot's index (H-82)."""
         self.register(1)
         self.register(2)
         self.command(1, 1)
@@ -201,9 +201,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertEqual(self.command(1, 2), b"reply to 2")
 
     def test_session_table_survives_a_snapshot_round_trip(self) -> None:
-        """This includes order of use, window positions and settings. Large replies are split into bounded chunks (H-82,
-        H-84).
-        """
+        """The snapshot keeps order of use, window positions and settings, in chunks of bounded size (H-82, H-84)."""
         self.settings = SessionSettings(1000, 1000, 50, 2 << 20)
         for session in range(1, 400):
             self.register(session, session)
@@ -264,13 +262,13 @@ class SessionTests(NodeTestCase):
         self.failureResultOf(self.leader.register_session(owner=7), ValueError)  # type: ignore[arg-type]
 
     def test_concurrent_duplicates_are_executed_once(self) -> None:
-        """Both are in the log, and the second gets the reply of the first."""
+        """Both proposals reach the log, and the second gets the stored reply of the first."""
         session = self.cluster.result(self.leader.register_session())
         waiting = [self.leader.propose(["add", "n", 1], session=session, sequence=1) for _ in range(2)]
         self.assertEqual([self.cluster.result(each) for each in waiting], [1, 1])
 
     def test_session_errors_keep_their_types_when_forwarded(self) -> None:
-        """Their attributes also survive the trip from the leader (A-31)."""
+        """A caller on a follower gets the same error class and attributes as a caller on the leader (A-31)."""
         session = self.cluster.result(self.leader.register_session())
         for node in (self.leader, self.follower):
             self.cluster.outcome(node.propose(["add", "n", 1], session=session, sequence=1))
@@ -324,7 +322,7 @@ class SessionTests(NodeTestCase):
 
     @pytest.mark.slow
     def test_wrong_wall_clock_does_not_affect_session_expiry(self) -> None:
-        """One write is made with a clock that is wrong by hours or centuries."""
+        """Sessions expire by cluster time, so a wall clock that is off by hours or centuries changes nothing."""
         for error in (2 * 3600.0, 300 * 365 * 86_400.0, -300 * 365 * 86_400.0):
             leader = self.cluster.leader()
             used = self.cluster.result(leader.register_session())

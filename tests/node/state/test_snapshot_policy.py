@@ -62,11 +62,12 @@ class SnapshotPolicyTests(SynchronousTestCase):
         self.start(LARGE - 5000)
         self.assertEqual([self.snapshots_during(ENTRIES - 1), self.snapshots_during(1)], [0, 1])
 
-    def test_snapshot_of_large_state_waits_until_log_has_half_its_size(self) -> None:
+    def test_snapshot_of_large_state_waits_until_log_is_half_as_large_as_last_snapshot(self) -> None:
         self.start(LARGE)
         self.assertEqual([self.snapshots_during(45, 1000), self.snapshots_during(6, 1000)], [0, 1])
 
-    def test_snapshot_of_large_state_waits_until_replay_would_take_as_long(self) -> None:
+    def test_snapshot_of_large_state_waits_until_replay_would_take_as_long_as_a_snapshot(self) -> None:
+        """A snapshot takes 0.1 s and a command 2 ms, so the next snapshot is due after about 50 commands."""
         self.start(LARGE)
         self.machine.apply_seconds = 0.002
         self.assertEqual([self.snapshots_during(count) for count in (49, 11, 35)], [0, 1, 0])

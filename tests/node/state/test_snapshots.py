@@ -58,7 +58,7 @@ class SnapshotTests(NodeTestCase):
         cluster.result(leader.propose_many([["set", str(n), "x" * 500] for n in range(11)]))
         cluster.result(leader.wait.metrics(lambda m: m.snapshot is not None and m.snapshot.index >= 10, timeout=1.0))
 
-    def test_snapshot_policy_never_takes_snapshots_only_when_triggered(self) -> None:
+    def test_snapshots_are_taken_only_on_request_if_snapshot_policy_is_never(self) -> None:
         cluster = NodeCluster(self, snapshot_policy="never", snapshot_logs_since_last=1)
         leader = cluster.bootstrap(1)
         cluster.result(leader.propose_many([["time"]] * 20))
@@ -73,7 +73,7 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(leader.metrics().purged, leader.metrics().last_applied)
 
     def test_follower_that_missed_an_election_gets_entries_not_a_snapshot(self) -> None:
-        """The new leader's first append to it is lost, which is no evidence that it needs a snapshot."""
+        """A lost first append from the new leader is no evidence that the follower needs a snapshot."""
         self.fill()
         self.cluster.settle()
         away, target = self.cluster.followers()
@@ -95,10 +95,8 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(away.machine.state, target.machine.state)
         self.assertEqual([], chunks)
 
-    def test_lagging_follower_gets_a_snapshot(self) -> None:
-        """It receives the state, the sessions and the membership, and then the entries after the snapshot (H-60, H-65,
-        J-32).
-        """
+    def test_follower_behind_the_purged_log_catches_up_from_a_snapshot(self) -> None:
+        """The follower receives the state and sessions, then the entries after the snapshot (H-60, H-65, J-32)."""
         node = self.follower
         session = self.cluster.result(self.leader.register_session())
         self.cluster.isolate(node)
@@ -142,8 +140,8 @@ class SnapshotTests(NodeTestCase):
         self.assertIsNone(self.successResultOf(stopped))
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_new_member_gets_snapshot_with_tombstones(self) -> None:
-        """It must know the ids of the members that were removed earlier (H-67)."""
+    def test_new_member_learns_ids_of_removed_members_from_snapshot(self) -> None:
+        """The entry of the removal was purged, so only the snapshot's tombstones carry the removed id (H-67)."""
         self.fill()
         gone = self.follower
         self.cluster.result(self.leader.remove_voter(gone.node_id))
@@ -159,7 +157,7 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(node.membership.tombstones, {gone.node_id})
 
     def test_snapshot_transfer_to_permanently_busy_receiver_times_out(self) -> None:
-        """It is abandoned after ``snapshot_timeout``, like one to a receiver that does not respond."""
+        """The leader gives up after ``snapshot_timeout``, as it does if the receiver does not respond."""
         node, ended = self.follower, []
         self.cluster.isolate(node)
         self.fill()
@@ -267,7 +265,7 @@ class SnapshotTests(NodeTestCase):
         self.assertFalse(leader.metrics().stopped)
 
     def test_new_snapshot_waits_until_failed_snapshot_is_removed(self) -> None:
-        """Abandoning the waiting snapshot does not cancel the removal, so the next attempt waits for it too."""
+        """Abandoning the waiting snapshot does not cancel the removal, so the next attempt has to wait too."""
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1)
         cluster.result(leader.propose(["time"]))
@@ -299,7 +297,7 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual((len(started), leader.metrics().snapshot), (2, leader.metrics().last))
 
     def test_snapshot_being_published_is_not_cancelled(self) -> None:
-        """The store finishes it in any case, so the node must learn of it, and purge its log."""
+        """The store finishes publishing in any case, so the node must learn of the snapshot and purge its log."""
         cluster = NodeCluster(self, max_in_snapshot_log_to_keep=0)
         leader = cluster.bootstrap(1)
         cluster.result(leader.propose(["time"]))
@@ -385,7 +383,7 @@ class ReceiverTests(NodeTestCase):
         self.assertEqual(self.deliver(manifest=self.manifest), ("continue", 0, 4))
 
     def test_node_that_needs_no_snapshot_stays_ready_when_offered_one(self) -> None:
-        """Otherwise any sender of chunks could take every node out of a load balancer."""
+        """If an offer made a node unready, any sender of chunks could take every node out of a load balancer."""
         self.cluster.until(lambda: self.node.metrics().ready)
         self.deliver(manifest=self.manifest)
         self.assertEqual(self.node.metrics().not_ready, "")
@@ -398,7 +396,7 @@ class ReceiverTests(NodeTestCase):
             self.assertEqual(self.deliver(**changes), ("continue", 0, 0), changes)
 
     def test_snapshot_completed_during_shutdown_is_not_installed(self) -> None:
-        """The stores are about to close (H-66)."""
+        """Installing the snapshot would write to stores that are about to close (H-66)."""
         executor, part = HeldExecutor(), frame(self.data)
         self.patch(self.node._store, "_executor", executor)
         self.announce(part)
@@ -435,7 +433,7 @@ class ReceiverTests(NodeTestCase):
         self.assertEqual(self.deliver(data=self.data, digest=bytes(32))[0], "restart")
 
     def test_invalid_manifest_is_refused(self) -> None:
-        """It must decode, and match the digest and position in the chunk (A-21, A-26)."""
+        """A manifest must decode, and must match the digest and log position in its chunk (A-21, A-26)."""
         for manifest in (b"\xff", b"\xa0", self.manifest + b"\0"):
             with self.subTest(manifest):
                 chunk = self.chunk(manifest=manifest, digest=sha256(manifest).digest())

@@ -68,7 +68,7 @@ class FullDiskTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_full_node_recovers_through_snapshot_after_deletions(self) -> None:
-        """It accepts no entries, so the leader sends a smaller snapshot even if none is due (S-10)."""
+        """A full node accepts no entries, so the leader sends it a smaller snapshot even if none is due (S-10)."""
         for logs in (50, 10_000):
             cluster = SmallDiskCluster(self, reserve=False, **self.settings | {"snapshot_logs_since_last": logs})
             cluster.bootstrap(1, 2, 3)
@@ -141,7 +141,7 @@ class FullDiskTests(SynchronousTestCase):
         self.assertEqual(1, len({repr(sorted(state)) for state in cluster.states()}))
 
     def test_node_whose_disk_filled_first_catches_up_without_a_snapshot(self) -> None:
-        """The other nodes keep part of their logs, because it has no space for a snapshot (S-10)."""
+        """The other nodes keep part of their logs, because the full node has no space for a snapshot (S-10)."""
         settings = self.settings | {"snapshot_logs_since_last": 1000, "max_in_snapshot_log_to_keep": 50}
         cluster = SmallDiskCluster(self, reserve=False, **settings)
         cluster.put_all(cluster.bootstrap(1, 2, 3), 200)
@@ -162,8 +162,10 @@ class FullDiskTests(SynchronousTestCase):
         self.assertEqual(230, cluster.result(cluster.nodes[first].read_state(lambda state: len(state))))
 
     @pytest.mark.slow
-    def test_node_without_space_for_needed_snapshot_counts_as_full(self) -> None:
-        """Entries would fit, but it needs the snapshot first. With a second full node, writes are refused (S-10)."""
+    def test_node_reports_full_if_it_has_no_space_for_the_snapshot_it_needs(self) -> None:
+        """The node has space for entries, but needs the snapshot first. With a second full node, writes are refused
+        (S-10).
+        """
         cluster = SmallDiskCluster(self, reserve=False, **self.settings | {"snapshot_logs_since_last": 10_000})
         leader = cluster.bootstrap(1, 2, 3)
         cluster.run(1.0)
@@ -230,7 +232,7 @@ class FullDiskTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_incoming_snapshot_waits_until_there_is_space(self) -> None:
-        """The leader keeps offering it, and the receiver logs that once (S-11, A-26)."""
+        """The leader keeps offering the snapshot, and the receiver logs the lack of space once (S-11, A-26)."""
         cluster = self.cluster
         leader = cluster.leader()
         late = cluster.followers()[0].node_id
@@ -288,8 +290,7 @@ class ThresholdTests(SynchronousTestCase):
         self.assertEqual({True, False}, set(found))
 
     @pytest.mark.slow
-    def test_default_settings_work_on_small_file_system(self) -> None:
-        """The disk is filled, all keys are deleted, and writes then succeed again."""
+    def test_node_with_default_settings_recovers_from_full_2_mb_disk_by_deleting(self) -> None:
         cluster = SmallDiskCluster(self)
         cluster.disks[1] = SimulatedFileSystem(2_000_000)
         cluster.disks[1].volume = 2_000_000
@@ -423,7 +424,7 @@ class FullDiskWithStoreTests(SynchronousTestCase):
         cluster.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
     def test_full_node_catches_up_from_entries_of_new_leader(self) -> None:
-        """The new leader does not know the node's position, but has the entries and must not require a snapshot."""
+        """A new leader does not know a full node's position, but must not require a snapshot if it has the entries."""
         cluster = SmallDiskStoreCluster(self, **self.settings | {"max_in_snapshot_log_to_keep": 200})
         old, full, other = self.full_and_behind(cluster)
         cluster.run(1.0)
@@ -436,7 +437,7 @@ class FullDiskWithStoreTests(SynchronousTestCase):
         cluster.until(lambda: full.metrics().last_applied == other.metrics().last_applied, 120.0)
 
     def test_blank_node_on_small_disk_reports_full_and_keeps_running(self) -> None:
-        """It has no state of which it could take a snapshot."""
+        """A full node frees space by taking a snapshot, but a blank node has no state of which to take one."""
         cluster = self.cluster
         cluster.disks[4] = SimulatedFileSystem()
         cluster.disks[4].capacity = 150_000

@@ -31,8 +31,8 @@ class UnusableDirectoryTests(SynchronousTestCase):
         self.assertIn(f"belongs to user {me}, not to {me + 1}", str(error))
         self.assertEqual(os.listdir(directory), [])
 
-    def test_read_only_directory_fails_to_open_with_path_and_cause(self) -> None:
-        """This holds for a new log and for an existing one (S-20)."""
+    def test_error_for_a_read_only_directory_names_the_path_and_the_cause(self) -> None:
+        """Neither a new log nor an existing one can be opened, and the attempt loses no entry (S-20)."""
         cause = os.strerror(errno.EROFS)
         for used in (False, True):
             disk = SimulatedFileSystem()
@@ -83,9 +83,9 @@ class FileTimeTests(SynchronousTestCase):
             result(log.close())
 
 
-class SyncedFilesTests(SynchronousTestCase):
-    def test_segment_rotation_syncs_files_and_directory_in_order(self) -> None:
-        """The new file, its directory and the sealed old file are synced before the first new record (J-99, J-96)."""
+class SyncOrderTests(SynchronousTestCase):
+    def test_rotation_syncs_new_segment_directory_and_old_segment_in_that_order(self) -> None:
+        """All three must be durable before the first record in the new segment is synced (J-99, J-96)."""
         directory = os.path.realpath(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, directory)
         log = FileLogStore(directory, 1, executor=InlineExecutor(), segment_bytes=16 << 10, reserve_bytes=16 << 10)

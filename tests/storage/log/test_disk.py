@@ -87,7 +87,7 @@ class FailingDiskTests(SynchronousTestCase):
         self.assertEqual(4, opened(killed.crash("none"))[1].last.index)
 
     def test_recovery_rewrites_an_empty_record_whose_sync_failed(self) -> None:
-        """Otherwise the next record would imply that it was durable, although it never was."""
+        """If it stayed only in the page cache, a power failure would leave a gap before the records that follow it."""
         self.executor.release_all()
         self.disk.fail("sync")
         stopping = self.log.close()  # writes the empty record
@@ -98,8 +98,8 @@ class FailingDiskTests(SynchronousTestCase):
         result(log.write(LogWrite(entries=entries(4, 4))))
         self.assertEqual(4, opened(killed.crash("none"))[1].last.index)
 
-    def test_writes_queued_behind_a_failure_do_not_reach_the_disk(self) -> None:
-        """The I/O thread continues before the failure is reported, and its next record would leave a gap (S-12)."""
+    def test_writes_queued_behind_a_failed_write_do_not_reach_the_disk(self) -> None:
+        """The I/O thread takes its next job before the failure is reported. That write would leave a gap (S-12)."""
         clock, executor = Clock(), HeldExecutor()
         log = store(self.disk.crash("all"), executor=executor, reactor=clock)
         disk = cast(SimulatedFileSystem, log._writer._file_system)
@@ -127,7 +127,7 @@ class FailingDiskTests(SynchronousTestCase):
         self.assertEqual(found.last.index, 4)
 
     def test_failed_segment_rotation_stops_the_store_and_loses_nothing(self) -> None:
-        """Creating the segment, renaming it or syncing its directory fails (S-12)."""
+        """Every acknowledged entry survives a failure to create or rename the segment, or sync its directory (S-12)."""
         for operation in ("rename", "sync_dir", "create"):
             disk = self.make_disk()
             log, _ = opened(disk)
@@ -167,8 +167,8 @@ class FullDiskTests(SynchronousTestCase):
         self.assertGreater(last, 30)
         self.assertEqual(last, opened(disk.crash("none"))[1].last.index)
 
-    def test_log_continues_in_its_reserve_when_the_disk_is_full(self) -> None:
-        """Pending writes, votes, deletions and purges must still succeed (S-10, S-11)."""
+    def test_log_writes_into_its_reserved_space_when_the_disk_is_full(self) -> None:
+        """A node with a full disk must still be able to store its votes and pending entries (S-10, S-11)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         self.assertEqual((RESERVE, False), (disk.size(f"{WAL}/reserve"), log.full))
@@ -194,7 +194,7 @@ class FullDiskTests(SynchronousTestCase):
         self.assertEqual(1, len(segment_files(disk)))
 
     def test_log_is_no_longer_full_when_reserve_and_one_segment_fit(self) -> None:
-        """The reserve is allocated again first (S-10)."""
+        """Free space first replaces the used reserve file, and only the rest is available for a segment (S-10)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         disk.capacity = disk.used()
@@ -216,8 +216,8 @@ class FullDiskTests(SynchronousTestCase):
         self.assertEqual(last + 300, opened(disk.crash("none"), reserve_bytes=RESERVE)[1].last.index)
 
     @pytest.mark.slow
-    def test_log_on_a_full_disk_keeps_working_if_it_is_purged(self) -> None:
-        """It reuses the purged space, and survives a power failure at any operation (S-10)."""
+    def test_log_on_a_full_disk_keeps_accepting_entries_if_it_is_purged(self) -> None:
+        """The log reuses the purged space, and a power failure meanwhile loses no acknowledged entry (S-10)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         append(log, 1, 10)
@@ -310,12 +310,14 @@ class FullDiskTests(SynchronousTestCase):
             self.assertEqual(("reserve_bytes", size), (error.field, error.value))
 
     def test_idle_time_of_zero_is_refused(self) -> None:
-        """It would keep the event loop busy while a write is in progress."""
+        """An idle timer of zero seconds would keep the event loop busy while a write is in progress."""
         error = self.assertRaises(ConfigError, store, SimulatedFileSystem(), idle_seconds=0.0)
         self.assertEqual(("idle_seconds", 0.0), (error.field, error.value))
 
 
 class IdleTests(SynchronousTestCase):
+    """An idle or closing log appends an empty record, which proves that the record before it was durable."""
+
     def setUp(self) -> None:
         self.disk = SimulatedFileSystem()
         self.clock = Clock()
@@ -323,7 +325,7 @@ class IdleTests(SynchronousTestCase):
         self.disk.operations.clear()
 
     def test_empty_record_is_written_when_the_log_is_idle(self) -> None:
-        """After it, damage to the last record can no longer be mistaken for a torn write."""
+        """Once an empty record follows the last write, damage to that write cannot be mistaken for a torn write."""
         append(self.log, 1, 5)
         self.disk.operations.clear()
         self.clock.advance(0.2)
@@ -333,7 +335,7 @@ class IdleTests(SynchronousTestCase):
         self.assertEqual([], self.clock.getDelayedCalls())
 
     def test_empty_record_is_delayed_but_still_written_on_a_full_disk(self) -> None:
-        """Otherwise a lost sector of the last record would look like a torn write for as long as the disk is full."""
+        """Without the empty record, damage to the last record could pass for a torn write while the disk is full."""
         result(self.log.space(1 << 62))
         self.assertTrue(self.log.full)
         append(self.log, 1, 5)
@@ -397,8 +399,8 @@ class SegmentTests(SynchronousTestCase):
         for name in names[:-1]:
             self.assertLessEqual(disk.operations.count(("read", name)), 3)
 
-    def test_opening_reads_large_segments_in_chunks(self) -> None:
-        """This includes checking that a new segment is empty, after a crash before the previous one was sealed."""
+    def test_opening_reads_large_segments_at_most_one_mebibyte_at_a_time(self) -> None:
+        """After a crash during a rotation, recovery reads both the unsealed segment and the new, empty one."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, segment_bytes=4 << 20)
         crashed: list[SimulatedFileSystem] = []
@@ -427,7 +429,7 @@ class SegmentTests(SynchronousTestCase):
         self.assertLessEqual(max(sizes), 1 << 20)
 
     def test_next_segment_is_preallocated_before_it_is_needed(self) -> None:
-        """A rotation during a write then does not have to zero a file (S-11)."""
+        """A write that starts a new segment should not have to wait until a file is filled with zeros (S-11)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk)
         index = 0
@@ -438,9 +440,9 @@ class SegmentTests(SynchronousTestCase):
         self.assertEqual(index, opened(disk.crash("none"))[1].last.index)
 
     def test_seal_always_fits_into_its_segment(self) -> None:
-        """This holds however many terms, configurations and truncations the segment has.
+        """The seal, which ends a segment, grows with the number of terms and configurations in the segment.
 
-        The size of a segment never changes while records are written, so syncing its data is enough.
+        The file must not grow with it, because the store syncs only the data of a segment and not its size.
         """
         disk = SimulatedFileSystem()
         size = 64 << 10

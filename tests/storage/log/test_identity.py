@@ -25,7 +25,7 @@ def read(plain: Any, version: int = 1) -> Identity | None:
     return read_identity(disk, "")
 
 
-class ContentTests(SynchronousTestCase):
+class IdentityFileContentTests(SynchronousTestCase):
     def assert_refused(self, plain: Any, expected: str, version: int = 1) -> None:
         error = self.assertRaises(StorageCorrupt, read, plain, version)
         self.assertEqual(error.path, "/identity")

@@ -90,7 +90,7 @@ class RecordTests(SynchronousTestCase):
                 self.assertTrue(any(record[at : at + SECTOR]), f"{len(payload)} bytes, sector at {at}")
 
     def test_no_sector_becomes_all_zeros_by_one_flipped_bit(self) -> None:
-        """Otherwise a flipped bit in the last record would be mistaken for a torn write (S-02)."""
+        """A sector of zeros looks unwritten, so such damage to the last record would pass for a torn write (S-02)."""
         single = [bytes(n) + bit + bytes(1200) for n in range(440, 1000, 7) for bit in (b"\x01", b"\x80")]
         sparse = [(bytes(gap) + b"\x04") * (3000 // gap) for gap in range(200, 600, 5)]
         for payload in [*self.payloads(), *single, *sparse]:
@@ -117,7 +117,7 @@ class RecordTests(SynchronousTestCase):
         self.assertRaises(BadRecord, decoded, record, salt=SALT + 1)
         self.assertRaises(BadRecord, decoded, record, chain=CHAIN + 1)
 
-    def test_checksum_chain_includes_empty_records(self) -> None:
+    def test_each_empty_record_changes_the_chained_checksum(self) -> None:
         _, first = encode_record(MARK, b"", 0, 1, 0, POSITION, SALT, CHAIN)
         _, second = encode_record(MARK, b"", 0, 1, 0, POSITION + SECTOR, SALT, first)
         self.assertEqual(3, len({CHAIN, first, second}))
@@ -151,7 +151,9 @@ class RecordTests(SynchronousTestCase):
 
 
 class OperationTests(SynchronousTestCase):
-    def test_batch_describes_its_entries(self) -> None:
+    """The payload of a record is a list of operations, such as a batch of entries, a truncation or a purge."""
+
+    def test_batch_lists_its_index_range_term_changes_and_configuration_entries(self) -> None:
         mixed = (entry(5, 1), entry(6, 1, kind=EntryKind.CONFIG), entry(7, 3), entry(8, 3, b""), entry(9, 4))
         batch, chunks = encode_batch(mixed)
         self.assertEqual(Batch(5, 9, ((5, 1), (7, 3), (9, 4)), (6,)), batch)
@@ -170,7 +172,7 @@ class OperationTests(SynchronousTestCase):
         self.assertEqual(list(entries(10, 11, term=3)), decode_entries(payload))
         self.assertEqual([*entries(1, 2), *entries(3, 5, term=2)], decode_entries(until_reset))
 
-    def test_inconsistent_entries_are_not_encoded(self) -> None:
+    def test_encoding_refuses_entries_with_inconsistent_indexes_or_terms(self) -> None:
         """The store must never write a record that it could not recover."""
         one, two, three = entries(1, 3)
         for broken in (
@@ -227,8 +229,8 @@ class SegmentHeaderTests(SynchronousTestCase):
         self.assertRaises(BadSegment, decode_header, data[:-1])
         self.assertRaises(BadSegment, decode_header, bytes(SEGMENT_HEADER))
 
-    def test_newer_format_is_distinguished_from_damage(self) -> None:
-        """The header is intact, but has a later version (S-25)."""
+    def test_intact_header_of_a_later_version_raises_newer_format(self) -> None:
+        """A segment that a later release wrote must not be reported as damaged (S-25)."""
         data = bytearray(encode_header(HEADER))
         data[8:10] = (2).to_bytes(2, "little")
         data[12:16] = bytes(4)
@@ -255,8 +257,8 @@ class SealTests(SynchronousTestCase):
             size = record_bound(len(payload))
             self.assertEqual(size, seal_bound(len(seal.points), len(seal.terms), len(seal.configs)))
 
-    def test_inconsistent_seal_is_refused(self) -> None:
-        """The seal has the wrong count of entries, or the wrong length (J-100)."""
+    def test_seal_with_a_wrong_entry_count_or_length_is_refused(self) -> None:
+        """The count must match the seal's index range, and no byte may be missing or left over (J-100)."""
         payload = encode_seal(self.SEAL)
         wrong_count = payload[:8] + (29).to_bytes(8, "little") + payload[16:]
         for damaged in (wrong_count, payload[:-8], payload + bytes(8), payload[:30]):

@@ -164,7 +164,7 @@ class RecoveryTests(DamageTestCase):
                 self.assertLessEqual(max(call.args[2] for call in read.call_args_list), 1 << 20)
 
     def test_damage_before_a_valid_record_is_reported_as_corruption(self) -> None:
-        """This holds even if the damage looks like a write that never happened (S-02, S-04)."""
+        """Only the last record can be torn, so zeroed sectors in an earlier one mean lost data (S-02, S-04)."""
         for record in self.records[:-1]:
             for sectors in ((0,), (1,), (0, 1, 2), tuple(range(record.size // SECTOR))):
                 disk = copied(self.disk)
@@ -183,7 +183,7 @@ class RecoveryTests(DamageTestCase):
             self.assert_refused(disk)
 
     def test_damage_in_a_payload_of_zeros_is_not_taken_for_a_torn_write(self) -> None:
-        """One bit is flipped in the last record of a busy log."""
+        """Zeros in an entry must not look like unwritten sectors, or recovery would drop a damaged last record."""
         result(self.log.write(LogWrite(entries=(Entry.make(61, 2, 1, bytes(4000)),))))
         last = records(self.disk, self.path)[-1]
         for offset in (100, 1000, 3000, last.size - SECTOR):
@@ -191,8 +191,8 @@ class RecoveryTests(DamageTestCase):
             disk.corrupt(self.path, last.position + offset, b"\x01")
             self.assert_refused(disk)
 
-    def test_misdirected_record_is_reported_as_corruption(self) -> None:
-        """A valid record is written over another one, or after the end of the log (S-05)."""
+    def test_valid_record_at_the_wrong_offset_is_reported_as_corruption(self) -> None:
+        """A faulty disk may put a write on top of another record, or after the end of the log (S-05)."""
         record = self.disk.read(self.path, self.records[1].position, self.records[1].size)
         disk = copied(self.disk)
         disk.corrupt(self.path, self.records[2].position, record)
@@ -225,13 +225,13 @@ class RecoveryTests(DamageTestCase):
         disk.corrupt(self.path, end, record)
         return disk
 
-    def test_truncation_of_committed_entries_is_refused_during_recovery(self) -> None:
-        """No correct store writes such a record (H-25)."""
+    def test_recovery_refuses_a_record_that_truncates_committed_entries(self) -> None:
+        """Committed entries are never removed, so the record is corrupt although its checksums match (H-25)."""
         error = self.assert_refused(self.craft(encode_operation(Truncate(49)), 50, 49, 0))
         self.assertIn("would remove committed entries", error.reason)
 
-    def test_inconsistent_entries_are_refused_during_recovery(self) -> None:
-        """The cases are a gap, a decreasing term, and a wrong count of entries (H-35, S-08, J-100)."""
+    def test_recovery_refuses_an_index_gap_a_decreasing_term_or_a_wrong_entry_count(self) -> None:
+        """No correct store writes such a record, so it is corrupt although its checksums match (H-35, S-08, J-100)."""
         for made, count in ((entries(62, 63, term=2), 2), (entries(61, 62, term=1), 2), (entries(61, 62, term=2), 3)):
             payload = b"".join(encode_batch(made)[1])
             self.assert_refused(self.craft(payload, made[0].index, made[-1].index, count))
@@ -250,7 +250,7 @@ class SegmentFileTests(DamageTestCase):
         self.assertGreater(len(self.paths), 5)
 
     def test_missing_last_segment_is_detected(self) -> None:
-        """The seal of the previous segment names it (S-07)."""
+        """The last remaining segment is sealed, which shows that another one must follow it (S-07)."""
         disk = copied(self.disk)
         disk.remove(self.paths[-1])
         disk.sync_dir(WAL)
@@ -277,7 +277,7 @@ class SegmentFileTests(DamageTestCase):
         self.assertIn("missing", self.assert_refused(disk).reason)
 
     def test_missing_wal_directory_is_not_taken_for_an_empty_log(self) -> None:
-        """This runs on the real file system, where the whole directory can be deleted (S-18)."""
+        """A node that started empty would have forgotten its vote and its acknowledged entries (S-18)."""
         directory = self.mktemp()
         first = FileLogStore(directory, 1, executor=InlineExecutor())
         self.successResultOf(first.open())
@@ -331,13 +331,13 @@ class SegmentFileTests(DamageTestCase):
         self.assertEqual((self.paths[2], "incarnation"), (error.path, error.field))
 
     def test_segment_with_the_content_of_another_segment_is_refused(self) -> None:
-        """Its header does not match its file name (S-05)."""
+        """The copied header is valid, but does not match the name of the file (S-05)."""
         disk = copied(self.disk)
         disk.corrupt(self.paths[2], 0, disk.read(self.paths[3], 0, SMALL))
         self.assertEqual(self.paths[2], self.assert_refused(disk).path)
 
     def test_segment_that_does_not_continue_the_previous_one_is_refused(self) -> None:
-        """Its header is valid by itself, as that of a copy of the directory that has gone on separately would be."""
+        """A segment from a diverged copy of the directory has a valid header, but does not match its predecessor."""
         before, header = (decode_header(self.disk.read(path, 0, SEGMENT_HEADER)) for path in self.paths[1:3])
         for changed in (
             header._replace(previous_end=header.previous_end - RECORD_HEADER),
@@ -369,7 +369,7 @@ class SegmentFileTests(DamageTestCase):
             self.assertEqual((self.paths[-1], offset), (error.path, error.offset))
 
     def test_newer_format_is_refused_with_a_version_error(self) -> None:
-        """It must not be reported as damage (S-25)."""
+        """A segment that a later release wrote is intact, and must not be reported as damaged (S-25)."""
         disk = copied(self.disk)
         header = decode_header(disk.read(self.paths[-1], 0, SEGMENT_HEADER))
         with_version = self.patched_version(encode_header(header))
@@ -478,7 +478,7 @@ class LostSectorTests(SynchronousTestCase):
             return None
 
     def test_lost_sector_or_page_is_harmless_or_detected_after_a_clean_stop(self) -> None:
-        """Each sector and each page is zeroed in turn (S-04)."""
+        """Whichever sector or page is zeroed, the store either returns the same log or raises an error (S-04)."""
         disk = self.make()
         expected = self.outcome(copied(disk))
         lost = 0

@@ -19,6 +19,8 @@ COPY = 8192
 
 
 class RunIdFileTests(SynchronousTestCase):
+    """Each start of a node gets a run id that descends from the previous one. The file holds two copies of it."""
+
     def setUp(self) -> None:
         self.random = Random(1)
 
@@ -43,8 +45,8 @@ class RunIdFileTests(SynchronousTestCase):
         self.successResultOf(store.close())
         return store
 
-    def test_run_id_survives_damage_to_one_copy(self) -> None:
-        """Whichever byte is damaged, the next run id continues all earlier ones."""
+    def test_run_id_survives_damage_to_one_of_its_two_copies(self) -> None:
+        """Whichever byte is damaged, the next run id still descends from all earlier ones."""
         files = SimulatedFileSystem()
         run_ids = [self.start(files).run_id for _ in range(3)]
         for copy in range(2):
@@ -71,7 +73,7 @@ class RunIdFileTests(SynchronousTestCase):
         self.assertEqual(RUN_IDS, error.path)
 
     def test_run_ids_can_be_saved_on_a_full_disk(self) -> None:
-        """Their space was allocated when the directory was created (S-10)."""
+        """The file of run ids is allocated at its full size when the directory is created (S-10)."""
         files = SimulatedFileSystem()
         first = self.start(files).run_id
         files.capacity = files.used()
@@ -79,8 +81,8 @@ class RunIdFileTests(SynchronousTestCase):
         self.assertEqual(first.count + 1, self.start(files, known).run_id.count)
         self.assertEqual(known, self.start(files).known_run_ids)
 
-    def test_last_run_ids_of_peers_are_kept_if_not_all_fit(self) -> None:
-        """Dropping the others only weakens the detection of copied directories."""
+    def test_run_ids_of_the_peers_listed_last_are_kept_if_the_file_cannot_hold_all(self) -> None:
+        """Forgetting the run id of a peer is safe: it only weakens the detection of copied directories."""
         files = SimulatedFileSystem()
         known = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(1000)}
         self.start(files, known)
@@ -129,8 +131,8 @@ class RunIdTests(SynchronousTestCase):
         ):
             self.assertEqual(expected, third.continues(other), other)
 
-    def test_run_id_is_assumed_to_descend_from_runs_missing_from_its_history(self) -> None:
-        """Otherwise a node whose history was lost could never rejoin."""
+    def test_run_id_is_assumed_to_descend_from_an_earlier_run_it_has_no_record_of(self) -> None:
+        """A node that has lost part of its history of runs must still be able to rejoin."""
         self.assertTrue(RunId(3, b"c" * 8).continues(RunId(2, b"x" * 8)))
         self.assertTrue(RunId(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(RunId(2, b"x" * 8)))
         self.assertFalse(RunId(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(RunId(1, b"x" * 8)))

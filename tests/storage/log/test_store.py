@@ -34,7 +34,7 @@ from zlayer_consensus.storage.log.identity import write_identity
 from zlayer_consensus.testing import SimulatedFileSystem
 
 
-class LifeCycleTests(SynchronousTestCase):
+class OpenAndCloseTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.disk = SimulatedFileSystem()
 
@@ -102,7 +102,7 @@ class WriteTests(SynchronousTestCase):
         self.assertEqual(((1, 1), (51, 2)), start.terms)
 
     def test_write_of_several_records_stores_its_term_first(self) -> None:
-        """Whichever part of the write survives a crash, the term of its entries is durable (S-18)."""
+        """Whichever entries of a large write survive a crash, their term and the vote must survive too (S-18)."""
         many = tuple(entry(index, 7, bytes(2000)) for index in range(1, 20))
         disks = []
         self.disk.before = lambda operation, path: disks.append(self.disk.crash("none"))
@@ -117,7 +117,7 @@ class WriteTests(SynchronousTestCase):
         self.assertGreater(len(seen), 2)
 
     def test_cancelled_write_still_reaches_the_disk(self) -> None:
-        """Cancelling only stops the waiting."""
+        """Cancelling the Deferred ends the caller's wait, but does not withdraw the write."""
         executor = HeldExecutor()
         log = store(self.disk.crash("all"), executor=executor)
         start = log.open()
@@ -133,6 +133,8 @@ class WriteTests(SynchronousTestCase):
 
 
 class GroupCommitTests(SynchronousTestCase):
+    """Writes that queue up during a sync are written and synced together, as one group."""
+
     def setUp(self) -> None:
         self.disk = SimulatedFileSystem()
         self.executor = HeldExecutor()
@@ -151,7 +153,7 @@ class GroupCommitTests(SynchronousTestCase):
         return sum(operation == "sync" for operation, _ in self.disk.operations)
 
     def test_writes_that_arrive_during_a_sync_share_the_next_sync(self) -> None:
-        """Their Deferreds fire in order, and only when they are durable (J-23)."""
+        """The Deferreds of the writes fire in order, and only after the sync that makes them durable (J-23)."""
         for index in range(1, 6):
             _ = self.write(index)
         self.executor.release()
@@ -166,7 +168,7 @@ class GroupCommitTests(SynchronousTestCase):
         self.assertEqual(7, start.last.index)
 
     def test_write_does_not_complete_before_its_sync(self) -> None:
-        """A write that has not completed may be lost in a crash (J-21, J-22)."""
+        """A crash before the sync can lose the entry, so the caller must not acknowledge it yet (J-21, J-22)."""
         _ = self.write(1)
         self.assertEqual([], self.fired)
         _, start = opened(self.disk.crash("all"))
@@ -260,7 +262,7 @@ class ReadTests(SynchronousTestCase):
         self.assertEqual(tiny[7777:7790], result(log.read(7778, 7790, 1 << 20)))
 
     def test_failed_read_stops_the_store(self) -> None:
-        """No message may be built from a failed read (S-13, J-27)."""
+        """After a read error the disk cannot be trusted, so later writes fail too (S-13, J-27)."""
         self.disk.fail("read")
         self.assertRaises(StorageFailed, result, self.log.read(1, 5, 1 << 20))
         self.assertRaises(StorageFailed, result, self.log.write(LogWrite(entries=entries(400, 400))))
@@ -275,7 +277,7 @@ class PurgeTests(SynchronousTestCase):
             append(self.log, first, first + 9)
         result(self.log.write(LogWrite(hard_state=HardState(4, 2, 300))))
 
-    def test_purge_deletes_oldest_segments_after_its_position_is_durable(self) -> None:
+    def test_purge_is_recorded_durably_before_the_oldest_segments_are_deleted(self) -> None:
         """The store syncs the record, removes the files, and then syncs the directory (S-26, J-96)."""
         before = self.disk.list(WAL)
         self.disk.operations.clear()
@@ -289,7 +291,7 @@ class PurgeTests(SynchronousTestCase):
         self.assertEqual(before[len(removed) :], self.disk.list(WAL))
 
     def test_term_and_vote_survive_the_purge_of_their_segment(self) -> None:
-        """The header of each later segment repeats them, together with the purge position (J-02)."""
+        """The header of each later segment repeats the term, the vote and the purge position (J-02)."""
         result(self.log.purge(LogId(1, 250)))
         for first in range(401, 600, 10):
             result(self.log.write(LogWrite(entries=entries(first, first + 9, term=4))))
@@ -300,8 +302,8 @@ class PurgeTests(SynchronousTestCase):
         self.assertEqual(((591, 4),), start.terms)
 
 
-class MemoryTests(SynchronousTestCase):
-    def test_memory_store_and_file_store_agree_after_random_writes(self) -> None:
+class MemLogStoreTests(SynchronousTestCase):
+    def test_memory_and_file_stores_hold_the_same_entries_after_random_writes(self) -> None:
         rng, memory_log = random.Random(4), MemLogStore(1)
         result(memory_log.open())
         file_log, _ = opened(SimulatedFileSystem())

@@ -19,8 +19,8 @@ PAGE = DOCS / "internals" / "snapshot-format.rst"
 HEX = re.compile(r"^ +((?:(?:[0-9a-f]{2})+ ?)+)", re.MULTILINE)
 
 
-class ExampleTests(SnapshotTestCase):
-    """A node with one session, which has put one key."""
+class DocumentedExampleTests(SnapshotTestCase):
+    """The example is the snapshot of a node with one session, which has put one key."""
 
     def setUp(self) -> None:
         machine, types = KeyValueMachine(), declare_raft_types()

@@ -28,8 +28,10 @@ from zlayer_consensus.testing import SimulatedFileSystem
 
 
 class LayoutTests(SnapshotTestCase):
+    """Which files and directories a snapshot store creates, keeps and removes."""
+
     def test_snapshot_is_a_directory_of_numbered_parts_and_a_manifest(self) -> None:
-        """This is the documented layout."""
+        """The directory is named after the index and the term of the snapshot's last entry."""
         files = self.make_disk()
         store = self.opened(files)
         manifest = self.save(store, point(5), NEW)
@@ -61,7 +63,7 @@ class LayoutTests(SnapshotTestCase):
         for wrong in (0, -1):
             self.assertRaises(ConfigError, FileStateMachine, "/data", {}, ignore, reactor=0, buffer_bytes=wrong)
 
-    def test_oversized_chunk_is_refused(self) -> None:
+    def test_chunk_that_is_too_large_or_not_bytes_is_refused(self) -> None:
         store = self.opened(self.make_disk())
         writer = store.writer(point(5))
         self.failureResultOf(writer.write(bytes(16 << 20)), ValueError)
@@ -105,8 +107,8 @@ class LayoutTests(SnapshotTestCase):
             self.successResultOf(store.open())
             self.successResultOf(store.close())
 
-    def test_received_snapshot_is_named_after_its_validated_position(self) -> None:
-        """A peer must not be able to choose a file name."""
+    def test_received_snapshot_is_named_after_its_index_and_term_which_must_be_in_range(self) -> None:
+        """A peer must not be able to choose an arbitrary file name."""
         source = MemStateMachine({}, ignore)
         self.successResultOf(source.open())
         manifest = self.save(source, point(5), NEW)
@@ -137,7 +139,7 @@ class LayoutTests(SnapshotTestCase):
             self.successResultOf(receiver.publish())
             self.assertEqual(self.load(target.reader()), NEW)
 
-    def test_part_with_the_right_digest_and_wrong_frames_is_refused(self) -> None:
+    def test_received_part_with_invalid_framing_is_refused_although_its_digest_matches(self) -> None:
         """A sender that uses another format must not leave a snapshot that cannot be loaded."""
         data = b"not framed at all"
         manifest = Manifest(point(5), ((len(data), hashlib.sha256(data).digest()),))
@@ -202,8 +204,8 @@ class RemovalTests(SnapshotTestCase):
 class FaultTests(SnapshotTestCase):
     """Any file operation can fail. The failure is reported, and the old snapshot remains."""
 
-    def test_failure_of_any_operation_keeps_the_previous_snapshot(self) -> None:
-        """Each call of each kind of operation fails in turn (S-15)."""
+    def test_previous_snapshot_is_kept_if_any_file_operation_of_a_new_one_fails(self) -> None:
+        """Whichever call fails, the store raises StorageFailed and can still load the previous snapshot (S-15)."""
         for operation in ("mkdir", "create", "write", "sync", "sync_dir", "rename"):
             for nth in range(1, 100):
                 files = self.make_disk()
@@ -228,7 +230,7 @@ class FaultTests(SnapshotTestCase):
                 self.fail("never succeeded")
 
     def test_temporary_files_that_cannot_be_removed_do_not_block_new_snapshots(self) -> None:
-        """This holds even for a snapshot at the same position."""
+        """A retry at the same log position must not collide with the files that a failed attempt left behind."""
         files = self.make_disk()
         store = self.opened(files)
         for at in (1, 1, 2):
@@ -343,7 +345,7 @@ class DamageTests(SnapshotTestCase):
         error = self.failureResultOf(store.reader().next_chunk(), StorageCorrupt).value
         self.assertEqual(error.path, f"{ROOT}/5-2/0")
 
-    def test_renamed_snapshot_is_refused(self) -> None:
+    def test_snapshot_whose_directory_name_differs_from_its_manifest_is_refused(self) -> None:
         self.files.rename(self.directory, f"{ROOT}/7-2")
         error = self.assert_refused(self.files, f"{ROOT}/7-2/manifest")
         self.assertIn("2-2", error.reason)
@@ -368,7 +370,7 @@ class DamageTests(SnapshotTestCase):
         self.assertIn("format 2 is not supported", self.assert_refused(self.files, path).reason)
 
     def test_older_snapshot_is_used_after_the_operator_removes_the_newest(self) -> None:
-        """This is the only way to fall back from a damaged snapshot (S-16)."""
+        """The store never falls back by itself, so the operator must delete a damaged snapshot (S-16)."""
         for name in self.files.list(self.directory):
             self.files.remove(f"{self.directory}/{name}")
         self.files.remove(self.directory)

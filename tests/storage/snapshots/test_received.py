@@ -49,7 +49,7 @@ class InterruptedTransferTests(SnapshotTestCase):
         self.done(store.close())
         self.assertEqual(self.unfinished(), [])
 
-    def test_opening_the_store_deletes_the_parts_of_a_killed_process(self) -> None:
+    def test_opening_the_store_deletes_the_parts_that_a_killed_process_received(self) -> None:
         self.receive(self.opened(self.files).receiver(self.manifest), 0.6)
         self.files = self.files.crash(process_only=True)
         self.assertEqual(len(self.unfinished()), 1)
@@ -66,7 +66,8 @@ class InterruptedTransferTests(SnapshotTestCase):
         self.finish(self.opened(self.files))
         self.assertEqual(self.load(self.opened(self.files.crash("none")).reader()), CHUNKS)
 
-    def test_local_snapshot_of_the_same_position_does_not_disturb_a_transfer(self) -> None:
+    def test_transfer_completes_although_a_local_snapshot_at_the_same_index_is_aborted(self) -> None:
+        """The two snapshots have separate temporary directories, so aborting one does not delete the other."""
         store = self.opened(self.files)
         receiver = store.receiver(self.manifest)
         self.receive(receiver, 0.6)

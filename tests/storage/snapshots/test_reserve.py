@@ -35,7 +35,7 @@ class ReserveTests(SnapshotTestCase):
         return self.files.free(ROOT)
 
     def test_reserve_grows_as_far_as_free_space_allows(self) -> None:
-        """It leaves ``keep`` bytes free, except that a new reserve takes at least half of the free space."""
+        """The store leaves ``keep`` bytes free, except that a new reserve takes at least half of the free space."""
         self.assertEqual(0, self.machine_store.reserved_bytes)
         self.assertEqual(100, self.reserve(100))
         self.assertEqual(50, self.reserve(50))
@@ -49,7 +49,7 @@ class ReserveTests(SnapshotTestCase):
         self.assertEqual(100, self.reserve(5000, keep=300))
 
     def test_snapshot_uses_the_reserve_on_a_full_disk(self) -> None:
-        """The space of a deleted snapshot is reserved again."""
+        """Snapshots can be saved repeatedly, because the space of each deleted snapshot is reserved again."""
         chunks = (b"x" * 1000,) * 40
         self.save(self.machine_store, point(5), chunks)
         self.reserve(60 * KIB)
@@ -75,7 +75,7 @@ class ReserveTests(SnapshotTestCase):
         self.assertEqual(60 * KIB, self.machine_store.reserved_bytes)
         self.save(self.machine_store, point(5), (b"x" * 1000,) * 40)
 
-    def test_store_works_after_its_reserve_file_is_deleted(self) -> None:
+    def test_store_can_save_and_reserve_again_after_its_reserve_file_is_deleted(self) -> None:
         self.reserve(60 * KIB)
         self.files.remove(RESERVE)
         self.leave_free(1000)
@@ -86,8 +86,8 @@ class ReserveTests(SnapshotTestCase):
         self.assertEqual(70 * KIB, self.files.size(RESERVE))
 
     @pytest.mark.slow
-    def test_store_opens_after_a_crash_at_any_change_of_the_reserve(self) -> None:
-        """The reserve may have any size, and the snapshots are intact (S-24)."""
+    def test_snapshot_can_be_loaded_after_a_crash_while_the_reserve_is_resized_or_used(self) -> None:
+        """A crash can leave the reserve file at any size, which must not prevent the store from opening (S-24)."""
         self.save(self.machine_store, point(5), (b"old",))
         crashes: list[Any] = []
         self.files.before = lambda *_: crashes.extend(self.files.crash(keep) for keep in ("none", "all", "prefix"))

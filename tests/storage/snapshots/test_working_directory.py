@@ -59,7 +59,9 @@ class Counter:
         self.file.write_bytes(b"".join([chunk async for chunk in chunks]))
 
 
-class StoreTests(SynchronousTestCase):
+class WorkingDirectoryTests(SynchronousTestCase):
+    """A store gives the state machine an empty directory when it opens, and deletes it when it closes."""
+
     def setUp(self) -> None:
         self.data = Path(self.mktemp())
         self.work = self.data.absolute() / "work"
@@ -98,7 +100,7 @@ class StoreTests(SynchronousTestCase):
         self.successResultOf(closed)
         self.assertEqual(self.machine.calls, ["close"])
 
-    def test_second_store_does_not_delete_the_files_of_the_first(self) -> None:
+    def test_second_store_fails_to_open_and_keeps_the_working_directory_of_the_first(self) -> None:
         self.successResultOf(self.store().open())
         other = Counter()
         second = self.store(other)
@@ -136,7 +138,7 @@ class StoreTests(SynchronousTestCase):
         self.successResultOf(store.close())
         self.assertEqual((self.machine.calls, self.machine.file.parent.exists()), (["open", "close"], False))
 
-    def test_state_machine_without_working_directory_methods_is_refused(self) -> None:
+    def test_machine_that_declares_the_interface_but_lacks_its_methods_is_refused(self) -> None:
         machine = FunctionStateMachine({}, lambda state, command: None)
         alsoProvides(machine, IWorkingDirectory)
         with self.assertRaisesRegex(TypeError, "does not implement IWorkingDirectory"):
@@ -144,6 +146,8 @@ class StoreTests(SynchronousTestCase):
 
 
 class ClusterTests(SynchronousTestCase):
+    """A state machine that keeps its state in a working directory runs in a simulated cluster."""
+
     def test_state_is_rebuilt_from_snapshot_and_log_after_a_crash(self) -> None:
         cluster: Cluster[Any, Any, Any] = Cluster(Application(Counter), 1)
         self.addCleanup(cluster.close)
@@ -155,7 +159,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(cluster.read(Counter.value), 7)
 
     @pytest.mark.slow
-    def test_simulator_runs_a_machine_with_a_working_directory(self) -> None:
+    def test_simulator_opens_and_closes_machines_with_separate_working_directories(self) -> None:
         machines: list[Counter] = []
 
         def make() -> Counter:
