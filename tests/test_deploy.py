@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import kubernetes_validate  # type: ignore[import-untyped]
+import pytest
 import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -35,6 +36,7 @@ class DeployTests(SynchronousTestCase):
         for name in ("Containerfile", "compose.yaml", "kubernetes.yaml"):
             self.assertIn(f":download:`deploy/{name}`", pages)
 
+    @pytest.mark.slow
     def test_compose_file_matches_the_compose_schema(self) -> None:
         command = [sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec"]
         found = subprocess.run([*command, DEPLOY / "compose.yaml"], capture_output=True, text=True, check=False)

@@ -65,10 +65,12 @@ class FromPartsTests(SynchronousTestCase):
         expected = [f"keys: {keys}", "node 1 reads: hello", "voters: [1, 2]", "node 2 reads: hello"]
         self.assertEqual(done.stdout.decode().splitlines(), expected)
 
+    @pytest.mark.slow
     def test_program_with_stores_in_memory_writes_no_files(self) -> None:
         self.check_run(self.text, 1)
         self.assertEqual(list(self.directory.iterdir()), [])
 
+    @pytest.mark.slow
     def test_program_with_file_stores_keeps_its_data_for_the_next_run(self) -> None:
         text = self.text.replace("# log_store =", "log_store =").replace("# state_machine =", "state_machine =")
         self.check_run(text, 1)

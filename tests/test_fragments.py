@@ -14,6 +14,7 @@ from types import CodeType
 from typing import Any
 from unittest.mock import create_autospec, mock_open
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import ConsensusNode, Query
@@ -144,6 +145,7 @@ KNOWN = {
 
 
 class FragmentsTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
         """The fragments of each page run in order, against mocks that check the signature of every call."""
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))

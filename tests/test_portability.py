@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import ROOT
@@ -30,6 +31,7 @@ class WithoutLinuxFeaturesTests(ProcessesTestCase):
         for program in ("import os; os.fdatasync", "import select; select.epoll", "open('/proc/self/stat')"):
             self.assertRegex(self.python("-c", program).stderr, "AttributeError|FileNotFoundError")
 
+    @pytest.mark.slow
     async def test_node_serves_clients_and_restarts_without_linux_only_features(self) -> None:
         """The ``backup`` and ``doctor`` commands and the blocking client also run without these features."""
         cluster = self.new_cluster(environment=WITHOUT_LINUX)

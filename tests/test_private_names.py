@@ -1,5 +1,6 @@
 """The rule of ``make lint`` that keeps private names of Twisted out of the product."""
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.http import HTTPChannel
 
@@ -10,6 +11,7 @@ class PrivateNameCheckerTests(SynchronousTestCase):
     def found(self, source: str) -> list[str]:
         return [name for _, name in private_names(source, {"HTTPChannel": HTTPChannel})]
 
+    @pytest.mark.slow
     def test_checker_finds_every_kind_of_use_of_a_private_name(self) -> None:
         for source, name in (
             ("transport._aggregator.flush()", "_aggregator"),

@@ -13,6 +13,7 @@ import typing
 from pathlib import Path
 from typing import Any, Literal
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.declared_types import KINDS_AND_VALUES, Delete, Put, record
@@ -72,6 +73,7 @@ class ShapeTests(SynchronousTestCase):
         color = members(A={"b": 1, "a": 2})
         self.assertEqual(codec(color).find_incompatibility(color.A, codec(color).shape), "")
 
+    @pytest.mark.slow
     def test_shape_is_the_same_in_another_process(self) -> None:
         program = "from tests.test_shapes import *; print(every_shape())"
         environment = {**os.environ, "PYTHONHASHSEED": "4711"}

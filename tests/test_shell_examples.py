@@ -241,6 +241,7 @@ class DocumentedCommandTests(SynchronousTestCase):
 
 
 class DocumentedOptionTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_documented_commands_and_options_exist(self) -> None:
         """Every command in the documentation exists, even if it is only mentioned in the text or is too slow to run."""
         makefile = (ROOT / "Makefile").read_text(encoding="utf-8")

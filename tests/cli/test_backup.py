@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 from unittest import mock
 
+import pytest
 from click.testing import Result
 
 from tests.kits.backups import Parts, real_snapshot
@@ -84,6 +85,7 @@ class BackupCommandTests(CliTestCase):
         )
         self.assertEqual(([], False), (os.listdir(self.root), os.path.exists("-")))
 
+    @pytest.mark.slow
     def test_backup_is_not_written_to_a_terminal(self) -> None:
         terminal, secondary = os.openpty()
         self.addCleanup(os.close, terminal)

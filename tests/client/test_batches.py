@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
 from tests.kits.store_clients import StoreTestCase
@@ -103,6 +104,7 @@ class BatchTests(StoreTestCase):
         self.result(first)
         self.assertEqual(self.keys(b"late"), [])
 
+    @pytest.mark.slow
     def test_large_calls_and_keepalives_are_not_batched(self) -> None:
         lease = self.result(self.client.lease(2).grant())
         self.frozen = {self.home.node_id}
@@ -146,6 +148,7 @@ class BatchTests(StoreTestCase):
         self.cut()
         self.assertIn("a repetition ended with", str(self.error(OutcomeUnknown, writing)))
 
+    @pytest.mark.slow
     def test_concurrent_writes_per_session_never_exceed_the_session_window(self) -> None:
         """While one write is pending, its session is used for only 63 more. The other writes still succeed."""
         held = self.hold(lambda command: command.key == b"slow")

@@ -4,6 +4,7 @@ import json
 from typing import Any
 from unittest.mock import Mock, patch
 
+import pytest
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import deferLater
@@ -228,6 +229,7 @@ class OtherClusterTests(ClientTestCase):
         self.cluster.foreign = {ONE, TWO, THREE}
         self.client = self.make(TUNNEL)
 
+    @pytest.mark.slow
     def test_node_of_another_cluster_executes_none_of_the_clients_requests(self) -> None:
         self.node.leader_id = 2  # where the other cluster's node also calls itself the leader
         for version in (1, 2, 3):
@@ -353,6 +355,7 @@ class CloseTests(ClientTestCase):
         self.wait(10)
         self.assertEqual(self.result(self.make(ONE).get(b"a")).version, 1)
 
+    @pytest.mark.slow
     def test_close_fails_all_pending_calls_and_leaves_no_timer(self) -> None:
         """Only the writes that were already sent have an unknown outcome."""
         self.result(self.client.put(b"a", b""))
@@ -371,6 +374,7 @@ class CloseTests(ClientTestCase):
 
 
 class SessionTests(ClientTestCase):
+    @pytest.mark.slow
     def test_writes_queued_during_session_registration_are_all_applied(self) -> None:
         self.node.hold = True
         writes = [self.client.put(b"k", b"%d" % each) for each in range(500)]

@@ -6,6 +6,7 @@ import itertools
 import runpy
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults, succeed
 from twisted.internet.task import deferLater
 
@@ -71,6 +72,7 @@ class KeyTests(StoreTestCase):
             self.assertEqual(self.result(client.range(key)).kvs[0].value, key[::-1])
         self.assertEqual((self.keys(), self.keys(b"\xff")), (keys, keys[-2:]))
 
+    @pytest.mark.slow
     def test_range_scan_and_delete_prefix_cover_all_of_thousands_of_matching_keys(self) -> None:
         self.patch(_machine, "MAX_DELETED_KEYS", 2000)
         keys = self.fill(2100)
@@ -646,6 +648,7 @@ class ConnectionLimitTests(StoreTestCase):
     def open_watches(self) -> int:
         return sum(each.is_watch and each.is_open for each in self.connections)
 
+    @pytest.mark.slow
     def test_holder_and_waiters_of_one_lock_share_a_single_watch_connection(self) -> None:
         holder = self.result(self.client.lock(b"x").acquire())
         waiters = [self.client.lock(b"x").run(lambda lock: succeed(lock.token)) for _ in range(20)]
@@ -695,6 +698,7 @@ class ConnectionLimitTests(StoreTestCase):
         self.assertEqual((lease.alive, len(self.connections)), (True, 3))
         self.assertEqual(self.keys(), [b"a"])
 
+    @pytest.mark.slow
     def test_keepalives_of_lock_waiters_do_not_starve_the_lock_holder(self) -> None:
         self.patch(_caller, "_KEEPALIVES", 2)
         self.patch(_backend, "_WAITER_KEEPALIVES", 1)

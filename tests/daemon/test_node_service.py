@@ -130,6 +130,7 @@ class NodeServiceTestCase(TestCase):
 
 
 class ClusterTests(NodeServiceTestCase):
+    @pytest.mark.slow
     async def test_three_services_form_a_cluster_in_one_process(self) -> None:
         """Each service has its own state, status and metrics, and a new service can replace a stopped one."""
         cluster = members(3)
@@ -153,6 +154,7 @@ class ClusterTests(NodeServiceTestCase):
         await self.ready(again)
         self.assertEqual(await again.node.propose(1), 8)
 
+    @pytest.mark.slow
     async def test_services_accept_tls_client_and_backup_settings(self) -> None:
         cluster = members(2)
         folders = CertificateAuthority(str(self.directory / "ca")).issue(

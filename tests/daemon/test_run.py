@@ -135,6 +135,7 @@ class ReadmeExampleTests(SynchronousTestCase):
         self.assertNotIn("Traceback", logs)
         self.assertNotIn("HTTP/1", logs)  # no access log
 
+    @pytest.mark.slow
     def test_wrong_arguments_print_usage(self) -> None:
         program = self.program()
         self.assertEqual(program.start(4).wait(TIMEOUT), 1)
@@ -144,6 +145,7 @@ class ReadmeExampleTests(SynchronousTestCase):
 
 
 class MainTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_node_exits_with_the_error_when_main_fails(self) -> None:
         """If the node kept running without ``main``, a supervisor would not notice the failure."""
         ended = self.run_program(
@@ -160,6 +162,7 @@ class MainTests(SynchronousTestCase):
         self.assertIn("Traceback", ended.stdout)
         self.assertIn("the application's main has failed: LookupError: no such machine", ended.stderr)
 
+    @pytest.mark.slow
     def test_run_calls_the_while_leader_and_on_timer_functions_of_the_application(self) -> None:
         ended = self.run_program(
             "import signal\n"

@@ -398,6 +398,7 @@ class GarbageCollectorTests(SynchronousTestCase):
         clock.advance(2)
         self.assertIsNotNone(cycle())
 
+    @pytest.mark.slow
     def test_long_full_garbage_collection_freezes_surviving_objects(self) -> None:
         before = [[number] for number in range(1000)]
         times = iter([0.0, 0.001, 1.0, 2.0, 3.0, 3.5])

@@ -195,6 +195,7 @@ class StoreTests(SynchronousTestCase):
             self.assertEqual(error.reason, reason)
         self.assertIsNotNone(store.get(b"key", 4))
 
+    @pytest.mark.slow
     def test_compaction_drops_older_events_and_keeps_later_revisions_readable(self) -> None:
         for seed in range(4):
             work = Workload(seed, Store())

@@ -208,6 +208,7 @@ class RoundTripTests(SynchronousTestCase):
             self.assertEqual(decode_reply(name, body, 1, ENVELOPE, 7), (PROTOCOL_VERSION, ENVELOPE, 7, reply))
             self.assertEqual(decode_response(name, 200, body, address="a:1", envelope=ENVELOPE, rpc=7), reply)
 
+    @pytest.mark.slow
     @quick
     @given(messages, u64)
     def test_any_valid_request_round_trips(self, request: Any, rpc: int) -> None:
@@ -246,6 +247,7 @@ class RoundTripTests(SynchronousTestCase):
             self.assertLess(len(body), limits["propose"])
             self.assertEqual(decode_request("propose", body).message.proposals, proposals)
 
+    @pytest.mark.slow
     def test_largest_propose_reply_fits_the_size_limit_and_a_larger_one_is_refused(self) -> None:
         payload = b"x" * (MAX_OUTCOME_BYTES // MAX_FORWARDED)
         many = (ForwardedOutcome("z" * 64, payload, MAX_INDEX),) * MAX_FORWARDED

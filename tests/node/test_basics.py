@@ -7,6 +7,7 @@ from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
+import pytest
 from twisted.application.service import IService, MultiService
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
@@ -99,6 +100,7 @@ class ProposeTests(NodeTestCase):
                 waiting = self.leader.propose(["time"], **arguments)
                 self.cluster.error(waiting, ValueError)
 
+    @pytest.mark.slow
     def test_proposals_that_exceed_one_batch_are_all_replicated(self) -> None:
         waiting = [self.leader.propose(["set", str(n), "x" * 1000]) for n in range(5000)]
         for each in waiting:
@@ -324,6 +326,7 @@ class WallClockTests(NodeTestCase):
         self.assertEqual([10, 10, 10], [round(each / 1000) for each in passed])
         self.assertEqual((self.cluster.leader(), self.leader.metrics().term), (self.leader, term))
 
+    @pytest.mark.slow
     def test_elapsed_time_does_not_jump_ahead_after_restart_and_transfer(self) -> None:
         """If elapsed time advanced faster than real time across a change of leader, leases would expire early."""
         cluster, node_id = self.cluster, self.leader.node_id

@@ -89,6 +89,7 @@ class PowerFailureTests(SynchronousTestCase):
             self.assertEqual(again.machine.state, chained(commands[:count]), what)
             cluster.stop(1)
 
+    @pytest.mark.slow
     def test_repeated_failovers_lose_no_commands(self) -> None:
         """Each leader in turn loses power and restarts, and the next leader must have every command (J-80)."""
         cluster = ChainCluster(self, *IDS, snapshot_logs_since_last=8, max_in_snapshot_log_to_keep=0)

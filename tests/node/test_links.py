@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -46,6 +47,7 @@ class LargeRequestTests(NodeTestCase):
             named = {each.kind: "QUIC" in each.text for each in self.leader.metrics().problems}
             self.assertEqual([named["no_commits"], named["link_failing"]], [transport == "quic"] * 2)
 
+    @pytest.mark.slow
     def test_leader_with_failing_links_keeps_leading_if_others_lack_a_majority(self) -> None:
         """The other members could not elect a successor, so the leader stays and reports the failing link."""
         cluster = self.cluster

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 from twisted.logger import LogLevel
 from twisted.python.failure import Failure
@@ -31,6 +32,7 @@ class ProblemRegistryTests(NodeTestCase):
     def check(self, _status: Status) -> Iterator[Found]:
         yield from self.found
 
+    @pytest.mark.slow
     def test_healthy_cluster_has_no_problems(self) -> None:
         self.cluster.run(70.0, step=0.05)
         self.assertEqual([node.metrics().problems for node in self.cluster.nodes.values()], [()] * 3)
@@ -62,6 +64,7 @@ class ProblemRegistryTests(NodeTestCase):
             self.cluster.run(2.0)
             self.assertEqual(self.lines, expected)
 
+    @pytest.mark.slow
     def test_first_exception_is_logged_even_if_task_already_has_a_problem(self) -> None:
         tasks = self.leader._lifecycle.background_tasks
         tasks.report("counting", "the file is empty")

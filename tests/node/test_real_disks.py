@@ -8,6 +8,7 @@ import shutil
 import tempfile
 import threading
 
+import pytest
 from twisted.internet import reactor
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
@@ -48,6 +49,7 @@ class FailingFile:
 class FailedSyncTests(TestCase):
     timeout = 120
 
+    @pytest.mark.slow
     async def test_failed_sync_stops_node_and_loses_no_acknowledged_write(self) -> None:
         """Whichever sync fails, a restart on the same files recovers every acknowledged command (S-12)."""
         root = tempfile.mkdtemp()

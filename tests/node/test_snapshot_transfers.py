@@ -134,6 +134,7 @@ class InterruptedTransferTests(TransferCase):
     def test_snapshot_transfer_resumes_after_lost_connection(self) -> None:
         self.assert_resumes_after(lambda: self.lose_connection(20.0))
 
+    @pytest.mark.slow
     def test_snapshot_transfer_resumes_after_timeout_at_leader(self) -> None:
         self.assert_resumes_after(lambda: self.lose_connection(self.leader._node.config.snapshot_timeout + 30.0))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from difflib import unified_diff
 from pathlib import Path
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.transcripts import run
@@ -17,6 +18,7 @@ TRANSCRIPTS = sorted(Path(__file__).with_name("transcripts").glob("*.txt"))
 
 
 class TranscriptTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_core_output_matches_the_recorded_transcripts(self) -> None:
         self.assertTrue(TRANSCRIPTS)
         differences: list[str] = []

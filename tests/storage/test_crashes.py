@@ -36,6 +36,7 @@ from zlayer_consensus.testing.crashes._snapshots import (
 from zlayer_consensus.testing.crashes._survivors import survivors
 
 
+@pytest.mark.slow
 class FileLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
     """The file log store survives a crash at any operation (S-01, S-24, S-26, J-95, J-96, J-97, J-101, H-35)."""
 

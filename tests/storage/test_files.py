@@ -11,6 +11,7 @@ import sys
 from typing import Any
 from unittest import mock
 
+import pytest
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase, TestCase
@@ -465,6 +466,7 @@ class ThreadExecutorTests(TestCase):
         self.assertEqual([1], ran)
         self.assertRaises(RuntimeError, self.executor.run, ran.append, 2)
 
+    @pytest.mark.slow
     def test_process_can_exit_while_a_call_hangs_in_the_executor_thread(self) -> None:
         program = """
 from threading import Event

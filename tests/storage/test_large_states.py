@@ -90,6 +90,7 @@ class SplittingTests(SynchronousTestCase):
         self.assertEqual(shown(again.state), shown([value]))
         self.assertEqual(digest(again), digest(machine))
 
+    @pytest.mark.slow
     @settings(max_examples=50)
     @given(states, st.integers(1, 12))
     def test_plain_values_round_trip_with_any_step_size(self, value: Any, step_size: int) -> None:

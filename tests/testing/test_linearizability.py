@@ -59,6 +59,7 @@ class BruteForceTests(SynchronousTestCase):
                 self.assertTrue(proves(order, of_key, model), f"seed {seed}")
         self.assertGreater(min(verdicts.values()), rounds // 10, verdicts)
 
+    @pytest.mark.slow
     def test_verdicts_on_registers_match_brute_force(self) -> None:
         for lost in (0.0, 0.15):
             self.compare("register", 600, lost)

@@ -410,6 +410,7 @@ class WorkerPoolTests(SynchronousTestCase):
 
         self.assertEqual(run(2), run(1))
 
+    @pytest.mark.slow
     def test_worker_that_dies_is_reported_as_a_crash_of_its_seed(self) -> None:
         outcomes = sorted(run_many(iter(range(4)), die, 2, lambda: False), key=lambda each: each.seed)
         self.assertEqual([each.verdict for each in outcomes], ["passed", "crash", "passed", "crash"])

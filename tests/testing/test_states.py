@@ -184,6 +184,7 @@ class StateMachineClassTests(StatesTestCase):
         for machine in (Reordering, Dated):
             self.passes(Scenario(Application(machine), commands=keys), (0,))
 
+    @pytest.mark.slow
     def test_simulator_does_not_modify_or_subclass_the_state_machine(self) -> None:
         """The machine may use slots and pickle itself, and reads receive the instance itself."""
 

@@ -12,6 +12,7 @@ import warnings
 from datetime import timedelta
 from typing import Any
 
+import pytest
 from OpenSSL import SSL
 from twisted.internet import reactor as _reactor
 from twisted.internet.defer import Deferred, succeed
@@ -330,6 +331,7 @@ class ListenerLimitTests(SynchronousTestCase):
         turn(self.clock)
         return float(longest)
 
+    @pytest.mark.slow
     def test_flood_of_small_tls_records_is_spread_over_reactor_turns(self) -> None:
         """No turn takes long, whether the small records come first or follow a record of normal size."""
         received: list[bytes] = []

@@ -296,6 +296,7 @@ class TerminalTests(CliTestCase):
         os.close(primary)
         return code, shown.decode()
 
+    @pytest.mark.slow
     def test_colours_and_progress_bars_appear_only_on_a_terminal(self) -> None:
         make_log(self.data, 60)
         code, shown = self.on_terminal("verify", str(self.data))
@@ -312,6 +313,7 @@ class TerminalTests(CliTestCase):
         self.assertNotIn("verifying segments", plain.output)
         self.assertNotIn("\x1b", plain.output)
 
+    @pytest.mark.slow
     def test_verify_succeeds_with_closed_standard_output_and_error(self) -> None:
         """Some supervisors close the descriptors that they do not use."""
         make_log(self.data, 10)

@@ -10,6 +10,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.cli.log._helpers import ORDERS, Order
 from tests.kits.cli import (
     CliTestCase,
@@ -361,6 +363,7 @@ class UsageTests(CliTestCase):
         for command in ("dump", "verify", "stat", "diff"):
             self.assertIn("Usage", self.run_log(command, "--help").output)
 
+    @pytest.mark.slow
     def test_dump_exits_quietly_with_141_when_its_output_is_closed(self) -> None:
         """Piping into ``head`` must not give the exit code of a torn tail."""
         make_log(self.data, 400)

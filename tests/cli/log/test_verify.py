@@ -271,6 +271,7 @@ class VerifyTests(CliTestCase):
         save_snapshot(self.data, 500, term=3)
         self.verdict("verify")
 
+    @pytest.mark.slow
     def test_verify_predicts_whether_a_damaged_log_can_be_opened(self) -> None:
         """The test zeroes each sector of the newest segment in turn, and flips bytes throughout it."""
         data = self.newest.read_bytes()

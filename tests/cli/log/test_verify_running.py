@@ -10,6 +10,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import pytest
+
 from tests.kits.cli import MEMBERSHIP, CliTestCase, config, flip, open_log, put, records, segments, write
 from tests.kits.log_store import result
 from tests.kits.snapshots import ignore, save
@@ -122,6 +124,7 @@ class RunningNodeTests(CliTestCase):
 
         self.check(self.at_each_replay(move_on))
 
+    @pytest.mark.slow
     def test_concurrent_node_activity_is_never_reported_as_damage(self) -> None:
         node = self.node
         for seed in range(40):

@@ -8,6 +8,7 @@ from pkgutil import iter_modules
 from typing import Any
 from urllib.parse import quote
 
+import pytest
 from treq.testing import StubTreq
 from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs, eventAsText
@@ -81,6 +82,7 @@ class EveryRouteTests(AccessTestCase):
             self.assertEqual(self.code(method, path), 200 if path in self.PUBLIC else 401, (method, path))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
 
+    @pytest.mark.slow
     def test_client_without_rights_can_only_monitor(self) -> None:
         """A known client with no rights can read the status and the metrics, but no data (A-04)."""
         self.add("monitor")

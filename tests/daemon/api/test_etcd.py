@@ -8,6 +8,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
+import pytest
 from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import fail, succeed
@@ -75,6 +76,7 @@ class KeyTests(EtcdCase):
             self.assertEqual([kv["key"] for kv in wire.json["kvs"]], [b64(f"k{each}") for each in range(keys)])
             self.assertEqual((wire.json["count"], wire.json.get("more")), ("5", more))
 
+    @pytest.mark.slow
     def test_streamed_range_pauses_while_the_client_does_not_read(self) -> None:
         """The response is aborted if the reader stalls for too long, or if its revision is compacted meanwhile."""
         last = max(self.put(f"k{number}", bytes(600_000)) for number in range(7))
@@ -258,6 +260,7 @@ class WatchTests(EtcdCase):
         wire.hang_up()
         self.assertEqual(self.stores[self.node.node_id].watches, 0)
 
+    @pytest.mark.slow
     def test_idle_watch_does_not_time_out(self) -> None:
         wire = self.watch("a")
         self.cluster.run(80, step=0.2)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 
 from tests.kits.etcd_messages import RPCS
@@ -107,6 +108,7 @@ class KeyTests(GrpcTestCase):
         self.assertEqual(self.finish(call), (11, "etcdserver: mvcc: required revision has been compacted"))
         self.assertEqual(call.messages, [])
 
+    @pytest.mark.slow
     def test_range_of_large_values_returns_fewer_keys_than_its_limit_but_the_full_count(self) -> None:
         self.fill(8, 600_000)
         page = self.rpc("Range", **ALL, limit=10_000)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
 from treq.testing import StubTreq
 from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import StringTransport
@@ -194,6 +195,7 @@ class EventStreamTests(SynchronousTestCase):
         self.assertEqual(first.take("events"), [])
         self.assertEqual(sorted(each["text"] for events in second.take("events") for each in events), sorted(texts))
 
+    @pytest.mark.slow
     def test_watcher_that_does_not_read_is_skipped_and_then_disconnected(self) -> None:
         """The node buffers no states for a watcher whose transport is paused."""
         watcher = self.watch()

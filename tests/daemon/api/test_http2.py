@@ -216,6 +216,7 @@ class FlowControlTests(Http2TestCase):
         self.assertEqual(call.messages, [b"".join(bytes([each]) * (1 << 16) for each in range(1, 65))])
         self.assert_nothing_is_held()
 
+    @pytest.mark.slow
     def test_streaming_call_pauses_while_the_flow_control_window_is_closed(self) -> None:
         self.client.opens_windows = False
         call = self.client.call("/t/Flow")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
@@ -71,10 +72,12 @@ class OverloadTests(SynchronousTestCase):
         self.assertEqual(self.state(), self.before)
         self.assertIn(b" 200 OK", self.request(b"PUT /v1/kv/key", b"another"))
 
+    @pytest.mark.slow
     def test_pipelined_range_reads_cause_no_election(self) -> None:
         self.send(b"GET /v1/kv?consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n" * 1000)
         self.assert_unharmed(1000)
 
+    @pytest.mark.slow
     def test_range_reads_from_many_clients_cause_no_election(self) -> None:
         for consistency in (b"stale", b"linearizable"):
             self.wires = self.wires[:1]

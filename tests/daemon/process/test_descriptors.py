@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, cast
 
+import pytest
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.selectreactor import SelectReactor
@@ -222,6 +223,7 @@ class NodeTests(ProcessesTestCase):
             self.addCleanup(each.close)
         return clients
 
+    @pytest.mark.slow
     async def test_idle_clients_cannot_use_the_descriptors_that_storage_needs(self) -> None:
         """The node limits client connections so that writes still succeed, and logs once that the limit is reached."""
         cluster, client = await self.node(0)
@@ -235,6 +237,7 @@ class NodeTests(ProcessesTestCase):
         self.assertEqual(log.count("The limit of 96 connections of clients is reached"), 1)
         self.assertNotIn("Too many open files", log)
 
+    @pytest.mark.slow
     async def test_node_waits_for_a_descriptor_instead_of_stopping(self) -> None:
         cluster, client = await self.node(150)
         idle_clients = self.idle_clients(cluster)

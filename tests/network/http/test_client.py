@@ -5,6 +5,7 @@ import gzip
 import tracemalloc
 from typing import Any, cast
 
+import pytest
 from treq.testing import RequestTraversalAgent
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.error import CannotListenError
@@ -87,6 +88,7 @@ class CallTests(LoopbackCase):
             self.assertIn("refused", await self.unreachable(self.call(REQUESTS["vote"], closed_address), sent=False))
         self.assertEqual([line for line in map(eventAsText, events) if "factory" in line], [])
 
+    @pytest.mark.slow
     async def test_bodies_are_freed_without_garbage_collection(self) -> None:
         """Snapshot chunks are sent faster than the collector runs, so neither side may keep them in cycles."""
         gc.disable()

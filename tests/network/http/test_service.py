@@ -5,6 +5,7 @@ import sys
 from typing import Any
 
 import cbor2
+import pytest
 from treq.testing import StubTreq
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import CancelledError, Deferred
@@ -398,9 +399,11 @@ class ImportTests(SynchronousTestCase):
         done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
         return done.stdout.strip()
 
+    @pytest.mark.slow
     def test_import_does_not_install_a_reactor(self) -> None:
         self.assertEqual(self.run_python("import zlayer_consensus.network, zlayer_consensus.testing"), "loaded:")
 
+    @pytest.mark.slow
     def test_client_and_site_need_no_global_reactor(self) -> None:
         program = (
             "from twisted.internet.task import Clock\nfrom twisted.web.resource import Resource\n"

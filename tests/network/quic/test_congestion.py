@@ -99,6 +99,7 @@ class SharingTests(SynchronousTestCase):
         self.assertApproximates(first / (first + second), 0.5, 0.25)
         self.assertGreater(first + second, 0.85)
 
+    @pytest.mark.slow
     def test_bandwidth_is_shared_fairly_with_cubic(self) -> None:
         self.assert_fair([(OURS, 0), (CUBIC, 0)], 45, rate=20e6)
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, ClassVar
 
 import attrs
+import pytest
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -124,6 +125,7 @@ class ForwardingTests(NodeTestCase):
             index, _ = cluster.result(node.propose_with_index(["set", "x", number]))
             self.assertEqual(node.metrics().last.index, index)
 
+    @pytest.mark.slow
     def test_thousands_of_forwarded_proposals_are_applied_in_order(self) -> None:
         """The follower sends proposals in large batches, with one batch in flight at a time (H-88, A-28)."""
         spy, node = self.watch(), self.follower
@@ -305,6 +307,7 @@ class ForwardingTests(NodeTestCase):
             reply: Any = self.cluster.result(waiting)
             self.assertEqual([each.error for each in reply.outcomes], ["not_leader"] * 2)
 
+    @pytest.mark.slow
     def test_duplicated_requests_are_applied_only_once(self) -> None:
         """A forwarded command is applied at most once if the network delivers every request twice (J-42, J-43)."""
         self.cluster.network.default.duplicate = 1.0

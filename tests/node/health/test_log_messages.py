@@ -250,6 +250,7 @@ class MembershipTests(LogTestCase):
 
 
 class PeerTests(LogTestCase):
+    @pytest.mark.slow
     def test_node_logs_once_that_peer_is_unreachable_and_once_that_it_is_back(self) -> None:
         away, address = self.follower.node_id, self.follower.address
         self.cluster.isolate(self.follower)

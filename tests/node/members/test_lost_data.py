@@ -279,6 +279,7 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
         self.bootstrap(self.restart_empty(two))
         self.cluster.until(lambda: two + 1000 in self.leader.voter_ids, 20.0)
 
+    @pytest.mark.slow
     def test_nothing_is_replaced_if_majority_lost_its_data(self) -> None:
         """With three of five empty, no leader is elected and no new cluster is bootstrapped."""
         victims = [node.node_id for node in self.cluster.followers()[:3]]

@@ -6,6 +6,7 @@ import re
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -146,6 +147,7 @@ class OneMovedTests(MoveTestCase):
         leader = self.cluster.leader().node_id
         return leader if leads else min({1, 2, 3} - {leader})
 
+    @pytest.mark.slow
     def test_address_announced_only_by_moved_node_is_not_accepted(self) -> None:
         """The node might be a copy. It logs what to do, and any other member's list is enough to confirm the move."""
         moved = self.victim()
@@ -237,6 +239,7 @@ class OneMovedTests(MoveTestCase):
         self.cluster.network.attach(old, node)
         self.until_logged(**{f"_{moved}": old})
 
+    @pytest.mark.slow
     def test_planned_address_stays_pending_until_member_responds_there(self) -> None:
         """A follower or leader with a planned address is reached at its old address until it has really moved."""
         for leads in (False, True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.storage import MemLogStore
@@ -27,11 +28,13 @@ class OwnAddressTests(SynchronousTestCase):
         if what == "request" and source == target:
             self.checks.append(self.cluster.clock.seconds())
 
+    @pytest.mark.slow
     def test_successful_check_of_own_address_is_not_repeated(self) -> None:
         self.cluster.bootstrap(1, 2, 3)
         self.cluster.run(120.0, step=0.1)
         self.assertEqual((len(self.checks), self.lines), (3, []))
 
+    @pytest.mark.slow
     def test_unreachable_own_address_is_logged_once_and_retried(self) -> None:
         """The retries are rate limited, and the recovery is logged."""
         node = self.cluster.make(1)

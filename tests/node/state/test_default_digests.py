@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import Application, ApplyContext, ConsensusConfig, ConsensusNode
@@ -90,6 +91,7 @@ class DigestEntryTests(DigestCase):
         self.write()
         self.assertEqual(self.wait(25), 0)
 
+    @pytest.mark.slow
     def test_restarted_member_computes_only_newest_digest_and_is_compared_again(self) -> None:
         self.start_cluster()
         for value in range(3):
@@ -123,6 +125,7 @@ class DigestEntryTests(DigestCase):
 
 
 class SlowDigestTests(DigestCase):
+    @pytest.mark.slow
     def test_slow_digest_covers_exactly_the_state_at_its_entry(self) -> None:
         """A member applies no later entry while it hashes, so its digest equals the leader's however long it takes."""
         self.start_cluster()
@@ -150,6 +153,7 @@ class SlowDigestTests(DigestCase):
         run_by_turns(self.cluster.clock, lambda: slow.machine.digests and not slow.machine.busy)
         self.assertEqual(len(self.leader.machine.digests), 1)
 
+    @pytest.mark.slow
     def test_expensive_digests_are_requested_less_often(self) -> None:
         self.start_cluster()
         self.leader.machine.seconds = 0.3
@@ -212,6 +216,7 @@ class AlarmTests(DigestCase):
         self.start_cluster()
         self.check_alarm(self.leader)
 
+    @pytest.mark.slow
     def test_diverged_learner_raises_digest_alarm(self) -> None:
         self.start_cluster(1, 2)
         learner = self.cluster.make(3)
@@ -237,6 +242,7 @@ class AlarmTests(DigestCase):
         self.wait(25)
         self.assertEqual((digest_of(wrong).agreed, digest_of(right).agreed), (0, self.leader.metrics().last.index))
 
+    @pytest.mark.slow
     def test_unencodable_state_is_reported_as_failing_task(self) -> None:
         """The digest alarm is raised only while some members can still hash. An unchanged state is not hashed again."""
         self.start_cluster()
@@ -349,6 +355,7 @@ class UpgradeTests(UpgradeTestCase):
                 self.assertEqual(cluster.read(lambda state: state.value), 1000)
         self.flushLoggedErrors(KeyError)
 
+    @pytest.mark.slow
     def test_apply_changed_without_version_check_raises_digest_alarm_until_rolled_back(self) -> None:
         self.start_cluster(snapshot_policy="never")
         self.replace(1, UNGUARDED)
@@ -367,6 +374,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertTrue(self.alarm_after(30))
         self.assertEqual((self.levels(), self.cluster.leader().metrics().last), ({"2.1"}, last))
 
+    @pytest.mark.slow
     def test_upgrade_completes_once_diverged_member_is_removed(self) -> None:
         self.diverge()
         self.assertTrue(self.alarm_after(25))

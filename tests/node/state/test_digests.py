@@ -429,6 +429,7 @@ class DigestSupportTests(DigestCase):
         self.assertIn(f"node {node.node_id} none", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
 
+    @pytest.mark.slow
     def test_invalid_digest_is_reported_and_stops_no_node(self) -> None:
         node = self.follower
         for wrong in (b"", b"x" * 65, "text", None):

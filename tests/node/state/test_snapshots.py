@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from typing import Any, ClassVar
 
+import pytest
 from twisted.internet.defer import Deferred, succeed
 
 from tests.kits.executor import HeldExecutor
@@ -156,6 +157,7 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(node.machine.state, self.leader.machine.state)
         self.assertEqual(node.membership.tombstones, {gone.node_id})
 
+    @pytest.mark.slow
     def test_snapshot_transfer_to_permanently_busy_receiver_times_out(self) -> None:
         """The leader gives up after ``snapshot_timeout``, as it does if the receiver does not respond."""
         node, ended = self.follower, []

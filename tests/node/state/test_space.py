@@ -140,6 +140,7 @@ class FullDiskTests(SynchronousTestCase):
         cluster.settle()
         self.assertEqual(1, len({repr(sorted(state)) for state in cluster.states()}))
 
+    @pytest.mark.slow
     def test_node_whose_disk_filled_first_catches_up_without_a_snapshot(self) -> None:
         """The other nodes keep part of their logs, because the full node has no space for a snapshot (S-10)."""
         settings = self.settings | {"snapshot_logs_since_last": 1000, "max_in_snapshot_log_to_keep": 50}

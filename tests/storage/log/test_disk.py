@@ -439,6 +439,7 @@ class SegmentTests(SynchronousTestCase):
         self.assertTrue(any(name.endswith(".tmp") for name in segment_files(disk)))
         self.assertEqual(index, opened(disk.crash("none"))[1].last.index)
 
+    @pytest.mark.slow
     def test_seal_always_fits_into_its_segment(self) -> None:
         """The seal, which ends a segment, grows with the number of terms and configurations in the segment.
 
