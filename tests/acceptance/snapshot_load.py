@@ -35,6 +35,10 @@ __all__ = ["SnapshotLoad", "fill", "main", "settings", "take_snapshot"]
 _BATCH = 100
 """Keys in one transaction while the store is filled."""
 _LIMIT_MS = 50.0
+_TAKING_MIB = 4.0
+"""The extra memory that a node may use while it takes a snapshot; one MiB is four chunks."""
+_TRANSFER_MIB = 8.0
+"""The same while it sends or installs one, which needs about 4 MiB of buffers. 200 000 keys have 20 MB of values."""
 _KEPT = 30
 
 
@@ -85,19 +89,14 @@ class SnapshotLoad:
     :param rate: background writes per second.
     :param strict: whether to check timing: no turn of a loop may use more processor time than the limit, and in one
         round no loop may be late. A busy machine can guarantee neither.
-    :param growth: the extra MiB that a node may use while it takes, sends or installs a snapshot; one MiB is four
-        chunks. Other nodes are not checked, because one that started recently is still filling its caches.
     """
 
-    def __init__(
-        self, harness: Harness, keys: int, rounds: int, rate: int = 200, strict: bool = True, growth: float = 4.0
-    ) -> None:
+    def __init__(self, harness: Harness, keys: int, rounds: int, rate: int = 200, strict: bool = True) -> None:
         self._harness = harness
         self._keys = keys
         self._rounds = rounds
         self._rate = rate
         self._strict = strict
-        self._growth = growth
         self._clean: dict[str, bool] = defaultdict(bool)
         self._phases: dict[int, Phase] = {}
         self._written = 0
@@ -160,8 +159,12 @@ class SnapshotLoad:
             memory = self._memory(node_id)
             self._phases[node_id] = Phase(node_id, -loop["stalls"], -loop["own_stalls"], before=memory, peak=memory)
 
-    async def _finish_phase(self, what: str, busy: list[int], started: float, baseline: int) -> None:
-        """Report and check the measurements. Memory is checked only for the nodes in ``busy``."""
+    async def _finish_phase(self, what: str, busy: list[int], growth: float, started: float, baseline: int) -> None:
+        """Report and check the measurements.
+
+        The nodes in ``busy`` may have grown by ``growth`` MiB. The others are not checked, because one that started
+        recently is still filling its caches.
+        """
         clean = True
         for phase in self._phases.values():
             loop = (await self._harness.monitor.status(phase.node_id))["loop"]
@@ -175,7 +178,7 @@ class SnapshotLoad:
             self._harness.report(f"    {phase}")
             if self._strict and phase.own_stalls:
                 raise Violation(f"node {phase.node_id} worked for more than {_LIMIT_MS:g} ms without a pause")
-            if phase.node_id in busy and phase.peak - phase.before > self._growth:
+            if phase.node_id in busy and phase.peak - phase.before > growth:
                 raise Violation(f"node {phase.node_id} took {phase.peak - phase.before:.0f} MiB of memory more")
         self._clean[what.partition(", ")[2]] |= clean
 
@@ -207,7 +210,7 @@ class SnapshotLoad:
         baseline, started = self._baseline.lines(), time.monotonic()
         await self._start_phase(self._harness.running)
         await run_concurrently([take_snapshot(self._harness, node_id) for node_id in nodes])
-        await self._finish_phase(what, nodes, started, baseline)
+        await self._finish_phase(what, nodes, _TAKING_MIB, started, baseline)
 
     async def _send_snapshot(self, what: str, leader: int, down: int) -> None:
         """Make a follower fall behind, and restart it so that it is sent a snapshot."""
@@ -224,7 +227,7 @@ class SnapshotLoad:
         await self._start_phase([node_id for node_id in harness.running if node_id != down])
         harness.restart([down])
         await self._installed(down, index)
-        await self._finish_phase(what, [leader, down], started, baseline)
+        await self._finish_phase(what, [leader, down], _TRANSFER_MIB, started, baseline)
 
     async def _installed(self, down: int, index: int) -> None:
         """Wait until a node has installed a snapshot at or after this index. Measure it from its first response."""
