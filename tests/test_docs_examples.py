@@ -77,7 +77,7 @@ class MoveAccountsExampleTests(SynchronousTestCase):
 
 
 class ThreeCoresExampleTests(SynchronousTestCase):
-    def test_cores_elect_one_leader_and_commit_the_proposed_entry(self) -> None:
+    def test_raft_cores_elect_one_leader_and_commit_the_proposed_entry(self) -> None:
         printed = io.StringIO()
         with contextlib.redirect_stdout(printed):
             names = runpy.run_path(str(EXAMPLES / "three_cores.py"))

@@ -181,8 +181,8 @@ class ExplorerTests(unittest.TestCase):
         return members, sorted(str(world.envelopes[number]) for number in state.net)
 
     @pytest.mark.slow
-    def test_copied_and_shared_cores_behave_like_uncopied_ones(self) -> None:
-        """The explorer copies cores and shares equal ones, which must not change any result."""
+    def test_reusing_equal_member_states_does_not_change_exploration_results(self) -> None:
+        """To save time and memory, the explorer copies the state of each member and reuses equal copies."""
         for name in ("votes", "durability", "figure8", "add-remove", "replace"):
             for seed in range(4):
                 with self.subTest(scenario=name, seed=seed):
