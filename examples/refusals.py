@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from zlayer_consensus import DomainError, declare_raft_types
+from zlayer_consensus import Application, DomainError, declare_raft_types
 
 
 @dataclass(frozen=True)
@@ -14,9 +14,6 @@ class Transfer:
     cents: int
 
 
-TYPES = declare_raft_types(request=Transfer)
-
-
 def transfer(accounts, command):
     """Move money; return what is left."""
     left = accounts.get(command.source, 0) - command.cents
@@ -25,3 +22,6 @@ def transfer(accounts, command):
     accounts[command.source] = left
     accounts[command.target] = accounts.get(command.target, 0) + command.cents
     return left
+
+
+bank = Application({"anna": 100}, transfer, types=declare_raft_types(request=Transfer))

@@ -1,4 +1,4 @@
-"""Settings for pytest. Trial, which runs the same tests, does not read them."""
+"""Settings for pytest. Trial, which runs most of the same tests, does not read them."""
 
 from __future__ import annotations
 

@@ -175,7 +175,7 @@ class RefusalsExampleTests(SynchronousTestCase):
 
     def test_malformed_command_cannot_be_encoded(self) -> None:
         for malformed in ({"source": "anna"}, self.names["Transfer"]("anna", "bert", "much")):
-            self.assertRaises(ConversionError, self.names["TYPES"].encode_request, malformed)
+            self.assertRaises(ConversionError, self.names["bank"].types.encode_request, malformed)
 
 
 with patch.object(sys, "path", [str(EXAMPLES), *sys.path]):
