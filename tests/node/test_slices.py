@@ -15,7 +15,7 @@ from ..kits.node_cluster import NodeCluster
 from ..kits.turns import turn
 
 
-class Turns:
+class WorkPerTurn:
     """Counts how many units of work are done in each turn of the reactor.
 
     :param seconds: how long each unit takes.
@@ -42,7 +42,7 @@ class TimeSliceTests(SynchronousTestCase):
         for count, size, seconds, most in ((500, 0, 0.001, 16), (100, 60_000, 0.003, 4), (20, 250_000, 0.006, 2)):
             with self.subTest(count):
                 cluster = NodeCluster(self)
-                turns = Turns(cluster.clock, seconds, count)
+                turns = WorkPerTurn(cluster.clock, seconds, count)
                 cluster.make_machine = lambda turns=turns: MemStateMachine({}, turns.work)  # type: ignore[misc]
                 waiting = cluster.bootstrap(1).propose_many([bytes(size)] * count)
                 turns.turn()
@@ -55,7 +55,7 @@ class TimeSliceTests(SynchronousTestCase):
         cluster = NodeCluster(self, _log_cache_bytes=0, digest_interval=0)
         cluster.result(cluster.bootstrap(1).propose_many([None] * 100))
         cluster.crash(1)
-        turns = Turns(cluster.clock, 0.01, 100)
+        turns = WorkPerTurn(cluster.clock, 0.01, 100)
         read, reads = MemLogStore.read, []
 
         def note(log: MemLogStore, first: int, *others: int) -> Any:
@@ -70,7 +70,7 @@ class TimeSliceTests(SynchronousTestCase):
     def test_many_slow_reads_are_spread_over_several_reactor_turns(self) -> None:
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1)
-        turns = Turns(cluster.clock, 0.004, 50)
+        turns = WorkPerTurn(cluster.clock, 0.004, 50)
         waiting = [leader.read_state(turns.work) for _ in range(50)]
         turns.turn()
         for each in waiting:

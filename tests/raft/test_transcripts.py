@@ -9,7 +9,6 @@ from __future__ import annotations
 from difflib import unified_diff
 from pathlib import Path
 
-import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.transcripts import run
@@ -18,7 +17,6 @@ TRANSCRIPTS = sorted(Path(__file__).with_name("transcripts").glob("*.txt"))
 
 
 class TranscriptTests(SynchronousTestCase):
-    @pytest.mark.slow
     def test_core_output_matches_the_recorded_transcripts(self) -> None:
         self.assertTrue(TRANSCRIPTS)
         differences: list[str] = []
