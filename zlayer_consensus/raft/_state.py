@@ -31,7 +31,7 @@ from ._effects import (
     Token,
 )
 from ._log import LogView
-from ._membership import Member, Membership
+from ._membership import Member
 from ._messages import AppendReply, AppendRequest, ReadIndexReply, Request
 from ._progress import LeaderState, PendingRead, Transfer
 from ._types import MAX_INDEX, NO_LOG, Entry, FeatureLevels, HardState, LogId, Role, schema_id
@@ -47,6 +47,14 @@ class Issued:
     hard_state: bool
     keeps: int
     """The write does not change entries up to this index."""
+
+
+@dataclass(slots=True)
+class Gated:
+    """An action that waits until the write with the number ``seq`` is durable."""
+
+    seq: int
+    action: Callable[[], None]
 
 
 @dataclass(slots=True)
@@ -216,8 +224,8 @@ class State:
         self._write: dict[str, object] = {}
         self._written = HardState(self.term, self.voted_for, start.hard_state.commit)
         self._issued: deque[Issued] = deque()
-        self._gated: deque[tuple[int, Callable[[], None]]] = deque()
-        self._reported: tuple[Role, int, int | None, Membership] = self.role, self.term, None, self.membership
+        self._gated: deque[Gated] = deque()
+        self._reported = StateChange(self.role, self.term, None, self.membership)
 
     # -- queries
 
@@ -292,9 +300,9 @@ class State:
         if self._write:
             self._issue()
         state = self.role, self.term, self.leader_id, self.membership
-        if state != self._reported:
-            self._reported = state
-            self.out.change = StateChange(*state)
+        last = self._reported
+        if state != (last.role, last.term, last.leader_id, last.membership):
+            self._reported = self.out.change = StateChange(*state)
         out, self.out = self.out, Effects()
         return out
 
@@ -381,7 +389,7 @@ class State:
 
     def _gate(self, action: Callable[[], None]) -> None:
         seq = self._next_seq if self._write else self._issued[-1].seq
-        self._gated.append((seq, action))
+        self._gated.append(Gated(seq, action))
 
     def _issue(self) -> None:
         state = HardState(self.term, self.voted_for, min(self.commit_index, self.log.durable))
@@ -407,8 +415,8 @@ class State:
         # Entries that a pending write will remove are not safe, even if a later one brings them back (J-24).
         self.log.set_durable(last, min([MAX_INDEX, *[issued.keeps for issued in self._issued]]))
         self.stalled = False
-        while self._gated and self._gated[0][0] <= seq:
-            self._gated.popleft()[1]()
+        while self._gated and self._gated[0].seq <= seq:
+            self._gated.popleft().action()
 
     # -- leaving a role
 

@@ -109,7 +109,7 @@ def _state_key(s: State) -> Any:
     if s.now != NOW:
         raise ValueError(f"time has passed in a core: {s.now}")
     issued = tuple((w.seq - s._next_seq, w.last, w.at, w.hard_state, w.keeps) for w in s._issued)
-    gated = tuple((seq - s._next_seq, _key(action)) for seq, action in s._gated)
+    gated = tuple((each.seq - s._next_seq, _key(each.action)) for each in s._gated)
     return (_attributes(s, _LEFT_OUT[State]), issued, gated)
 
 
