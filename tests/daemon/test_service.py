@@ -201,6 +201,7 @@ class OptionsTests(SynchronousTestCase):
             (klein, 'klein": must return a web resource, not a Klein: return its resource()'),
             (broken, "broken\": fails with KeyError: 'page'"),
         ):
+            pages.__qualname__ = pages.__name__  # the message would shorten a name that includes this test's
             application: Application = Application({}, lambda state, command: None, resource=pages)
             error = self.assertRaises(ConfigFileError, application_resource, application, None, "node.toml")
             self.assertIn("node.toml: application.resource = ", str(error))
