@@ -7,6 +7,7 @@ import os
 import shutil
 import sqlite3
 from functools import partial
+from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
 
@@ -263,6 +264,15 @@ class SnapshotTests(MachineTestCase):
     def test_snapshot_is_refused_if_its_copy_would_fill_the_disk(self) -> None:
         self.patch(shutil, "disk_usage", lambda path: SimpleNamespace(free=1 << 20))
         self.assertRaises(StorageFull, list, self.machine.snapshot(1))
+
+    def test_copy_for_a_snapshot_is_synced_while_it_grows(self) -> None:
+        """With gigabytes to write back at once, the kernel delays the log, and commands time out."""
+        self.apply("INSERT INTO t VALUES (1, zeroblob(40000000))")
+        sizes: list[int] = []
+        self.patch(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
+        total = sum(map(len, self.machine.snapshot(1)))
+        unsynced = [later - earlier for earlier, later in pairwise([0, *sizes, total])]
+        self.assertLess(max(unsynced), 20_000_000)
 
     def test_truncated_snapshot_is_refused(self) -> None:
         data = b"".join(self.machine.snapshot(1))

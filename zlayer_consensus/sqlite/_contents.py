@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import sqlite3
@@ -17,6 +18,8 @@ from ._database import quoted
 
 DIGEST_KIND = "sqlite rows 1"
 CHUNK_BYTES = 256 << 10
+_STEPS_PER_SYNC = 4
+"""A step of a copy has 1024 pages, which is 4 MiB."""
 _SPARE_BYTES = 32 << 20
 """The disk space that a copy leaves for the commands that are applied meanwhile."""
 _VIRTUAL_COLUMN = 2
@@ -70,11 +73,16 @@ def copy_pages(path: str, reader: Reader) -> None:
     if free < needed:
         raise StorageFull("a copy", reader.path, f"it needs {needed} bytes, and {free} are free")
 
+    steps = itertools.count(1)
+
     def check(*_: int) -> None:
         if reader.is_interrupted():
             raise sqlite3.OperationalError("interrupted")
+        # The copy need not be durable. But with gigabytes to write back, the kernel delays the log and `apply`, too.
+        if next(steps) % _STEPS_PER_SYNC == 0:
+            os.fsync(file.fileno())
 
-    with closing(sqlite3.connect(path)) as copy:
+    with open(path, "ab") as file, closing(sqlite3.connect(path)) as copy:
         copy.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         reader.raw.backup(copy, pages=1024, progress=check)
 
