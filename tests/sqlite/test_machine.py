@@ -253,6 +253,38 @@ class ReadTests(MachineTestCase):
         self.successResultOf(self.machine.start_query(bool))
 
 
+class ClosingTests(MachineTestCase):
+    """Copying a long WAL into a database that is about to be deleted would make the node stop late, with an error."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.apply("INSERT INTO t VALUES (1, zeroblob(1000000))")
+        self.database = self.mktemp()
+        os.link(self.machine._reader.path, self.database)
+
+    def assert_no_checkpoint(self) -> None:
+        self.assertLess(os.path.getsize(self.database), 1_000_000)
+
+    def test_close_does_not_start_a_checkpoint(self) -> None:
+        self.successResultOf(self.machine.close())
+        self.assert_no_checkpoint()
+
+    def test_restore_does_not_checkpoint_the_replaced_database(self) -> None:
+        self.successResultOf(restore_snapshot(self.machine, list(self.make().snapshot(1))))
+        self.assert_no_checkpoint()
+
+    def test_close_interrupts_a_running_checkpoint(self) -> None:
+        self.machine._snapshots = SimpleNamespace(stop=Deferred)  # close() waits here
+
+        def close(statement: str) -> None:
+            if "wal_checkpoint" in statement:
+                _ = Deferred.fromCoroutine(self.machine.close())
+
+        self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(close)))
+        self.machine.use_threads(lambda name: HeldExecutor(held=False))
+        self.assert_no_checkpoint()
+
+
 class SnapshotTests(MachineTestCase):
     def test_abandoned_snapshot_leaves_no_file(self) -> None:
         threads = HeldExecutor()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -157,6 +158,7 @@ class ThreadReader(Reader):
     def __init__(self, path: str) -> None:
         super().__init__(path)
         self._cursors = WeakSet[sqlite3.Cursor]()
+        self._closing = threading.Lock()
         self.begin()
 
     def _fetch(self, cursor: sqlite3.Cursor) -> Any:
@@ -186,10 +188,18 @@ class ThreadReader(Reader):
                     break
         return length
 
+    def abort(self) -> None:
+        """Like :meth:`interrupt`, but also end a running checkpoint, which can take minutes."""
+        self.interrupt()
+        # SQLite must not be interrupted while another thread closes the connection.
+        with self._closing, suppress(sqlite3.ProgrammingError):
+            self.raw.interrupt()
+
     def close(self) -> None:
         """Close the connection. Idempotent."""
         self._close_cursors()
-        super().close()
+        with self._closing:
+            super().close()
 
 
 class Writer(_Connection):

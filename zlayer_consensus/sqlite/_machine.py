@@ -96,12 +96,13 @@ class SqliteMachine(Database):
     async def close(self) -> None:
         """See :meth:`IWorkingDirectory.close`. Statements that run in threads are interrupted."""
         self._closed = True
-        for connection in (self._writer, *self._jobs):
-            connection.interrupt()
+        self._writer.interrupt()
+        for reader in self._jobs:
+            reader.abort()
         for executor in (self._snapshots, self._digests, *self._queries):
             await executor.stop()
         try:
-            await self._changes.run(self._disconnect)
+            await self._changes.run(_discard, self._reader.path, self._disconnect)
         finally:
             await self._changes.stop()
 
@@ -210,7 +211,6 @@ class SqliteMachine(Database):
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`IStateMachine.restore`."""
         path, size = self._new_path(), 0
-        unused = path
         try:
             async for chunk in chunks:
                 await self._changes.run(_contents.append_chunk, path, chunk)
@@ -218,13 +218,13 @@ class SqliteMachine(Database):
             with closing(Reader(path)) as reader:
                 if not size or size != _contents.size_of(reader):
                     raise ValueError(f"its {size} bytes are not a complete database")
-            disconnect, old = self._disconnect, self._reader.path
+            discard_old = partial(_discard, self._reader.path, self._disconnect)
             self._connect(path)
-            unused = old
-            self._update_checkpoints()
-            self._clean_up(self._changes, disconnect)
-        finally:
-            self._clean_up(self._changes, partial(_contents.remove, unused))  # running jobs keep their open files
+        except BaseException:
+            self._clean_up(self._changes, partial(_contents.remove, path))
+            raise
+        self._clean_up(self._changes, discard_old)  # running jobs keep their open files
+        self._update_checkpoints()
 
     def _clean_up(self, executor: IExecutor, call: Callable[[], object]) -> None:
         if not self._closed:  # the store deletes the whole directory then
@@ -253,6 +253,14 @@ class TimedSqliteMachine(SqliteMachine):
 def _disconnect(writer: Writer, reader: Reader) -> None:
     writer.close()
     reader.close()
+
+
+def _discard(path: str, disconnect: Callable[[], object]) -> None:
+    """Delete a database, and then close it. In the other order, SQLite would first copy the write-ahead log into it."""
+    try:
+        _contents.remove(path)
+    finally:
+        disconnect()
 
 
 def _wait_for(work: Deferred[T]) -> Generator[Deferred[Any], None, T]:
