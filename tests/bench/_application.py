@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
@@ -19,9 +20,13 @@ from ._outstanding import COMMAND, Outstanding
 
 __all__ = ["Bucket", "Run", "Verdict", "application", "limiter"]
 
+_RETRY_SECONDS = 0.5
+
 
 class Run(Resource):
     """POST ``[outstanding, seconds]`` proposes for this time, and responds with the summary.
+
+    A command that fails is proposed again, and counted as ``failed``.
 
     POST ``[number]`` proposes that number as a ``Fill``.
     """
@@ -43,13 +48,17 @@ class Run(Resource):
         if not seconds:
             self._node.propose(Fill(count)).addCallback(lambda _: respond({"count": count}))
             return NOT_DONE_YET
-        # A command that fails is never followed by another one, so the run does not end, and the caller notices.
-        Outstanding(
-            lambda applied: self._node.propose(self._command()).addCallback(lambda _: applied()),
-            count,
-            seconds[0],
-            respond,
-        )
+        failed = 0
+
+        def propose(applied: Callable[[], None]) -> None:
+            self._node.propose(self._command()).addCallbacks(lambda _: applied(), retry, errbackArgs=(applied,))
+
+        def retry(_: Failure, applied: Callable[[], None]) -> None:
+            nonlocal failed
+            failed += 1
+            self._node.clock.callLater(_RETRY_SECONDS, propose, applied)
+
+        Outstanding(propose, count, seconds[0], lambda summary: respond(summary | {"failed": failed}))
         return NOT_DONE_YET
 
 

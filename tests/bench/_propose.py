@@ -116,12 +116,17 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
                 yield {"outstanding": count, **row}
 
 
-def measure_outstanding(cluster: Embedded | _PySyncObj, outstanding: int, seconds: float) -> dict[str, float]:
-    """Measure one round, after a warm-up."""
+def measure_outstanding(
+    cluster: Embedded | _PySyncObj, outstanding: int, seconds: float, may_fail: bool = False
+) -> dict[str, float]:
+    """Measure one round, after a warm-up.
+
+    :param may_fail: whether the caller reports failed commands. Otherwise they end the benchmark.
+    """
     leader = cluster.leader()
     cluster.propose(leader, outstanding, seconds / 5)
     meter = Meter(cluster)
     found = cluster.propose(leader, outstanding, seconds)
-    if not isinstance(found, dict):
+    if not isinstance(found, dict) or (found.get("failed") and not may_fail):
         raise RuntimeError(f"{type(cluster).__name__} has not proposed: {found}")
     return {**found, **meter.per_request(leader, found["count"])}

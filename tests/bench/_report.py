@@ -99,6 +99,7 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("size (MB)", "size_mb"),
         *(column for column in _LATENCIES if column.key != "p999_ms"),
         Column("per second during snapshots", "copying_per_second"),
+        Column("failed commands", "failed"),
         *_COSTS,
         Column("new member (s)", "join_s"),
     ),

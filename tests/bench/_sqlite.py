@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -18,7 +19,7 @@ from ._propose import Embedded, measure_outstanding
 __all__ = ["measure_sqlite"]
 
 _OUTSTANDING = 256
-_TIMEOUT = 600.0
+_TIMEOUT = 1800.0
 
 
 def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) -> Iterator[Row]:
@@ -32,10 +33,12 @@ def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) 
         home = os.path.join(directory, name)
         with Embedded(home, module="_buckets", application=name) as cluster:
             cluster.wait_ready()
+            os.sync()  # or the writing back of the migration would count as a cost of snapshots
             row: Row = {"cluster": "objects" if name == "objects" else "SQLite", "rows": BUCKETS[name]}
-            row["copying_per_second"] = _rate_while_copying(cluster)
+            row["copying_per_second"], failed = _rate_while_copying(cluster)
             steal = Steal()
-            row |= measure_outstanding(cluster, _OUTSTANDING, seconds) | {"steal_percent": steal.percent()}
+            row |= measure_outstanding(cluster, _OUTSTANDING, seconds, may_fail=True)
+            row |= {"steal_percent": steal.percent(), "failed": failed + row["failed"]}
             row |= _snapshot(cluster)
             loops = [cluster.status(node)["loop"] for node in range(cluster.nodes)]
             row["stall_ms"] = 1000 * max(loop["longest"] for loop in loops)
@@ -47,31 +50,38 @@ def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) 
         yield row
 
 
-def _rate_while_copying(cluster: Embedded) -> float:
-    """Return the commands per second while all nodes take a snapshot; then go on until all have taken a digest.
+def _rate_while_copying(cluster: Embedded) -> tuple[float, int]:
+    """Propose while all nodes take a snapshot, and then until all have taken a digest.
 
     Both are rare in a large database, so they would distort a measurement of a few seconds.
+
+    :return: the commands per second during the snapshots, and how many commands have failed in all.
     """
     nodes = range(cluster.nodes)
-    _propose(cluster)
-    count, started = 0, time.monotonic()
+    failed = _propose(cluster)["failed"]
+    total, started = Counter[str](), time.monotonic()
     with ThreadPoolExecutor() as threads:
         snapshots = threads.map(partial(_take_snapshot, cluster), nodes)
         all_taken = threads.submit(list, snapshots)
-        while not count or not all_taken.done():
-            count += _propose(cluster)
+        while not total or not all_taken.done():
+            total += _propose(cluster)
         all_taken.result()
-    rate = count / (time.monotonic() - started)
-    wait_for(lambda: _propose(cluster) and all(cluster.status(node)["digest"]["index"] for node in nodes), _TIMEOUT)
-    return rate
+    rate = total["applied"] / (time.monotonic() - started)
+
+    def have_digests() -> bool:
+        total.update(_propose(cluster))
+        return all(cluster.status(node).get("digest", {}).get("index") for node in nodes)
+
+    wait_for(have_digests, _TIMEOUT)
+    return rate, failed + total["failed"]
 
 
-def _propose(cluster: Embedded) -> int:
-    """Keep commands outstanding for a moment, and return how many were applied."""
+def _propose(cluster: Embedded) -> Counter[str]:
+    """Keep commands outstanding for a moment, and return how many were ``applied`` and how many have ``failed``."""
     found = cluster.propose(cluster.leader(), _OUTSTANDING, 0.2)
     if not found:
-        raise ConnectionError("a command has failed")
-    return int(found["count"])
+        raise ConnectionError("the cluster has not applied the commands within a minute")
+    return Counter(applied=found["count"], failed=found["failed"])
 
 
 def _take_snapshot(cluster: Embedded, node: int) -> None:
