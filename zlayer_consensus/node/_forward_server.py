@@ -110,7 +110,7 @@ class ForwardServer(Part):
         if core.role is not Role.LEADER or core.term != request.term:
             return self._book.not_leader()
         if sender not in core.membership.members:
-            return InvalidMessage(f"node {sender} is not a member")  # a leader's configuration is the newest
+            return self._book.not_leader()  # its removal is not committed yet; its clients can ask another member
         self._duplicates.take(sender, run_id, request)
         return None
 

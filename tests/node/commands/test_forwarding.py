@@ -338,7 +338,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual("", send(envelope, 1, 1, command))
         for n in range(1030):
             non_member = replace(envelope, sender_id=100 + n, sender_incarnation=n.to_bytes(16, "big"))
-            self.assertEqual("invalid_message", send(non_member, 1, 1, command))
+            self.assertEqual("not_leader", send(non_member, 1, 1, command))
             self.assertEqual("conversion", send(envelope, n + 2, n + 2))
         self.assertEqual("outcome_unknown", send(envelope, 1, 1, command))
         self.assertEqual("conversion", send(envelope, 2000, 2000))
@@ -367,6 +367,24 @@ class ForwardingTests(NodeTestCase):
         self.watch().respond = lambda _: fail(NodeRemoved(node.node_id))
         self.cluster.error(node.propose(["set", "a", 1]), OutcomeUnknown)
         self.assertIsInstance(self.cluster.result(node.when_stopped()), NodeRemoved)
+
+    def test_requests_of_a_node_that_is_being_removed_fail_with_not_leader(self) -> None:
+        """Nothing is wrong with the requests, so a client must get an error after which it tries another member."""
+        cluster, learner = self.cluster, self.cluster.make(4)
+        cluster.result(learner.start())
+        cluster.result(self.leader.add_learner(4, learner.address))
+        cluster.settle()
+        for voter in (each for each in cluster.followers() if each is not learner):
+            cluster.isolate(voter)
+        removal = self.leader.remove_learner(4, timeout=20.0)  # the lost append is repeated after rpc_timeout
+        cluster.run(0.02)
+        requests = [learner.propose(["set", "a", 1], timeout=0.05), learner.remove_learner(9, timeout=0.05)]
+        errors = outcomes(cluster, requests)
+        self.assertEqual([type(each) for each in errors], [NotLeader, NotLeader])
+        self.assertEqual([each.leader_id for each in errors], [self.leader.node_id] * 2)
+        cluster.network.heal()
+        cluster.result(removal)
+        self.assertEqual(self.leader.machine.state, {})
 
     def test_request_from_before_leader_restart_has_unknown_outcome(self) -> None:
         """The leader may have accepted a duplicate before its restart, so a definite failure would be wrong (J-42,
