@@ -331,6 +331,29 @@ class KeptDigestsTests(DigestCase):
         self.assertEqual((len(kept), kept[-1]), (MAX_DIGESTS, self.leader.metrics().last.index - 1))
 
 
+class AfterSnapshotTests(DigestCase):
+    """Every entry is purged once it is applied, even while a snapshot is being sent."""
+
+    settings: ClassVar[dict[str, Any]] = {
+        "snapshot_logs_since_last": 1,
+        "snapshot_bytes_since_last": 1,
+        "max_in_snapshot_log_to_keep": 0,
+        "_max_pinned_log_bytes": 0,
+        "digest_interval": 0.025,
+    }
+
+    def test_member_that_installs_a_snapshot_is_not_sent_another_for_the_sake_of_a_digest(self) -> None:
+        """It has no digest yet. An entry that asks for one too early is purged, and the same happens again."""
+        node = self.follower
+        self.cluster.isolate(node)
+        self.work(3)
+        self.cluster.network.heal()
+        self.cluster.run(5.0)
+        self.assertEqual(len([line for line in self.lines if "installed the leader's snapshot" in line]), 1)
+        digest: Any = node.metrics().digest
+        self.assertGreater(digest.agreed, 0)
+
+
 class TwoNodesTests(DigestCase):
     """With two voters, no majority can decide which state is right (J-92)."""
 

@@ -316,10 +316,16 @@ class Digests(Part):
             self._driver.propose([NewEntry(payload, EntryKind.DIGEST) for payload in payloads])
 
     def _is_missed(self, reports: dict[int, DigestReply]) -> bool:
-        """Return whether a member has passed the last ``DIGEST`` entry, and has no digest for it."""
+        """Return whether a member has passed the last ``DIGEST`` entry, and has no digest for it.
+
+        A member does not count until its snapshot transfer has ended. It gets no entries meanwhile, and if a new one
+        were purged, it would need another snapshot, and miss that entry, too.
+        """
+        receiving = {peer for peer, progress in self._core.progress().items() if progress.state == "snapshot"}
         return self._entry > 0 and any(
             report.kind == self._kind and report.applied >= self._entry > max(report.digests, default=(0,))[0]
-            for report in reports.values()
+            for node_id, report in reports.items()
+            if node_id not in receiving
         )
 
     def _compared_at(self, report: DigestReply | None) -> int:
