@@ -250,6 +250,7 @@ class FullDiskTests(SynchronousTestCase):
         self.assertEqual((False, 0), (node.metrics().stopped, len(node.machine.state)))
         messages = [each for each in events if "waits for disk space" in (each.get("log_format") or "")]
         self.assertTrue(messages and node.metrics().full)
+        self.assertEqual(node.metrics().not_ready, "it has no disk space for the snapshot that it needs")
         self.assertTrue(all(each["needed"] > each["free"] for each in messages))
         self.assertEqual(len(messages), len({each["needed"] for each in messages}))  # each snapshot is logged once
         self.assertEqual(cluster.leader().node_id, cluster.error(node.read_state(len), NotLeader, 1.0).leader_id)

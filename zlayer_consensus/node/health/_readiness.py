@@ -85,6 +85,8 @@ class Readiness(Part):
         if (expected := self._state.unchecked) is not None:
             return f"it replays its log, and has yet to check its state after entry {expected.entry}"
         lag = self._lag()
+        if lag and self._receiver.waits_for_room():
+            return "it has no disk space for the snapshot that it needs"
         if lag and (arriving := self._receiver.under_way()):
             return arriving
         if me not in core.membership.members:
