@@ -260,7 +260,7 @@ class FullDisks:
         nodes = harness.running
         harness.kill(nodes)
         harness.restart(nodes)
-        await harness.cluster.wait_ready(timeout=WAIT_TIMEOUT)
+        await self._wait_until_started()
         await self._read_everything("started on a full disk")
         deleted, seconds = await self._delete()
         harness.report(f"all space was taken at once; after {deleted} deletions, {seconds:.1f} s later, writes go on")
@@ -271,6 +271,19 @@ class FullDisks:
             if time.monotonic() > end:
                 raise Violation("writes still fail although there is space again")
             await harness.sleep(0.2)
+
+    async def _wait_until_started(self) -> None:
+        """Wait until every node is ready. Only a node that has no space for the snapshot that it needs is excused."""
+        harness, end = self._harness, time.monotonic() + WAIT_TIMEOUT
+        await harness.cluster.wait_live(harness.running, WAIT_TIMEOUT)
+        for node_id in harness.running:
+            while reason := (await harness.monitor.status(node_id))["not_ready"]:
+                if "no disk space for the snapshot" in reason:
+                    harness.report(f"node {node_id} is not ready: {reason}")
+                    break
+                if time.monotonic() > end:
+                    raise Violation(f"node {node_id} is not ready after a start on a full disk: {reason}")
+                await harness.sleep(0.2)
 
 
 def _take_all(path: str) -> None:
