@@ -326,7 +326,7 @@ class AbuseTests(SynchronousTestCase):
             connection.close()
         self.assert_refused(400, self.message(REQUESTS["append"], b"\x9a\x00\x10\x00\x00" + b"\x80" * (1 << 20)))
 
-    def test_maximum_term_forged_transfer_and_invalid_proposal_are_refused(self) -> None:
+    def test_maximum_term_forged_transfer_and_proposal_from_non_member_are_refused(self) -> None:
         """If the node accepted one of these messages, it could disable the whole cluster."""
         last = LogId(MAX_TERM, 1 << 40)
         self.assert_refused(400, self.message(VoteRequest(MAX_TERM, last, 1, transfer=True)))
@@ -335,7 +335,7 @@ class AbuseTests(SynchronousTestCase):
         self.assertFalse(decode_reply("vote", response.body).message.granted)
         command = ForwardedProposal(b"no command", int(EntryKind.COMMAND), 0, 0, 5000, False)
         [response] = self.send("peer", self.message(ProposeRequest(self.term, 1, 1, (command,))))
-        self.assertEqual(decode_reply("propose", response.body).message.outcomes[0].error, "invalid_message")
+        self.assertEqual(decode_reply("propose", response.body).message.outcomes[0].error, "not_leader")
 
     # Malformed and excessive requests
 
