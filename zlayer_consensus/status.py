@@ -140,7 +140,7 @@ class DigestStatus(Struct, frozen=True):
     :param agreed: the last entry after which this node is known to have had the same state as a majority.
     :param alarm: at the leader: where members differ; else empty.
     :param alarms: how often this node has raised such an alarm; each was logged.
-    :param started_after: the last entry that its log had when it started, or the entry that has added it since.
+    :param started_after: the last entry that is left of the log it started with, or the entry that has added it since.
     :param compared: at the leader: in its last comparison, every member had a digest for this entry or a later one.
         None at other nodes, and if no comparison is to be expected: there is a single member, ``digest_interval`` is 0,
         the state has never changed, or the cluster lacks disk space.

@@ -49,7 +49,7 @@ class EffectCallbacks:
     :param send: ``Peers.send`` sends a message to a peer; the reply comes back through :meth:`Driver.replied`.
     :param reply: ``PeerRequests.reply`` replies to a message that :meth:`Driver.request` took in.
     :param send_snapshot: ``SnapshotSenders.start`` sends the newest snapshot; ends with :meth:`Driver.snapshot_sent`.
-    :param truncated: ``AppendedProposals.truncated``: the log no longer has the entries after this index.
+    :param truncated: the log no longer has the entries after this index.
     :param committed: ``Applier.committed``: entries up to this index may be applied, once the driver is idle.
     :param committed_membership: the committed configuration, which may have changed.
     :param changed: role, term, leader or configuration have changed.

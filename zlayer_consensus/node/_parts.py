@@ -196,7 +196,7 @@ class Parts:
                 send=self.peers.send,
                 reply=self.requests.reply,
                 send_snapshot=self.snapshot_senders.start,
-                truncated=self.appended.truncated,
+                truncated=self._truncated,
                 committed=self.applier.committed,
                 committed_membership=self._committed_membership,
                 changed=self._changed,
@@ -221,6 +221,10 @@ class Parts:
         self.forwards.leader_changed()
         self.observers.changed(change)  # kept until the driver is idle
         self._update_leader_duties()  # at once, so that no proposal of the leader's work gets into a later term
+
+    def _truncated(self, after: int) -> None:
+        self.appended.truncated(after)
+        self.digests.truncated(after)
 
     def _update_leader_duties(self) -> None:
         if self.timers is not None:

@@ -331,6 +331,36 @@ class KeptDigestsTests(DigestCase):
         self.assertEqual((len(kept), kept[-1]), (MAX_DIGESTS, self.leader.metrics().last.index - 1))
 
 
+class AfterTruncationTests(DigestCase):
+    """A former leader restarts with entries that were never committed, and loses them."""
+
+    def check_former_leader_is_compared(self, *triggers: Any) -> None:
+        """Let it return after the others have run these triggers, and expect its state to be compared."""
+        node_id = self.leader.node_id
+        self.cluster.isolate(self.leader)
+        lost = self.leader.propose_many([1] * 100)
+        self.cluster.run(0.1)
+        self.cluster.stop(node_id)
+        self.cluster.result(lost)
+        self.leader = self.cluster.leader()
+        self.work(3)
+        for action in triggers:
+            self.cluster.result(self.leader.trigger(action))
+        node = self.cluster.make(node_id)
+        self.assertGreater(node.metrics().last.index, 100)
+        self.cluster.network.heal()
+        self.compare()
+        self.compare()
+        digest: Any = node.metrics().digest
+        self.assertGreater(digest.agreed, digest.started_after)
+
+    def test_member_takes_digests_at_entries_that_replace_those_it_started_with(self) -> None:
+        self.check_former_leader_is_compared()
+
+    def test_member_takes_digests_after_a_snapshot_replaces_the_longer_log_it_started_with(self) -> None:
+        self.check_former_leader_is_compared("snapshot", "purge")
+
+
 class AfterSnapshotTests(DigestCase):
     """Every entry is purged once it is applied, even while a snapshot is being sent."""
 

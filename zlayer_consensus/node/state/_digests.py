@@ -107,7 +107,7 @@ class Digests(Part):
         A new version may fail at an old entry. If the levels had risen by then, neither version could run.
         """
         self._agree_at = index
-        self._replaying = self._state.index < min(self._replayed, self._core.last.index)
+        self._replaying = self._state.index < self._replayed
         self._core.states_agree(0 if self._replaying else index)
 
     def entries_applied(self) -> None:
@@ -124,6 +124,10 @@ class Digests(Part):
             if index > 1:  # otherwise it is an initial member
                 self._replayed = index
                 self.forget()
+
+    def truncated(self, after: int) -> None:
+        """End the replay at this index: the log has lost the later entries, and those that replace them are new."""
+        self._replayed = min(self._replayed, after)
 
     def apply(self, payload: bytes) -> None:
         """Take a digest for the ``DIGEST`` entry that was just applied, unless it is a record.
