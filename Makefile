@@ -123,10 +123,10 @@ bench: venv ## Measure clusters beside etcd and PySyncObj, for docs/performance.
 	@$(BIN)/python -m tests.bench $(ONLY) $(if $(QUICK),--quick,--save)
 
 demo: venv ## Start a cluster on this machine and show it at work
-	@$(BIN)/python -m zlayer_consensus.demo
+	@$(BIN)/python -m zlayer_consensus.cli._demo
 
 cluster: venv ## Start a cluster on this machine and keep it running
-	@$(BIN)/python -m zlayer_consensus.demo.cluster
+	@$(BIN)/python -m zlayer_consensus.cli._demo.cluster
 
 clean: ## Remove what the targets made
 	rm -rf $(VENV) $(VENV)-* build dist *.egg-info docs/_build _trial_temp* .hypothesis .coverage

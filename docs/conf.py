@@ -47,15 +47,14 @@ html_show_sphinx = False
 
 
 PACKAGE = "zlayer_consensus"
-_INTERNAL = (f"{PACKAGE}.web", f"{PACKAGE}.etcd")
 _DIRECTIVES = re.compile(r"^\.\. (auto\w+|currentmodule):: ([\w.]+)\S*((?:\n   :.*)*)", re.MULTILINE)
 
 
 def public_names() -> dict[str, dict[str, Any]]:
-    """Return every public package with its public names, and what they stand for. Errors are in a module."""
-    found = {PACKAGE: import_module(PACKAGE), f"{PACKAGE}.errors": import_module(f"{PACKAGE}.errors")}
+    """Return every public package with its public names, and what they stand for. Two of them are modules."""
+    found = {name: import_module(name) for name in (PACKAGE, f"{PACKAGE}.errors", f"{PACKAGE}.status")}
     for each in walk_packages(found[PACKAGE].__path__, f"{PACKAGE}."):
-        if each.ispkg and "._" not in each.name and not each.name.startswith(_INTERNAL):
+        if each.ispkg and "._" not in each.name:
             found[each.name] = import_module(each.name)
     return {name: {each: getattr(module, each) for each in _exported(module)} for name, module in found.items()}
 

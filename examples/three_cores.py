@@ -3,7 +3,7 @@
 from collections import deque
 from random import Random
 
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.raft import EntryKind, Member, Membership, NewEntry, RaftCore, RecoveredState
 
 now = 0.0

@@ -15,8 +15,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.cli._files import write_new_file
 from zlayer_consensus.cli._init import SYSTEMD_UNITS
-from zlayer_consensus.daemon.config._effective import effective_config
-from zlayer_consensus.daemon.config._parser import load_config
+from zlayer_consensus.daemon._config._effective import effective_config
+from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.tls import CertificateAuthority
 
 from . import DOCS

@@ -21,7 +21,8 @@ from zlayer_consensus import Application
 from zlayer_consensus.errors import ConversionError, DomainError
 from zlayer_consensus.kv import APPLICATION
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
-from zlayer_consensus.testing import Cluster, restore_snapshot
+from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 from zlayer_consensus.testing.simulation import simulate
 
 from . import DOCS, ROOT

@@ -21,7 +21,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
-from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 from zlayer_consensus.sqlite import SqliteApplication
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, MemStateMachine
 from zlayer_consensus.testing import Cluster

@@ -24,7 +24,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.tls import CertificateAuthority
 
 DEPLOY: Final = DOCS / "deploy"

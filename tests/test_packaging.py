@@ -120,7 +120,7 @@ class CommandImportTests(SynchronousTestCase):
             "from zlayer_consensus.cli._program import _COMMANDS\n"
             "for module, _ in _COMMANDS.values():\n"
             "    import_module(f'zlayer_consensus.cli.{module}')\n"
-            "import zlayer_consensus.daemon.config._parser\n"
+            "import zlayer_consensus.daemon._config._parser\n"
             "print(*sys.modules)\n"
         )
         node_only = ("daemon.api", "network", "node._node", "node._parts", "raft._core", "storage.log._store")
@@ -176,7 +176,7 @@ class PackageBoundaryTests(SynchronousTestCase):
             for node in ast.walk(tree)
             if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("LoopingCall")
         }
-        commands = {f"cli/cluster/{name}.py" for name in ("_keys", "_lock", "_member")}
+        commands = {f"cli/_cluster/{name}.py" for name in ("_keys", "_lock", "_member")}
         self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", *commands}, set())
 
     def test_key_value_store_imports_only_public_names(self) -> None:
@@ -186,7 +186,7 @@ class PackageBoundaryTests(SynchronousTestCase):
             for path, tree in modules(PACKAGE / "kv").items()
             for line, name in imports(path, tree)
             if is_inside(name, PACKAGE.name) and not is_inside(name, f"{PACKAGE.name}.kv")
-            if any(is_inside(name, each) for each in hidden) or "._" in name
+            if any(is_inside(name, each) for each in hidden) or "._" in name.removeprefix(f"{PACKAGE.name}._")
         ]
         self.assertEqual(found, [])
 

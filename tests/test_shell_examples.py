@@ -19,7 +19,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.machines import INIT, MISSING, Machines
 from tests.kits.shell_blocks import PAGES, blocks, examples
-from zlayer_consensus._version import VERSION
+from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
 
 from . import ROOT

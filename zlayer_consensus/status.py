@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from ._histogram import Histogram
+from ._util.histogram import Histogram
 from .errors import ExitCode
+
+__all__ = ["ClusterStatus", "LogPosition", "MemberStatus", "MembershipStatus", "Problem", "Status"]
 
 
 class Problem(Struct, frozen=True):
@@ -41,7 +43,7 @@ class LogPosition(Struct, frozen=True, order=True):
     index: int
 
 
-class Member(Struct, frozen=True):
+class MemberStatus(Struct, frozen=True):
     """A member of the cluster, as recorded in the configuration.
 
     :param role: ``voter`` or ``learner``.
@@ -62,10 +64,10 @@ class Member(Struct, frozen=True):
     incarnation: str
 
 
-class Membership(Struct, frozen=True):
+class MembershipStatus(Struct, frozen=True):
     """The members of the cluster; ``joint`` while the voters change."""
 
-    members: tuple[Member, ...]
+    members: tuple[MemberStatus, ...]
     joint: bool
 
 
@@ -316,7 +318,7 @@ class Status(Struct, frozen=True, kw_only=True):
     leader_client_address: str | None = None
     leads: bool = False
     transferring: int | None = None
-    members: tuple[Member, ...] = ()
+    members: tuple[MemberStatus, ...] = ()
     joint: bool = False
     replication: dict[int, PeerStatus] = field(default_factory=dict)
 
@@ -360,7 +362,7 @@ class Status(Struct, frozen=True, kw_only=True):
     certificates: dict[str, CertificateStatus] = field(default_factory=dict)
     backup: BackupStatus | None = None
 
-    def member(self, node_id: int) -> Member | None:
+    def member(self, node_id: int) -> MemberStatus | None:
         """Return the member with this id, or None."""
         return next((each for each in self.members if each.id == node_id), None)
 

@@ -12,7 +12,7 @@ import sys
 from typing import Any
 
 from zlayer_consensus.node._clock import NodeClock
-from zlayer_consensus.node.health._loop_lag import LoopProbe
+from zlayer_consensus.node._health._loop_lag import LoopProbe
 
 from .. import ROOT
 

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import attrs
 
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 
 from ._http import NoResponse, Response
 from ._monitor import Violation

@@ -14,7 +14,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, FirstError, gatherResults
 
 from tests.kits.local_cluster import LocalCluster
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 
 from ._http import HttpClient, NoResponse
 from ._monitor import StatusMonitor

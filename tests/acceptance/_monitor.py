@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.kits.local_cluster import LocalCluster
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 
 from ._http import HttpClient, NoResponse
 

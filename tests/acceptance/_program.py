@@ -15,8 +15,8 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import react
 
 from tests.kits.local_cluster import LocalCluster
-from zlayer_consensus._clock import install_monotonic_clock
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus._util.clock import install_monotonic_clock
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 from zlayer_consensus.errors import ExitCode
 
 

@@ -15,7 +15,8 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from tests.kits.crashes import make_log, make_machine_store
 from zlayer_consensus.storage import IExecutor, IFileSystem, ILogStore
 from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.crashes import CrashStatistics, CrashViolation, Depth, explore_crashes
+from zlayer_consensus.testing.crashes import CrashViolation, Depth, explore_crashes
+from zlayer_consensus.testing.crashes._explore import CrashStatistics
 from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_workload
 from zlayer_consensus.testing.crashes._nodes import NODE_SCRIPTS, NodeSubject, node_workload
 from zlayer_consensus.testing.crashes._scripts import SCRIPTS, random_script

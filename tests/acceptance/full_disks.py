@@ -19,7 +19,7 @@ from collections.abc import Coroutine, Mapping
 from itertools import cycle
 from typing import Any
 
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
 from ._http import NoResponse, Response

@@ -15,7 +15,7 @@ from collections.abc import Coroutine
 from typing import Any
 from urllib.parse import quote
 
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 
 from ._clients import RETRYABLE, Client, Register, number_in
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario

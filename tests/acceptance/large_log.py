@@ -16,9 +16,9 @@ from random import Random
 from typing import Any
 
 from tests.kits.application import Total
-from zlayer_consensus._encoding import _cbor
-from zlayer_consensus.demo._local_cluster import ClusterFailed
-from zlayer_consensus.node.state._sessions import SessionTable
+from zlayer_consensus._encoding import cbor
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
+from zlayer_consensus.node._state._sessions import SessionTable
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Membership, RecoveredState, SnapshotPoint
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor
 from zlayer_consensus.testing.crashes._logs import outcome
@@ -49,7 +49,7 @@ def fill(log: FileLogStore, start: RecoveredState, entries: int, batch: int = _B
     Memory does not grow with their number.
     """
     random = Random(1)
-    payload = _cbor.dumps(random.randbytes(ENTRY_BYTES - 2))
+    payload = cbor.dumps(random.randbytes(ENTRY_BYTES - 2))
     assert len(payload) == ENTRY_BYTES
     total = Total()
     term, index = start.hard_state.term, start.last.index

@@ -23,8 +23,8 @@ from tests.kits.etcd_wire import b64
 from tests.kits.forked_cluster import ForkedCluster, ForkedNode
 from tests.kits.grpc import framed, request_headers
 from tests.kits.local_cluster import LocalNode
-from zlayer_consensus.daemon.process import _gc
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
+from zlayer_consensus.daemon._process import _gc
 
 from ._harness import LONG_TIMEOUTS, WAIT_TIMEOUT, Harness, run_scenario
 from ._members import Members

@@ -17,7 +17,7 @@ from typing import Any
 
 import attrs
 
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 
 from ._clients import Client, content, key_path
 from ._harness import LONG_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario

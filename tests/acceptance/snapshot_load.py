@@ -22,7 +22,7 @@ from typing import Any
 
 import attrs
 
-from zlayer_consensus.demo._local_cluster import ClusterFailed, child_environment
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed, child_environment
 
 from ._baseline import Baseline
 from ._clients import content

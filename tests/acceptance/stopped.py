@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Coroutine
 from typing import Any
 
-from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 
 from ._clients import Client, Register
 from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario

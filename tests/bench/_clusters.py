@@ -15,7 +15,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any, Self, TypeVar
 
 from tests.kits.local_cluster import LocalCluster
-from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 from zlayer_consensus.tls import CertificateAuthority
 
 __all__ = ["Etcd", "HttpCluster", "MeasuredCluster", "ZLayer", "post", "request_json", "wait_for"]

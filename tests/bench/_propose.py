@@ -12,7 +12,7 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any, Final
 
-from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
 from ._clusters import MeasuredCluster, ZLayer, request_json, wait_for
 from ._measure import OURS, Meter, Row, measure_in_rounds

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from tests import ROOT
-from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
 pytestmark = pytest.mark.slow
 

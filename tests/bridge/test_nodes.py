@@ -19,7 +19,7 @@ from zope.interface import implementer
 import zlayer_consensus as zc
 from zlayer_consensus import aio, blocking
 from zlayer_consensus._bridge import node as bridge
-from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
 TIMEOUT = 60.0
 CONFIG = zc.ConsensusConfig(election_timeout_min_ms=500, election_timeout_max_ms=1000, heartbeat_interval_ms=50)

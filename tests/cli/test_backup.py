@@ -18,8 +18,8 @@ from click.testing import Result
 
 from tests.kits.backups import Parts, real_snapshot
 from tests.kits.cli import CliTestCase
-from zlayer_consensus._encoding import _cbor
-from zlayer_consensus.storage.snapshots.format import frame
+from zlayer_consensus._encoding import cbor
+from zlayer_consensus.storage._snapshots.format import frame
 from zlayer_consensus.tls import CertificateAuthority
 
 
@@ -285,7 +285,7 @@ class RestoreCommandTests(CliTestCase):
 
     def test_restore_can_give_the_cluster_another_name(self) -> None:
         self.restore("--member", "1=a:7001,a:8001", "--cluster-name", "another")
-        origin = _cbor.loads(_identity_of(self.out / "node-1")["origin"])
+        origin = cbor.loads(_identity_of(self.out / "node-1")["origin"])
         self.assertEqual(["another", [[1, "a:7001", "a:8001", "node-1"]]], origin)
 
     def test_invalid_cluster_name_is_refused(self) -> None:
@@ -350,5 +350,5 @@ class RestoreCommandTests(CliTestCase):
 
 
 def _identity_of(directory: Path) -> dict[str, Any]:
-    fields: dict[str, Any] = _cbor.loads((directory / "identity").read_bytes()[20:])
+    fields: dict[str, Any] = cbor.loads((directory / "identity").read_bytes()[20:])
     return fields

@@ -10,7 +10,7 @@ from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
 from tests.kits.store_clients import StoreTestCase
 from zlayer_consensus import kv
-from zlayer_consensus._encoding._calls import Call, decode_calls
+from zlayer_consensus._encoding.calls import Call, decode_calls
 from zlayer_consensus.client._caller import Caller
 from zlayer_consensus.errors import (
     ClientClosed,

@@ -12,8 +12,8 @@ from twisted.python.failure import Failure
 from twisted.web.client import ResponseNeverReceived
 
 from tests.kits.fake_cluster import ONE, THREE, TUNNEL, TWO, ClientTestCase
-from zlayer_consensus.client import ConsensusClient, LogPosition
-from zlayer_consensus.daemon.api import _admin
+from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.daemon._api import _admin
 from zlayer_consensus.errors import (
     ClientClosed,
     ClusterUnreachable,
@@ -30,6 +30,7 @@ from zlayer_consensus.errors import (
     TransferFailed,
     WrongCluster,
 )
+from zlayer_consensus.status import LogPosition
 
 
 class AdministrationTests(ClientTestCase):

@@ -15,7 +15,7 @@ from subprocess import Popen
 
 from tests.kits.forked_cluster import ForkedNode
 from tests.kits.processes import WAIT_TIMEOUT
-from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import TWISTD, child_environment, free_ports
 
 FAST = "[raft]\nelection_timeout_min_ms = 150\nelection_timeout_max_ms = 300\nheartbeat_interval_ms = 50\n"
 

@@ -36,7 +36,7 @@ from zlayer_consensus.network import (
     SnapshotChunk,
 )
 from zlayer_consensus.network._codec import decode_reply, encode_request
-from zlayer_consensus.network.http._headers import identity_headers
+from zlayer_consensus.network._http._headers import identity_headers
 from zlayer_consensus.raft import (
     MAX_TERM,
     NO_LOG,
@@ -53,8 +53,8 @@ from zlayer_consensus.raft import (
     VoteRequest,
 )
 from zlayer_consensus.storage import Manifest, encode_manifest
-from zlayer_consensus.storage.snapshots.format import PART_BYTES
-from zlayer_consensus.testing.contracts._network import REQUESTS
+from zlayer_consensus.storage._snapshots.format import PART_BYTES
+from zlayer_consensus.testing._contracts._network import REQUESTS
 from zlayer_consensus.tls import CertificateAuthority
 
 TIMEOUT = 60.0

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.cli.cluster import _guard
-from zlayer_consensus.demo._local_cluster import child_environment
+from zlayer_consensus.cli._cluster import _guard
+from zlayer_consensus.cli._demo._local_cluster import child_environment
 from zlayer_consensus.kv import KeyValue, Put, Revoke
 
 IGNORES_SIGTERM = """

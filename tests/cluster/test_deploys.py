@@ -16,7 +16,7 @@ from twisted.internet.threads import deferToThread
 
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.cli import program
-from zlayer_consensus.demo._local_cluster import child_environment
+from zlayer_consensus.cli._demo._local_cluster import child_environment
 from zlayer_consensus.errors import ExitCode
 
 

@@ -20,7 +20,7 @@ from tests.kits.cli import flip, records, segments
 from tests.kits.local_cluster import LocalCluster
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase, peer_tls
 from zlayer_consensus.cli import program
-from zlayer_consensus.demo._local_cluster import ClusterFailed, free_ports
+from zlayer_consensus.cli._demo._local_cluster import ClusterFailed, free_ports
 from zlayer_consensus.errors import ClusterMismatch
 from zlayer_consensus.network import Envelope, HttpNetwork
 from zlayer_consensus.raft import LogId, RunId, VoteRequest

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 from zlayer_consensus.storage import RealFileSystem
 
 PROGRAM = """

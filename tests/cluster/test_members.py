@@ -12,7 +12,7 @@ import pytest
 
 from tests.kits.local_cluster import LocalCluster, LocalNode
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import TWISTD, child_environment, free_ports
 
 JSON = {"Content-Type": "application/json"}
 

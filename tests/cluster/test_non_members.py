@@ -10,10 +10,10 @@ from twisted.internet import reactor as _reactor
 from twisted.internet.defer import maybeDeferred
 from twisted.trial.unittest import TestCase
 
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus._config.consensus import ConsensusConfig
 from zlayer_consensus.errors import ClusterMismatch, InvalidMessage
 from zlayer_consensus.network import Envelope, HttpNetwork, raft_site
-from zlayer_consensus.network.http._headers import identity_headers
+from zlayer_consensus.network._http._headers import identity_headers
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import MAX_TERM, NO_LOG, HeartbeatRequest, LogId, RunId, VoteRequest
 from zlayer_consensus.storage import MemLogStore, MemStateMachine

@@ -17,7 +17,7 @@ from selenium.webdriver.support.ui import WebDriverWait
 
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus import blocking
-from zlayer_consensus._histogram import BOUNDS, Histogram
+from zlayer_consensus._util.histogram import BOUNDS, Histogram
 
 TOKEN = "a-token-for-the-page"
 PROGRAMS = [shutil.which(name) for name in ("chromium", "chromedriver")]

@@ -20,7 +20,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.cluster._helpers import Node
 from tests.kits.processes import WAIT_TIMEOUT
 from tests.kits.real_disk import mount
-from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import TWISTD, child_environment, free_ports
 
 
 class ProcessTests(SynchronousTestCase):

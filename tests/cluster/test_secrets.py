@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.demo._local_cluster import TWISTD, child_environment
+from zlayer_consensus.cli._demo._local_cluster import TWISTD, child_environment
 
 TOKEN = "correct-horse-battery-staple"
 WRONG = "wrong-horse-battery-staple"

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from tests import ROOT
 from tests.bench._clusters import HOST
-from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.tls import CertificateAuthority
 
 from ._environment import Failed, until

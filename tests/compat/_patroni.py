@@ -21,7 +21,7 @@ from pathlib import Path
 
 from tests import DOCS
 from tests.bench._clusters import HOST, HttpCluster, request_json, wait_for
-from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 
 from ._environment import ENVIRONMENT, PYTHON, TIMEOUT, Failed, until
 

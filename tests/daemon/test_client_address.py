@@ -14,9 +14,9 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
 
 from tests.kits.fake_node import FakeNode
+from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._client_address import _who_serves
-from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._clients import Clients
+from zlayer_consensus.daemon._config._clients import Clients
 from zlayer_consensus.kv import Client
 
 

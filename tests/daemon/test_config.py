@@ -17,15 +17,15 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.config_files import BOOTSTRAP, JOIN, parse
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus._config.consensus import ConsensusConfig
 from zlayer_consensus.daemon._assembly import initial_members
-from zlayer_consensus.daemon.config._advertised import loopback_warning
-from zlayer_consensus.daemon.config._arguments import config_from_arguments
-from zlayer_consensus.daemon.config._effective import effective_config
-from zlayer_consensus.daemon.config._model import ConfigFileError, NodeConfig, Sources
-from zlayer_consensus.daemon.config._parser import load_config, parse_config
-from zlayer_consensus.daemon.config._sample import sample_config
-from zlayer_consensus.daemon.config._tables import StorageConfig
+from zlayer_consensus.daemon._config._advertised import loopback_warning
+from zlayer_consensus.daemon._config._arguments import config_from_arguments
+from zlayer_consensus.daemon._config._effective import effective_config
+from zlayer_consensus.daemon._config._model import ConfigFileError, NodeConfig, Sources
+from zlayer_consensus.daemon._config._parser import load_config, parse_config
+from zlayer_consensus.daemon._config._sample import sample_config
+from zlayer_consensus.daemon._config._tables import StorageConfig
 from zlayer_consensus.node import InitialMember
 from zlayer_consensus.tls import CertificateAuthority
 

@@ -20,7 +20,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
-from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
 from .. import ROOT
 

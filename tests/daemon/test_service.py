@@ -29,16 +29,16 @@ from twisted.web.test.requesthelper import DummyRequest
 
 from tests.kits.pki import issue, write
 from zlayer_consensus import errors
-from zlayer_consensus._clock import install_monotonic_clock, monotonic_source
-from zlayer_consensus.application import Application
+from zlayer_consensus._util.clock import install_monotonic_clock, monotonic_source
+from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.daemon._application import application_named, application_resource
 from zlayer_consensus.daemon._assembly import Recovering
-from zlayer_consensus.daemon.api._errors import ErrorResponses
-from zlayer_consensus.daemon.config._model import ConfigFileError
-from zlayer_consensus.daemon.config._parser import load_config
-from zlayer_consensus.daemon.process._exit import explain
-from zlayer_consensus.daemon.process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
+from zlayer_consensus.daemon._config._model import ConfigFileError
+from zlayer_consensus.daemon._config._parser import load_config
+from zlayer_consensus.daemon._process._exit import explain
+from zlayer_consensus.daemon._process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from zlayer_consensus.daemon.service import Options
+from zlayer_consensus.node._application import Application
 from zlayer_consensus.node._background import BackgroundTasks
 from zlayer_consensus.node._upgrades import ApplicationVersion
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Member, Membership
@@ -284,7 +284,7 @@ class ClockTests(SynchronousTestCase):
         """If installing the monotonic clock made the time jump, calls that are already scheduled would run late."""
         clock, now = Clock(), [50.0]
         clock.advance(1000)
-        with mock.patch("zlayer_consensus._clock.monotonic_source", return_value=lambda: now[0]):
+        with mock.patch("zlayer_consensus._util.clock.monotonic_source", return_value=lambda: now[0]):
             install_monotonic_clock(clock)
         clock.rightNow -= 600
         now[0] += 2

@@ -13,7 +13,7 @@ from h2.connection import H2Connection
 
 from tests.kits.etcd_messages import RPCS, Rpc
 from tests.kits.grpc import framed, request_headers
-from zlayer_consensus.etcd import json as etcd_json
+from zlayer_consensus.kv._etcd import json as etcd_json
 
 __all__ = ["GrpcConnection"]
 

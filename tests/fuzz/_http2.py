@@ -16,10 +16,10 @@ from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 
 from tests.kits.grpc import framed, request_headers
-from zlayer_consensus.admission import Kind
-from zlayer_consensus.etcd import EtcdError
-from zlayer_consensus.etcd.grpc import Call, GrpcServer, Method
-from zlayer_consensus.web import HTTP2_PREFACE, Head, HttpRefusal, Route, SiteLimits, limited_site
+from zlayer_consensus._http import HTTP2_PREFACE, Head, HttpRefusal, Route, SiteLimits, limited_site
+from zlayer_consensus._util.admission import Kind
+from zlayer_consensus.kv._etcd import EtcdError
+from zlayer_consensus.kv._etcd.grpc import Call, GrpcServer, Method
 
 _SLOTS = 4
 

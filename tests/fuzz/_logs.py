@@ -10,8 +10,8 @@ from zlib import crc32
 from tests.kits.log_store import SILENT, SMALL, append, content, entries, opened, result, segments, store
 from zlayer_consensus.errors import StorageCorrupt, WrongIdentity
 from zlayer_consensus.raft import EntryKind, HardState, LogId, LogWrite
-from zlayer_consensus.storage.log.record import RECORD_HEADER, SECTOR, mark_position, record_size
-from zlayer_consensus.storage.log.segment import SEGMENT_HEADER, decode_header
+from zlayer_consensus.storage._log.record import RECORD_HEADER, SECTOR, mark_position, record_size
+from zlayer_consensus.storage._log.segment import SEGMENT_HEADER, decode_header
 from zlayer_consensus.testing import SimulatedFileSystem
 
 __all__ = ["open_log", "segment_seeds"]

@@ -43,13 +43,15 @@ from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
 from zlayer_consensus import errors, kv
-from zlayer_consensus._encoding._calls import Call, CallKind, decode_calls, encode_calls, take_frames
+from zlayer_consensus._encoding.calls import Call, CallKind, decode_calls, encode_calls, take_frames
+from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus._encoding.typed import _slices
-from zlayer_consensus.admission import TimeBudget
+from zlayer_consensus._http import LimitedSite, SiteLimits, limited_site
+from zlayer_consensus._util.admission import TimeBudget
+from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._model import ConfigFileError
-from zlayer_consensus.daemon.config._parser import load_config
+from zlayer_consensus.daemon._config._model import ConfigFileError
+from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import (
     ConsensusError,
     ConversionError,
@@ -59,9 +61,6 @@ from zlayer_consensus.errors import (
     StorageCorrupt,
     WrongIdentity,
 )
-from zlayer_consensus.etcd import json as etcd_json
-from zlayer_consensus.etcd import requests
-from zlayer_consensus.etcd.grpc import GrpcError, _protobuf
 from zlayer_consensus.kv import (
     Command,
     Compact,
@@ -73,21 +72,23 @@ from zlayer_consensus.kv import (
     decode,
     encode,
 )
+from zlayer_consensus.kv._etcd import json as etcd_json
+from zlayer_consensus.kv._etcd import requests
+from zlayer_consensus.kv._etcd.grpc import GrpcError, _protobuf
 from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest, raft_service_resource, request_limits
 from zlayer_consensus.network._codec import decode_request, decode_response, encode_reply, encode_request
 from zlayer_consensus.network._endpoints import ENDPOINT_OF
 from zlayer_consensus.network._errors import decode_forwarded_error, encode_error, encode_forwarded_error
-from zlayer_consensus.network.http._headers import CBOR, PROTOCOL_HEADER, identity_headers
-from zlayer_consensus.network.stream import _frames as stream
-from zlayer_consensus.network.stream._client import ClientStream
-from zlayer_consensus.network.stream._server import ServerStream
+from zlayer_consensus.network._http._headers import CBOR, PROTOCOL_HEADER, identity_headers
+from zlayer_consensus.network._stream import _frames as stream
+from zlayer_consensus.network._stream._client import ClientStream
+from zlayer_consensus.network._stream._server import ServerStream
 from zlayer_consensus.node._initial_members import InitialMember, decode_members, encode_members
-from zlayer_consensus.node.state._sessions import SessionLoader, SessionSettings, SessionTable
-from zlayer_consensus.offline.backup import BackupDamage, BackupFile
+from zlayer_consensus.node._state._sessions import SessionLoader, SessionSettings, SessionTable
 from zlayer_consensus.raft import HardState, LogId, Membership
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, Identity, Manifest
-from zlayer_consensus.storage.log.identity import IDENTITY_NAME, read_identity, write_identity
-from zlayer_consensus.storage.log.record import (
+from zlayer_consensus.storage._log.identity import IDENTITY_NAME, read_identity, write_identity
+from zlayer_consensus.storage._log.record import (
     BadRecord,
     Purge,
     Reset,
@@ -99,8 +100,9 @@ from zlayer_consensus.storage.log.record import (
     encode_operation,
     walk_payload,
 )
-from zlayer_consensus.storage.log.run_ids import RUN_IDS_NAME, make_run_ids, read_run_ids
-from zlayer_consensus.storage.snapshots.format import (
+from zlayer_consensus.storage._log.run_ids import RUN_IDS_NAME, make_run_ids, read_run_ids
+from zlayer_consensus.storage._offline.backup import BackupDamage, BackupFile
+from zlayer_consensus.storage._snapshots.format import (
     FrameReader,
     ManifestDamage,
     decode_manifest,
@@ -109,10 +111,9 @@ from zlayer_consensus.storage.snapshots.format import (
     seal_manifest,
     unseal_manifest,
 )
-from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
-from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS
-from zlayer_consensus.types import declare_raft_types
-from zlayer_consensus.web import LimitedSite, SiteLimits, limited_site
+from zlayer_consensus.testing import SimulatedFileSystem
+from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES, REQUESTS
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
 from ._http2 import http2_seeds, serve_http2
 from ._logs import open_log, segment_seeds

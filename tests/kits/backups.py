@@ -11,16 +11,16 @@ from twisted.internet.defer import Deferred, fail, succeed
 from tests.kits.disasters import back_up_directory, verified
 from tests.kits.log_store import DIRECTORY, entry, log_on, records, result, segments
 from tests.kits.snapshots import ignore, save
-from zlayer_consensus._encoding import _cbor
-from zlayer_consensus.offline.backup import BackupFile, BackupHeader, encode_backup_head
+from zlayer_consensus._encoding import cbor
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import FileStateMachine, Identity, InlineExecutor, Manifest
-from zlayer_consensus.storage.snapshots.format import frame
+from zlayer_consensus.storage._offline.backup import BackupFile, BackupHeader, encode_backup_head
+from zlayer_consensus.storage._snapshots.format import frame
 from zlayer_consensus.testing import SimulatedFileSystem
 
 CLUSTER = b"c" * 16
 MEMBERS = Membership.initial(
-    [Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)], schema=_cbor.dumps({"name": "kv"})
+    [Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)], schema=cbor.dumps({"name": "kv"})
 )
 POINT = SnapshotPoint(LogId(4, 70), MEMBERS, 1_700_000_000_000, 9000)
 
@@ -30,7 +30,7 @@ class Parts:
 
     def __init__(self, *parts: bytes, application: str = "kv") -> None:
         self.parts = parts
-        point = replace(POINT, membership=replace(MEMBERS, schema=_cbor.dumps({"name": application})))
+        point = replace(POINT, membership=replace(MEMBERS, schema=cbor.dumps({"name": application})))
         self.manifest = Manifest(point, tuple((len(part), sha256(part).digest()) for part in parts))
         self.closed = 0
         self.reads: list[tuple[int, int, int]] = []

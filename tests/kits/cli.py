@@ -24,7 +24,7 @@ from zlayer_consensus.cli import program
 from zlayer_consensus.kv import Put, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, Identity, InlineExecutor
-from zlayer_consensus.storage.log.record import SECTOR, RecordHeader
+from zlayer_consensus.storage._log.record import SECTOR, RecordHeader
 
 CLUSTER = b"c" * 16
 START_MS = 1_700_000_000_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 import tomllib
 from typing import Any
 
-from zlayer_consensus.daemon.config._model import NodeConfig, Sources
-from zlayer_consensus.daemon.config._parser import parse_config
+from zlayer_consensus.daemon._config._model import NodeConfig, Sources
+from zlayer_consensus.daemon._config._parser import parse_config
 
 BOOTSTRAP = """
 [node]

@@ -16,7 +16,7 @@ from typing import Any
 from tests.kits.core_checks import Checks
 from tests.kits.core_disk import Disk, Image
 from zlayer_consensus import raft
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus._config.consensus import ConsensusConfig
 from zlayer_consensus.raft import (
     AppendRequest,
     Effects,

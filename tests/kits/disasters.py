@@ -8,10 +8,10 @@ from io import BytesIO
 from tests.kits.log_store import result
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.offline.backup import BackupFile, BackupHeader, encode_backup_head
-from zlayer_consensus.offline.directory_backup import DirectoryBackup
-from zlayer_consensus.offline.inspect_log import ReadOnlyFileSystem
-from zlayer_consensus.offline.restore import NewMember, RestorePlan, restore_backup
+from zlayer_consensus.storage._offline.backup import BackupFile, BackupHeader, encode_backup_head
+from zlayer_consensus.storage._offline.directory_backup import DirectoryBackup
+from zlayer_consensus.storage._offline.inspect_log import ReadOnlyFileSystem
+from zlayer_consensus.storage._offline.restore import NewMember, RestorePlan, restore_backup
 from zlayer_consensus.testing import SimulatedFileSystem
 
 

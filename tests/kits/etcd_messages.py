@@ -7,10 +7,10 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from zlayer_consensus.etcd import requests, responses
-from zlayer_consensus.etcd.grpc._methods import AlarmRequest
-from zlayer_consensus.etcd.grpc._protobuf import message_class
-from zlayer_consensus.etcd.grpc._streams import WatchRequest
+from zlayer_consensus.kv._etcd import requests, responses
+from zlayer_consensus.kv._etcd.grpc._methods import AlarmRequest
+from zlayer_consensus.kv._etcd.grpc._protobuf import message_class
+from zlayer_consensus.kv._etcd.grpc._streams import WatchRequest
 
 
 class Rpc(NamedTuple):

@@ -14,9 +14,9 @@ from zope.interface import implementer
 
 from tests.kits.fake_node import FakeNode
 from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.daemon._api._errors import ErrorResponses
+from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import Recovering
-from zlayer_consensus.daemon.api._errors import ErrorResponses
-from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import (
     ConsensusError,
 )

@@ -9,7 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
 from twisted.internet.task import Clock
 
-from zlayer_consensus._version import VERSION
+from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.errors import (
     DomainError,
     MembershipRefused,
@@ -23,7 +23,7 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.node import Applied
-from zlayer_consensus.node.health._status import members_of
+from zlayer_consensus.node._health._status import members_of
 from zlayer_consensus.raft import (
     AddLearner,
     ChangeAddress,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from zlayer_consensus.web import Head
-from zlayer_consensus.web._parser import RequestParser
+from zlayer_consensus._http import Head
+from zlayer_consensus._http._parser import RequestParser
 
 __all__ = ["head_for"]
 

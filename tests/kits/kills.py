@@ -23,11 +23,12 @@ from twisted.internet.defer import Deferred, gatherResults
 
 from tests.kits.crashes import make_log, make_machine_store
 from tests.kits.real_disk import RealDisk
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus._config.consensus import ConsensusConfig
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, IFileSystem, RealFileSystem
 from zlayer_consensus.testing import MemoryNetwork, SimulatedFileSystem
-from zlayer_consensus.testing.crashes import CrashSubject, CrashViolation, Workload
+from zlayer_consensus.testing.crashes import CrashSubject, CrashViolation
+from zlayer_consensus.testing.crashes._explore import Workload
 from zlayer_consensus.testing.crashes._logs import LogSubject, log_workload
 from zlayer_consensus.testing.crashes._nodes import NodeScript, NodeSubject, node_workload
 from zlayer_consensus.testing.crashes._scripts import random_script

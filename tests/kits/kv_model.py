@@ -15,7 +15,8 @@ from zlayer_consensus import Application, ConsensusConfig, kv
 from zlayer_consensus.errors import DomainError, RequestRefused
 from zlayer_consensus.kv import Comparison, KeyValue, Target
 from zlayer_consensus.storage import ApplyContext
-from zlayer_consensus.testing import Cluster, restore_snapshot
+from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
 
 KEYS = [b"a", b"a\0", b"a/", b"a/1", b"a/2", b"a/2/x", b"a0", b"b", b"b/1", b"b\xff", b"c", b"\xff", b"\xff\xff"]

@@ -20,8 +20,14 @@ from twisted.internet.task import deferLater
 from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
+from zlayer_consensus.cli._demo._local_cluster import (
+    TWISTD,
+    ClusterFailed,
+    child_environment,
+    free_ports,
+    last_log_line,
+)
 from zlayer_consensus.client import ConsensusClient
-from zlayer_consensus.demo._local_cluster import TWISTD, ClusterFailed, child_environment, free_ports, last_log_line
 from zlayer_consensus.tls import CertificateAuthority
 
 _HOST = "127.0.0.1"

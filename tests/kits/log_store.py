@@ -14,8 +14,8 @@ from zope.interface import implementer
 
 from zlayer_consensus.raft import Entry, EntryKind, LogWrite, RecoveredState
 from zlayer_consensus.storage import FileLogStore, IFileSystem, ILogStore, InlineExecutor
-from zlayer_consensus.storage.log.record import SECTOR, RecordHeader, mark_position, parse_header
-from zlayer_consensus.storage.log.segment import SEGMENT_HEADER, decode_header
+from zlayer_consensus.storage._log.record import SECTOR, RecordHeader, mark_position, parse_header
+from zlayer_consensus.storage._log.segment import SEGMENT_HEADER, decode_header
 from zlayer_consensus.testing import SimulatedFileSystem
 
 T = TypeVar("T")

@@ -13,8 +13,9 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from zlayer_consensus._encoding import _cbor
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus._encoding import cbor
+from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus.errors import ConsensusError, DomainError
 from zlayer_consensus.network import Envelope
 from zlayer_consensus.node import ConsensusNode, InitialMember
@@ -29,7 +30,6 @@ from zlayer_consensus.storage import (
     MemStateMachine,
 )
 from zlayer_consensus.testing import MemoryNetwork, SimulatedFileSystem
-from zlayer_consensus.types import declare_raft_types
 
 T = TypeVar("T")
 START_OF_TIME = 1_700_000_000.0
@@ -75,12 +75,12 @@ class ChunkedMachine:
     def _chunks(self, items: list[tuple[str, Any]]) -> Iterator[bytes]:
         try:
             for item in items:
-                yield _cbor.dumps(list(item))
+                yield cbor.dumps(list(item))
         finally:
             self.closed += 1
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        self.state = dict([_cbor.loads(chunk) async for chunk in chunks])
+        self.state = dict([cbor.loads(chunk) async for chunk in chunks])
 
 
 def problems_of(node: ConsensusNode, kind: str) -> dict[str, str]:

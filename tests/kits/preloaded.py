@@ -40,8 +40,8 @@ def _preload() -> None:
     assert _REACTOR not in sys.modules
     sys.modules[_REACTOR] = internet.reactor = ModuleType(_REACTOR)  # type: ignore[assignment]
     try:
-        import_module("zlayer_consensus.daemon.api._router")
-        import_module("zlayer_consensus.network.http._resource")
+        import_module("zlayer_consensus.daemon._api._router")
+        import_module("zlayer_consensus.network._http._resource")
     finally:
         del sys.modules[_REACTOR], internet.reactor
     # Keep the garbage collector of a forked process from visiting, and thereby copying, the shared objects.

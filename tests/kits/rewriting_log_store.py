@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from tests.kits.core_disk import recovered_state
-from zlayer_consensus._encoding import _cbor
+from zlayer_consensus._encoding import cbor
 from zlayer_consensus.errors import LogCompacted
 from zlayer_consensus.raft import NO_LOG, NO_RUN_ID, Entry, HardState, LogId, LogWrite, RecoveredState, RunId
 from zlayer_consensus.storage import DiskSpace, Identity, IExecutor, IFileSystem, ILogStore
@@ -55,7 +55,7 @@ class RewritingLogStore:
         files.mkdir(_HOME)
         files.sync_dir("/")
         if files.exists(_FILE):
-            plain = _cbor.loads(files.read(_FILE, 0, files.size(_FILE)))
+            plain = cbor.loads(files.read(_FILE, 0, files.size(_FILE)))
             self._entries = {entry.index: entry for entry in map(Entry.decode, plain["entries"])}
             self._state, self._purged = HardState(*plain["state"]), LogId(*plain["purged"])
             self.identity = Identity(1, b"i" * 16, plain["cluster"], plain["origin"])
@@ -93,7 +93,7 @@ class RewritingLogStore:
             if files.exists(_NEW):
                 files.remove(_NEW)
             file = files.create(_NEW)
-        file.write(0, _cbor.dumps(plain))
+        file.write(0, cbor.dumps(plain))
         if self._without != "sync":
             file.sync()
         file.close()

@@ -10,7 +10,7 @@ from typing import Any
 
 from zlayer_consensus import Application, InitialMember, node_service
 from zlayer_consensus._bridge.reactor import private_reactor
-from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 
 
 @contextmanager

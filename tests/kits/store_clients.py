@@ -20,7 +20,7 @@ from twisted.web.server import Site
 
 from zlayer_consensus import ConsensusNode, MemStateMachine, kv
 from zlayer_consensus.client import ConsensusClient, KeyValueClient, LocalClient
-from zlayer_consensus.daemon.api._resource import client_resource
+from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.errors import OutcomeUnknown
 
 from .node_cluster import NodeCluster

@@ -12,14 +12,15 @@ from unittest import mock
 
 from tests.kits.crashes import make_log, make_machine_store
 from tests.kits.log_store import SILENT
+from zlayer_consensus.cli._log._directory import DataDirectory
+from zlayer_consensus.cli._log._verify import verify
 from zlayer_consensus.cli._output import Output
-from zlayer_consensus.cli.log._directory import DataDirectory
-from zlayer_consensus.cli.log._verify import verify
 from zlayer_consensus.errors import ExitCode, StorageCorrupt
 from zlayer_consensus.storage import FileLogStore, IExecutor, IFileSystem
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing._inodes import Content
-from zlayer_consensus.testing.crashes import CrashViolation, Workload
+from zlayer_consensus.testing.crashes import CrashViolation
+from zlayer_consensus.testing.crashes._explore import Workload
 from zlayer_consensus.testing.crashes._nodes import NodeScript, NodeSubject, node_workload
 
 __all__ = ["Directory", "Sweep", "Verifier", "flips", "kind_of"]

@@ -9,14 +9,11 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from zlayer_consensus._encoding import _cbor
+from zlayer_consensus._encoding import cbor
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import (
-    MAX_DELETED_KEYS,
-    MAX_KEY_BYTES,
     MAX_RANGE_KEYS,
     MAX_RESULT_BYTES,
-    MAX_TXN_OPERATIONS,
     MAX_VISITED_KEYS,
     TO_THE_END,
     TYPES,
@@ -30,7 +27,6 @@ from zlayer_consensus.kv import (
     Grant,
     KeyValue,
     KeyValueMachine,
-    Page,
     Put,
     PutResult,
     Range,
@@ -42,11 +38,14 @@ from zlayer_consensus.kv import (
     decode,
     decode_result,
     encode,
-    frees_space,
     prefix_end,
 )
+from zlayer_consensus.kv._commands import frees_space
+from zlayer_consensus.kv._machine import Page
+from zlayer_consensus.kv._model import MAX_DELETED_KEYS, MAX_KEY_BYTES, MAX_TXN_OPERATIONS
 from zlayer_consensus.storage import ApplyContext, IStateMachine
-from zlayer_consensus.testing import StateMachineContract, restore_snapshot
+from zlayer_consensus.testing import StateMachineContract
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
 
 
@@ -348,9 +347,9 @@ class RefusedCommandTests(MachineTestCase):
             {"Txn": {"compare": [{"key": b"k", "target": 9, "comparison": 0, "operand": 1}]}},
             {"Txn": {"compare": [{"key": b"k", "target": 1, "comparison": 0, "operand": None}]}},
         )
-        self.assertEqual(decode(form + _cbor.dumps({"Delete": {"key": b"k"}})), Delete(b"k"))
+        self.assertEqual(decode(form + cbor.dumps({"Delete": {"key": b"k"}})), Delete(b"k"))
         for plain in cases:
-            self.assertEqual(self.refusal(form + _cbor.dumps(plain)), "invalid_command", plain)
+            self.assertEqual(self.refusal(form + cbor.dumps(plain)), "invalid_command", plain)
         values = form + b"\x9a\x00\x10\x00\x00" + b"\x80" * (1 << 20)
         for data in (valid[:-1], valid + b"\0", form, form + b"\xc1\1", values):
             self.assertEqual(self.refusal(data), "invalid_command", data[:20])

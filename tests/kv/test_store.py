@@ -17,7 +17,7 @@ from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import MAX_RANGE_KEYS, KeyValue, KeyValueMachine
 from zlayer_consensus.kv._ordered import OrderedMap
 from zlayer_consensus.kv._store import Store
-from zlayer_consensus.testing import restore_snapshot
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
 
 from .. import ROOT
@@ -485,7 +485,7 @@ class OrderedMapTests(SynchronousTestCase):
 DETERMINISM = """
 import random
 from zlayer_consensus.kv import *
-from zlayer_consensus.storage.interfaces import ApplyContext
+from zlayer_consensus.storage._interfaces import ApplyContext
 machine = KeyValueMachine(history_changes=50)
 draw = random.Random(9)
 results = []

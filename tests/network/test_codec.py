@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from msgspec import Meta, structs
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus._encoding import _cbor
-from zlayer_consensus._encoding._validation import U64, Rule, Since
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus._encoding import cbor
+from zlayer_consensus._encoding.validation import U64, Rule, Since
 from zlayer_consensus.errors import (
     ClusterMismatch,
     ConsensusError,
@@ -57,8 +57,8 @@ from zlayer_consensus.network._errors import (
     encode_forwarded_error,
     error_body,
 )
-from zlayer_consensus.network.http._headers import identity_headers
-from zlayer_consensus.network.stream._frames import RPCS
+from zlayer_consensus.network._http._headers import identity_headers
+from zlayer_consensus.network._stream._frames import RPCS
 from zlayer_consensus.raft import (
     ENTRY_OVERHEAD,
     MAX_INDEX,
@@ -77,7 +77,7 @@ from zlayer_consensus.raft import (
     TimeoutNowRequest,
     VoteRequest,
 )
-from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
+from zlayer_consensus.testing._contracts._network import REPLIES, REQUESTS
 
 from .. import DOCS
 
@@ -545,11 +545,11 @@ class CborItemLimitTests(SynchronousTestCase):
         lambda inner: st.lists(inner, max_size=30) | st.dictionaries(st.text(max_size=30), inner, max_size=30),
     ))  # fmt: skip
     def test_cbor_is_refused_if_its_values_and_keys_exceed_max_items(self, value: Any) -> None:
-        data = _cbor.dumps(value)
+        data = cbor.dumps(value)
         items = count_items(value)
-        self.assertEqual(_cbor.loads(data, max_items=items), value)
+        self.assertEqual(cbor.loads(data, max_items=items), value)
         if len(data) >= items > 1:
-            self.assertRaises(_cbor.CborError, _cbor.loads, data, max_items=items - 1)
+            self.assertRaises(cbor.CborError, cbor.loads, data, max_items=items - 1)
 
 
 def count_items(value: Any) -> int:

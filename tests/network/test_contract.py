@@ -13,6 +13,7 @@ from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import SkipTest, SynchronousTestCase, TestCase
 
+from zlayer_consensus._http import LimitedSite
 from zlayer_consensus.network import (
     Envelope,
     HttpNetwork,
@@ -24,11 +25,10 @@ from zlayer_consensus.network import (
     raft_site,
 )
 from zlayer_consensus.network._endpoints import ENDPOINT_OF, ENDPOINTS
-from zlayer_consensus.network.stream._pool import _Link
+from zlayer_consensus.network._stream._pool import _Link
 from zlayer_consensus.testing import MemoryNetwork, NetworkContract
-from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
+from zlayer_consensus.testing._contracts._network import REPLIES, REQUESTS
 from zlayer_consensus.tls import CertificateAuthority, PeerTls
-from zlayer_consensus.web import LimitedSite
 
 reactor: Any = _reactor
 

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred
 
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus import ConsensusNode
-from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
 LOOKUPS = {"member", "leader_member"}
 """Like the properties, these methods only return an immutable value, so any thread may call them."""

@@ -19,12 +19,12 @@ import msgspec
 from tests.kits.cli import CliTestCase
 from tests.kits.served_node import served
 from zlayer_consensus import blocking
-from zlayer_consensus._encoding._calls import RESULT, decode_error, take_frames
-from zlayer_consensus._version import VERSION
-from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus._encoding.calls import RESULT, decode_error, take_frames
+from zlayer_consensus._util.version import VERSION
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.network._codec import decode_reply, decode_request, encode_reply, encode_request
 from zlayer_consensus.network._endpoints import request_limits
-from zlayer_consensus.network.stream import _frames as frames
+from zlayer_consensus.network._stream import _frames as frames
 from zlayer_consensus.status import Status
 
 from ._cases import CASES, RELEASES, TYPES, Counts, fields_of

@@ -17,7 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zlayer_consensus import ApplyContext, DomainError, Overloaded, StorageFull
 from zlayer_consensus.sqlite import Database, SqliteApplication, _machine
 from zlayer_consensus.testing import StateMachineContract
-from zlayer_consensus.testing.contracts._state_machine import restore_snapshot
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
 from ..kits.sqlite import NOW_MS, HeldExecutor, opened, run_statements
 

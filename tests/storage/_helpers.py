@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from zlayer_consensus.storage import FunctionStateMachine
-from zlayer_consensus.testing import restore_snapshot
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
 
 hashable = st.recursive(

@@ -15,7 +15,7 @@ from tests.kits.crashes import make_log, make_machine_store
 from tests.kits.rewriting_log_store import RewritingLogStore
 from zlayer_consensus.errors import StorageFailed
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, IExecutor
-from zlayer_consensus.storage.log.recovery import _Recovery
+from zlayer_consensus.storage._log.recovery import _Recovery
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing.crashes import (
     CrashSubject,

@@ -221,7 +221,7 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         file = self.files.open(self.path("a"))
         self.addCleanup(file.close)
         full = OSError(errno.ENOSPC, "No space left on device")
-        allocate = "zlayer_consensus.storage.files._allocate"
+        allocate = "zlayer_consensus.storage._files._allocate"
         with mock.patch(allocate, side_effect=full):
             self.assertRaises(StorageFull, file.resize, 5000)
         self.assertEqual(10, self.files.size(self.path("a")))
@@ -248,7 +248,7 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         """The error names the operation and the file (S-12)."""
         file = self.files.create(self.path("a"))
         self.addCleanup(file.close)
-        with mock.patch("zlayer_consensus.storage.files.sync_data", side_effect=OSError(errno.EIO, "bad")):
+        with mock.patch("zlayer_consensus.storage._files.sync_data", side_effect=OSError(errno.EIO, "bad")):
             error = self.assertRaises(StorageFailed, file.sync)
         self.assertEqual(("sync", self.path("a")), (error.operation, error.path))
 

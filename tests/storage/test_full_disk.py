@@ -13,7 +13,8 @@ from tests.kits.real_disk import RealDisk, mount
 from zlayer_consensus.errors import StorageFailed, StorageFull
 from zlayer_consensus.raft import LogWrite
 from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.crashes import CrashStatistics, Workload, explore_crashes
+from zlayer_consensus.testing.crashes import explore_crashes
+from zlayer_consensus.testing.crashes._explore import CrashStatistics, Workload
 from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogContent, LogSubject, log_workload, outcome
 from zlayer_consensus.testing.crashes._scripts import Script
 from zlayer_consensus.testing.crashes._snapshots import SNAPSHOT_STEPS, SnapshotStep, SnapshotSubject

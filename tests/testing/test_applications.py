@@ -22,19 +22,12 @@ from zlayer_consensus import Application
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Delete, Put, encode
 from zlayer_consensus.storage import ApplyContext, IStateMachine
-from zlayer_consensus.testing.simulation import (
-    Plan,
-    PlanFileError,
-    Propose,
-    Query,
-    Scenario,
-    SimulationFailed,
-    load_plan,
-    simulate,
-)
+from zlayer_consensus.testing.simulation import Propose, Query, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation import _store as store
 from zlayer_consensus.testing.simulation._checker import Checker, Violation
 from zlayer_consensus.testing.simulation._ledger import Ledger
+from zlayer_consensus.testing.simulation._plan import Plan
+from zlayer_consensus.testing.simulation._plan_file import PlanFileError, load_plan
 from zlayer_consensus.testing.simulation._replica import Replica
 
 from .. import ROOT

@@ -8,7 +8,7 @@ import attrs
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus._config.consensus import ConsensusConfig
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node._upgrades import ApplicationVersion
 from zlayer_consensus.raft import (

@@ -19,9 +19,10 @@ from zope.interface import implementer
 
 from zlayer_consensus import Application, ApplyContext, IStateMachine
 from zlayer_consensus.errors import DomainError, TypesChanged
-from zlayer_consensus.node.commands._applier import Applier
-from zlayer_consensus.node.state._pauses import Pauses
-from zlayer_consensus.testing.simulation import Outcome, Query, Scenario, SimulationFailed, run_seed, simulate
+from zlayer_consensus.node._commands._applier import Applier
+from zlayer_consensus.node._state._pauses import Pauses
+from zlayer_consensus.testing.simulation import Query, Scenario, SimulationFailed, simulate
+from zlayer_consensus.testing.simulation._run import Outcome, run_seed
 from zlayer_consensus.testing.simulation._states import difference
 
 from ..kits import alarms

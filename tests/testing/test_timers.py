@@ -10,7 +10,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.storage import ApplyContext
-from zlayer_consensus.testing.simulation import Outcome, run_seed
+from zlayer_consensus.testing.simulation._run import Outcome, run_seed
 
 from ..kits.alarms import Alarms, simulated
 

@@ -30,7 +30,7 @@ from tests.kits.turns import turn
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import Envelope, HttpNetwork, IRaftService, RpcReply, RpcRequest, raft_site
 from zlayer_consensus.raft import RunId
-from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
+from zlayer_consensus.testing._contracts._network import REPLIES, REQUESTS
 from zlayer_consensus.tls import CertificateAuthority, ListenerTls, PeerTls
 
 reactor: Any = _reactor

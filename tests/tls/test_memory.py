@@ -25,7 +25,7 @@ from zlayer_consensus.network import (
     raft_site,
 )
 from zlayer_consensus.raft import RunId
-from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
+from zlayer_consensus.testing._contracts._network import REPLIES, REQUESTS
 from zlayer_consensus.tls import CertificateAuthority, PeerTls
 
 reactor: Any = _reactor

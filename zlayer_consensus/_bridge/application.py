@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from .._encoding.raft_types import RaftTypes, Request, Response
 from ..client import ApplicationClient, ClientTls
 from ..client._settings import complete_settings
-from ..types import RaftTypes, Request, Response
 from .client import PerProcess
 from .methods import Attribute
 

@@ -14,14 +14,13 @@ from typing import Any, Final, Generic, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, DeferredQueue, race
 
-from ..application import Application
+from .._config.consensus import ConsensusConfig
+from .._encoding.raft_types import Request, Response, State
 from ..client._waiting import Ending
-from ..config import ConsensusConfig
 from ..daemon import NodeService, node_service
 from ..errors import DomainError, NodeNotStarted, NodeStopped
-from ..node import Change, CommandApplied, ConsensusNode, InitialMember, Leadership, SnapshotRestored
+from ..node import Application, Change, CommandApplied, ConsensusNode, InitialMember, Leadership, SnapshotRestored
 from ..storage import FunctionStateMachine
-from ..types import Request, Response, State
 from .methods import Attribute
 from .reactor import private_reactor
 

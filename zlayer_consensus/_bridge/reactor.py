@@ -24,7 +24,7 @@ from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogPublish
 from twisted.python import threadable
 from twisted.python.failure import Failure
 
-from .._clock import install_monotonic_clock
+from .._util.clock import install_monotonic_clock
 
 if TYPE_CHECKING or hasattr(select, "poll"):
     from twisted.internet.pollreactor import PollReactor as _Reactor

@@ -8,7 +8,7 @@ from typing import Any, Self, TypeVar
 from .. import client
 from .._bridge.application import BaseApplicationClient
 from .._bridge.methods import async_method, bind
-from ..types import Query, Request, Response
+from .._encoding.raft_types import Query, Request, Response
 
 _T = TypeVar("_T")
 

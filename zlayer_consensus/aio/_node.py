@@ -9,9 +9,9 @@ from typing import Any, Generic, Self, TypeVar
 from .. import node as twisted
 from .._bridge.methods import Attribute, Proxy, async_method, bind
 from .._bridge.node import BaseChanges, BaseNode, Report
+from .._encoding.raft_types import Query, Request, Response, State
 from ..node import Change, ConsensusNode
 from ..status import Status
-from ..types import Query, Request, Response, State
 
 _T = TypeVar("_T")
 

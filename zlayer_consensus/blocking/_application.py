@@ -7,7 +7,7 @@ from typing import Self, TypeVar
 from .. import client
 from .._bridge.application import BaseApplicationClient
 from .._bridge.methods import bind, blocking_method
-from ..types import Query, Request, Response
+from .._encoding.raft_types import Query, Request, Response
 
 _T = TypeVar("_T")
 

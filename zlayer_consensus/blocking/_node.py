@@ -11,9 +11,9 @@ from .. import node as twisted
 from .._bridge.methods import Proxy, bind, blocking_method
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._bridge.reactor import PrivateReactor
+from .._encoding.raft_types import Query, Request, Response, State
 from ..node import Change, ConsensusNode
 from ..status import Status
-from ..types import Query, Request, Response, State
 
 _T = TypeVar("_T")
 

@@ -19,20 +19,18 @@ import click
 import msgspec
 from twisted.internet.defer import Deferred
 
-from .._sync import sync_directory_of, sync_file
+from .._util.sync import sync_directory_of, sync_file
 from ..client import ConsensusClient
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
-from ..node._initial_members import decode_members
-from ..node._upgrades import application_of
-from ..offline.backup import BACKUP_MAGIC, BackupDamage, BackupFile, DirectorySummary
-from ..offline.directory_backup import DirectoryBackup
+from ..node import application_of, decode_members
+from ..storage import BACKUP_MAGIC, BackupDamage, BackupFile, DirectoryBackup, DirectorySummary
+from ._cluster._remote import Remote, cluster_command
 from ._exit import CommandFailed
 from ._files import open_regular, standard_input, standard_output
+from ._log._directory import DataDirectory
+from ._log._payload import describe_membership, plain_membership
 from ._options import DIRECTORY, STREAM
 from ._output import Output, at_time, printable
-from .cluster._remote import Remote, cluster_command
-from .log._directory import DataDirectory
-from .log._payload import describe_membership, plain_membership
 
 _TICK = 1.0
 """Seconds between two steps of the progress bar while a node takes its snapshot."""

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 
 import click
 
-from .._addresses import address_rule
+from .._util.addresses import address_rule
 from ..raft import name_rule
 from ..tls import CertificateAuthority
 from ._options import DIRECTORY

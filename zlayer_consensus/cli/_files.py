@@ -7,7 +7,7 @@ import stat
 import sys
 from typing import BinaryIO
 
-from .._sync import replace_file
+from .._util.sync import replace_file
 from ..errors import ExitCode
 from ._exit import CommandFailed
 

@@ -19,11 +19,10 @@ from typing import Any
 import attrs
 import click
 
-from .._addresses import address_rule, is_loopback
-from .._sync import replace_file
-from ..daemon.config._tables import application_rule
-from ..tls import CertificateAuthority
-from ..tls._files import read_secret
+from .._util.addresses import address_rule, is_loopback
+from .._util.sync import replace_file
+from ..daemon import application_rule
+from ..tls import CertificateAuthority, read_secret
 from ._certs import check_name, checked_host
 from ._files import write_new_file
 from ._options import DIRECTORY

@@ -12,16 +12,13 @@ from typing import Any
 
 import click
 
-from .._addresses import address_rule
-from .._sync import sync_directory_of
-from ..config import ConsensusConfig
+from .._config.consensus import ConsensusConfig
+from .._util.addresses import address_rule
+from .._util.sync import sync_directory_of
 from ..errors import ExitCode
-from ..node import InitialMember, encode_members
-from ..node._upgrades import application_of
-from ..offline.backup import BackupDamage, BackupFile
-from ..offline.restore import NewMember, RestorePlan, restore_backup
+from ..node import InitialMember, application_of, encode_members
 from ..raft import name_rule
-from ..storage import RealFileSystem
+from ..storage import BackupDamage, BackupFile, NewMember, RealFileSystem, RestorePlan, restore_backup
 from ._backup import backup_fields, left_out, verified
 from ._exit import CommandFailed
 from ._files import open_regular

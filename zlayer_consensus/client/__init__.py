@@ -24,7 +24,6 @@ Requests and results have the types of :mod:`zlayer_consensus.kv`.
     connections, a single request to a single node, and the errors in its response.
 """
 
-from ..status import LogPosition, Member, Membership, Status
 from ..tls import ClientTls
 from ._application import ApplicationClient
 from ._base import KeyValueClient
@@ -43,9 +42,5 @@ __all__ = [
     "Lease",
     "LocalClient",
     "Lock",
-    "LogPosition",
-    "Member",
-    "Membership",
-    "Status",
     "WatchStream",
 ]

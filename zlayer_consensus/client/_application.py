@@ -10,10 +10,10 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from .._clock import monotonic
+from .._encoding.raft_types import Query, RaftTypes, Request, Response
+from .._util.clock import monotonic
 from ..errors import ResultUnavailable
 from ..tls import ClientTls
-from ..types import Query, RaftTypes, Request, Response
 from ._calls import Calls, connect
 from ._settings import complete_settings
 from ._waiting import ReactorThread

@@ -13,7 +13,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from .._backoff import backoff
+from .._util.backoff import backoff
 from ..errors import ClientClosed, ConsensusError, DomainError, RequestRefused, WrongCluster
 from ..kv import Changes, Command, DeleteResult, Range, RangeResult, Result, Revoke, Watch, validate
 from ._waiting import Ending, Slots

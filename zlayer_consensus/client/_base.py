@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from .._clock import monotonic
+from .._util.clock import monotonic
 from ..errors import RequestRefused
 from ..kv import (
     MAX_RANGE_KEYS,
@@ -40,8 +40,8 @@ from ..kv import (
     TxnResult,
     Watch,
     prefix_end,
+    to_bytes,
 )
-from ..kv._model import to_bytes
 from ._backend import Backend, OpenWatch
 from ._lease import Lease
 from ._lock import Election, Lock

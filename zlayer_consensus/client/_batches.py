@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
-from .._encoding._calls import MAX_CALLS, PART, Call, Reply, encode_calls, take_frames
+from .._encoding.calls import MAX_CALLS, PART, Call, Reply, encode_calls, take_frames
 from ..errors import DeadlineExceeded, PeerUnreachable
 from ._caller import Caller, Request, ResponseTruncated, node_timeout
 from ._responses import CallResponse, Response

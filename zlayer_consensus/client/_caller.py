@@ -20,11 +20,10 @@ from twisted.web.client import Agent, ResponseDone
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IResponse
 
-from .._encoding._calls import CallKind
+from .._encoding.calls import CallKind
+from .._http import NO_COOKIES, BytesProducer, Endpoints, ReadyUrl, cause_of, make_client, make_pool, reason_of
 from ..errors import ClientClosed, PeerUnreachable
-from ..tls import ClientTls
-from ..tls._connection import refuses_certificate
-from ..web import NO_COOKIES, BytesProducer, Endpoints, ReadyUrl, cause_of, make_client, make_pool, reason_of
+from ..tls import ClientTls, refuses_certificate
 from ._responses import Response
 from ._waiting import Slots
 

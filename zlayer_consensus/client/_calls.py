@@ -9,7 +9,7 @@ from typing import Any, Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from .._encoding._calls import CONTENT_TYPE, CallKind
+from .._encoding.calls import CONTENT_TYPE, CallKind
 from ..errors import ProposalTooLarge, RequestRefused
 from ._caller import JSON, Caller, Request
 from ._members import Members, Retry

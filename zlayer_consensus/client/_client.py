@@ -14,9 +14,20 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from ..kv import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch, encode
-from ..kv._commands import APPLICATION_NAME, encode_query, load_result
-from ..status import ClusterStatus, LogPosition, Membership, Status
+from ..kv import (
+    APPLICATION_NAME,
+    Command,
+    KeepAlive,
+    Range,
+    RangeResult,
+    Result,
+    TimeToLive,
+    Watch,
+    encode,
+    encode_query,
+    load_result,
+)
+from ..status import ClusterStatus, LogPosition, MembershipStatus, Status
 from ..tls import ClientTls
 from ._backend import SILENCE_TIMEOUT, OpenWatch
 from ._base import KeyValueClient
@@ -144,9 +155,9 @@ class ConsensusClient(KeyValueClient):
         """Return the status of all members, as collected by one of them."""
         return self._send(Request("GET", "/v1/cluster"), timeout, Retry.ALWAYS).addCallback(_decoded, ClusterStatus)
 
-    def members(self, *, timeout: float | None = None) -> Deferred[Membership]:
+    def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
         """Return the members of the cluster."""
-        return self._send(Request("GET", "/v1/members"), timeout, Retry.ALWAYS).addCallback(_decoded, Membership)
+        return self._send(Request("GET", "/v1/members"), timeout, Retry.ALWAYS).addCallback(_decoded, MembershipStatus)
 
     def add_member(
         self,
@@ -158,7 +169,7 @@ class ConsensusClient(KeyValueClient):
         auto_promote: bool = False,
         wait: bool = False,
         timeout: float | None = None,
-    ) -> Deferred[Membership]:
+    ) -> Deferred[MembershipStatus]:
         """Add a node, which must already run.
 
         :param node_id: the node's id, or its name.
@@ -174,7 +185,7 @@ class ConsensusClient(KeyValueClient):
         body |= {"role": "voter"} if voter else {"auto_promote": auto_promote, "wait": wait}
         return self._post("/v1/members", body, timeout).addCallback(_membership)
 
-    def promote_member(self, node_id: int, *, timeout: float | None = None) -> Deferred[Membership]:
+    def promote_member(self, node_id: int, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
         """Promote a learner to voter once it has caught up."""
         return self._post(f"/v1/members/{node_id}/promote", {}, timeout).addCallback(_membership)
 
@@ -186,7 +197,7 @@ class ConsensusClient(KeyValueClient):
         *,
         force: bool = False,
         timeout: float | None = None,
-    ) -> Deferred[Membership]:
+    ) -> Deferred[MembershipStatus]:
         """Change the address of a member.
 
         :param force: whether to change the address before the member has moved.
@@ -198,7 +209,7 @@ class ConsensusClient(KeyValueClient):
 
     def replace_member(
         self, node_id: int, peer_address: str = "", *, timeout: float | None = None
-    ) -> Deferred[Membership]:
+    ) -> Deferred[MembershipStatus]:
         """Give a new id to a member that has lost its data.
 
         The member then receives the data from the others and becomes a voter again. To wait for that, call
@@ -211,7 +222,7 @@ class ConsensusClient(KeyValueClient):
 
     def remove_member(
         self, node_id: int, *, retain: bool = False, force: bool = False, timeout: float | None = None
-    ) -> Deferred[Membership]:
+    ) -> Deferred[MembershipStatus]:
         """Remove a member permanently.
 
         :param retain: whether it stays as a learner.
@@ -303,5 +314,5 @@ def _decoded(response: Response, kind: type[Any]) -> Any:
     return msgspec.json.decode(response.body, type=kind)
 
 
-def _membership(plain: Any) -> Membership:
-    return msgspec.convert(plain, Membership)
+def _membership(plain: Any) -> MembershipStatus:
+    return msgspec.convert(plain, MembershipStatus)

@@ -16,8 +16,20 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
 from ..errors import ConsensusError, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
-from ..kv import Compare, Comparison, KeyValue, Put, Range, RangeResult, Target, Txn, TxnResult, Watch, prefix_end
-from ..kv._model import to_bytes
+from ..kv import (
+    Compare,
+    Comparison,
+    KeyValue,
+    Put,
+    Range,
+    RangeResult,
+    Target,
+    Txn,
+    TxnResult,
+    Watch,
+    prefix_end,
+    to_bytes,
+)
 from ._backend import Backend
 from ._lease import Lease
 from ._lock_watch import is_deleted

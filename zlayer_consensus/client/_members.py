@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
+from .._http import base_url, ready_url
 from ..errors import (
     ClientClosed,
     ClusterUnreachable,
@@ -25,7 +26,6 @@ from ..errors import (
     ResultUnavailable,
     WrongCluster,
 )
-from ..web import base_url, ready_url
 from ._backend import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
 from ._batches import BATCH_BYTES, CallQueue
 from ._caller import Caller, Request, ResponseTruncated, reply_margin

@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.protocol import Protocol
 from twisted.web.http_headers import Headers
 
-from .._encoding._calls import Reply, decode_error
+from .._encoding.calls import Reply, decode_error
 from ..errors import ConsensusError, NotLeader, RequestRefused, error_classes
 
 _KINDS: Final = {**{kind.code: kind for kind in error_classes()}, "no_leader": NotLeader}

@@ -84,7 +84,7 @@ def find_settings(
     tls = None
     has_identity = bool(token_file or certificate) or _TOKEN in os.environ
     if config is not None:
-        from ..daemon.config._parser import load_config  # slow to import
+        from ..daemon import load_config  # slow to import
 
         node = load_config(config, with_keys=False)
         if not addresses:

@@ -6,4 +6,7 @@ service into a process of its own, and only they change that process.
 
 from lazy_loader import attach_stub
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = ["NodeService", "node_service", "run"]
+__dir__ = __all__.copy

@@ -10,12 +10,9 @@ from typing import TYPE_CHECKING, Any
 from twisted.logger import Logger
 from twisted.web.resource import IResource
 
-from ..application import Application
-from ..node._upgrades import ApplicationVersion
-from ..node.state._digests import digest_kind_of
-from ..offline.inspect_membership import newest_membership
-from ..storage import RealFileSystem
-from .config._model import ConfigFileError, NodeConfig
+from ..node import Application, ApplicationVersion, digest_kind_of
+from ..storage import RealFileSystem, newest_membership
+from ._config._model import ConfigFileError, NodeConfig
 
 if TYPE_CHECKING:
     from ..node import ConsensusNode

@@ -8,23 +8,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.web.resource import Resource
 
-from ..admission import Kind, TimeBudget
-from ..application import Application
+from .._http import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
+from .._util.admission import Kind, TimeBudget
 from ..kv import KeyValueMachine
 from ..network import INetwork
-from ..node import ConsensusNode, InitialMember
+from ..node import Application, ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
-from ..web import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
+from ._api._components import Components
+from ._api._errors import ErrorResponses
+from ._api._http import ApiError
+from ._api._page import PageResource
 from ._application import application_resource
-from .api._components import Components
-from .api._errors import ErrorResponses
-from .api._http import ApiError
-from .api._page import PageResource
-from .config._clients import Clients
-from .config._model import NodeConfig
+from ._config._clients import Clients
+from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
-    from .api._resource import ClientResource
+    from ._api._resource import ClientResource
 
 _RECOVERING: Final = b'{"status":"recovering","health":"false","reason":"RECOVERING"}\n'
 
@@ -118,7 +117,7 @@ def client_root(
     :param components: the other components that status and metrics report on.
     :param budget: divides the time of the event loop among everything that clients cause.
     """
-    from .api._resource import client_resource
+    from ._api._resource import client_resource
 
     addresses = [config.peer_address, config.client_address]
     addresses += [address for each in config.members for address in (each.peer_address, each.client_address)]

@@ -14,11 +14,10 @@ from twisted.python.failure import Failure
 from twisted.web.client import Agent
 from twisted.web.http_headers import Headers
 
+from .._http import Endpoints, reason_of
 from ..kv import Client
-from ..node import ConsensusNode
-from ..node.members._self_check import until_right
-from ..web import Endpoints, reason_of
-from .config._model import NodeConfig
+from ..node import ConsensusNode, until_right
+from ._config._model import NodeConfig
 
 _TIMEOUT = 5.0
 _MAX_STATUS_BYTES = 1 << 20

@@ -23,34 +23,32 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 
-from ..admission import TimeBudget
-from ..application import Application
-from ..config import ConsensusConfig
+from .._config.consensus import ConsensusConfig
+from .._encoding.raft_types import Request, Response, State
+from .._http import LimitedSite
+from .._util.admission import TimeBudget
 from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
 from ..kv import KeyValueMachine, KeyValueService
-from ..node import ConsensusNode, InitialMember
-from ..storage import RealFileSystem, ThreadExecutor
-from ..storage.log.identity import read_identity
-from ..types import Request, Response, State
-from ..web import LimitedSite
+from ..node import Application, ConsensusNode, InitialMember
+from ..storage import RealFileSystem, ThreadExecutor, read_identity
+from ._api._components import Components
+from ._api._errors import ErrorResponses
+from ._api._history import record_history
+from ._api._mount import MountedResource
+from ._api._status import find_problems
 from ._assembly import Recovering, build_node, client_root, client_site, initial_members, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
+from ._config._advertised import loopback_warning
+from ._config._arguments import config_from_arguments
+from ._config._clients import Clients
+from ._config._effective import effective_config
+from ._config._model import ConfigFileError, NodeConfig
+from ._process._descriptors import connection_limits, descriptor_limit
+from ._process._gc import CollectorStats
+from ._process._listen import SiteListener
 from ._threads import in_thread
 from ._transport import make_transport
-from .api._components import Components
-from .api._errors import ErrorResponses
-from .api._history import record_history
-from .api._mount import MountedResource
-from .api._status import find_problems
-from .config._advertised import loopback_warning
-from .config._arguments import config_from_arguments
-from .config._clients import Clients
-from .config._effective import effective_config
-from .config._model import ConfigFileError, NodeConfig
-from .process._descriptors import connection_limits, descriptor_limit
-from .process._gc import CollectorStats
-from .process._listen import SiteListener
 
 _REFRESH_SECONDS = 10.0
 """How often the files of certificates are checked for changes."""

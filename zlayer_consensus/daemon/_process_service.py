@@ -10,13 +10,13 @@ from twisted.application.service import MultiService
 from twisted.logger import ILogObserver, Logger
 from twisted.python.components import Componentized
 
-from ..application import Application
+from ..node import Application
+from ._config._model import NodeConfig
 from ._node_service import NodeService, OwnedProcess
-from .config._model import NodeConfig
-from .process._descriptors import raise_descriptor_limit
-from .process._exit import ProcessExit, explain, print_error
-from .process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
-from .process._log import observer_for, shows_on_stderr
+from ._process._descriptors import raise_descriptor_limit
+from ._process._exit import ProcessExit, explain, print_error
+from ._process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
+from ._process._log import observer_for, shows_on_stderr
 
 _SWITCH_SECONDS = 0.0002
 """The interpreter's thread switch interval. With Python's 5 ms, a write to the log waits for milliseconds while the

@@ -6,9 +6,9 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .._clock import install_monotonic_clock
-from ..application import Application
-from ..config import ConsensusConfig
+from .._config.consensus import ConsensusConfig
+from .._util.clock import install_monotonic_clock
+from ..node import Application
 
 if TYPE_CHECKING:
     from ..node import InitialMember
@@ -49,10 +49,10 @@ def run(
     from twisted.internet import reactor
     from twisted.logger import globalLogBeginner
 
+    from ._config._arguments import config_from_arguments
+    from ._process._exit import ProcessExit, exit_on_error, stop_on_signals
+    from ._process._log import observer_for
     from ._process_service import ProcessService
-    from .config._arguments import config_from_arguments
-    from .process._exit import ProcessExit, exit_on_error, stop_on_signals
-    from .process._log import observer_for
 
     log = {"format": log_format} | ({} if log_level is None else {"level": log_level})
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup, "log": log}

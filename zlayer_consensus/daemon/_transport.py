@@ -10,8 +10,8 @@ from twisted.internet.interfaces import IAddress
 
 from ..errors import AddressInUse
 from ..network import Envelope, HttpNetwork, INetwork, IRaftService, StreamNetwork, Traffic, raft_site
-from .config._model import NodeConfig
-from .process._listen import SiteListener
+from ._config._model import NodeConfig
+from ._process._listen import SiteListener
 
 
 class PeerTransport(Protocol):

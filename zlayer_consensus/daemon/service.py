@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 from twisted.application.service import IService
 from twisted.python import usage
 
-from .._version import VERSION
+from .._util.version import VERSION
 from ..errors import ConfigError, ExitCode, StorageError
 
 if TYPE_CHECKING:
-    from .config._model import NodeConfig
+    from ._config._model import NodeConfig
 
 __all__ = ["Options", "makeService"]
 
@@ -60,7 +60,7 @@ class Options(usage.Options):
 
     def opt_sample(self) -> NoReturn:
         """Print a sample configuration file with every key and its default, and exit."""
-        from .config._sample import sample_config
+        from ._config._sample import sample_config
 
         print(sample_config(), end="")
         raise SystemExit(0)
@@ -99,8 +99,8 @@ class Options(usage.Options):
         """Read the configuration file, before twistd changes the working directory."""
         if self["config"] is None:
             raise usage.UsageError("no configuration file given: --config FILE")
-        from .config._effective import effective_config
-        from .config._parser import load_config
+        from ._config._effective import effective_config
+        from ._config._parser import load_config
 
         path = os.fspath(self["config"])
         try:
@@ -113,15 +113,15 @@ class Options(usage.Options):
         except StorageError:
             pass  # makeService reports it, with its own exit code
         if self.parent is not None:
-            from .process._listen import remove_stale_pid_file
+            from ._process._listen import remove_stale_pid_file
 
             remove_stale_pid_file(self.parent, self.settings.data_dir)
 
     def _check(self, path: str) -> NoReturn:
         """Print what a start would do, and exit."""
         from ._application import check_application, load_application
-        from .config._effective import effective_config
-        from .process._exit import exit_on_error, print_error
+        from ._config._effective import effective_config
+        from ._process._exit import exit_on_error, print_error
 
         application = load_application(self.settings)
         with exit_on_error():
@@ -151,10 +151,10 @@ def makeService(options: Options) -> IService:
     """
     from twisted.internet import reactor
 
-    from .._clock import install_monotonic_clock
+    from .._util.clock import install_monotonic_clock
     from ._application import load_application
+    from ._process._exit import ProcessExit, exit_on_error, stop_on_signals
     from ._process_service import ProcessService
-    from .process._exit import ProcessExit, exit_on_error, stop_on_signals
 
     process = ProcessExit()
     process.install()
@@ -167,7 +167,7 @@ def makeService(options: Options) -> IService:
 
 def _refuse(line: str) -> NoReturn:
     """Write one line to standard error, and exit with the code for a wrong configuration."""
-    from .process._exit import print_error
+    from ._process._exit import print_error
 
     print_error(line)
     raise SystemExit(int(ExitCode.CONFIGURATION))

@@ -6,4 +6,7 @@ An embedding application can use it as well: run :data:`APPLICATION`. Every prot
 
 from lazy_loader import attach_stub
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = ['ANYBODY', 'APPLICATION', 'Changes', 'Client', 'Compact', 'Compare', 'Comparison', 'Delete', 'DeleteResult', 'Event', 'Grant', 'KeepAlive', 'KeyValue', 'KeyValueMachine', 'KeyValueService', 'LeaseResult', 'Put', 'PutResult', 'Range', 'RangeResult', 'ResizeHistory', 'Revoke', 'Right', 'TO_THE_END', 'TYPES', 'Target', 'TimeToLive', 'Txn', 'TxnResult', 'Watch', 'Watcher', 'decode_result', 'encode', 'prefix_end']
+__dir__ = __all__.copy

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import attrs
 
+from .._encoding.raft_types import RaftTypes, declare_raft_types
 from ..errors import ConversionError, DomainError
-from ..types import RaftTypes, declare_raft_types
 from ._model import (
     MAX_TXN_TOTAL,
     RECORD_HEAD,

@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple
 
 from zope.interface import implementer
 
-from ..application import Application
+from .._encoding.raft_types import declare_raft_types
 from ..errors import DomainError, QuotaExceeded
-from ..storage.interfaces import ApplyContext, IStateDigest, IStateMachine, IStateTimers
-from ..types import declare_raft_types
+from ..node import Application
+from ..storage import ApplyContext, IStateDigest, IStateMachine, IStateTimers
 from ._commands import (
     APPLICATION_NAME,
     COMPACT,

@@ -6,7 +6,7 @@ from typing import Any
 
 import cbor2
 
-from ..types import declare_raft_types
+from .._encoding.raft_types import declare_raft_types
 
 _PLAIN = declare_raft_types()
 

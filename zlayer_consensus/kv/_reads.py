@@ -10,7 +10,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from ..admission import TimeBudget
+from .._util.admission import TimeBudget
 from ..errors import Overloaded
 from ..node import Applied, ConsensusNode
 from ._machine import KeyValueMachine

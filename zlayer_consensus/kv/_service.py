@@ -9,7 +9,7 @@ from typing import Any, Final
 import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
-from ..admission import TimeBudget
+from .._util.admission import TimeBudget
 from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
 from ..node import Applied, ConsensusNode
 from ._commands import AsClient, decode_result, encode, frees_space

@@ -14,4 +14,22 @@ To add a transport, add a package next to ``http``. ``docs/transports.rst`` show
 
 from lazy_loader import attach_stub
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = [
+    "MAX_BODY_BYTES",
+    "Envelope",
+    "HttpNetwork",
+    "INetwork",
+    "IRaftService",
+    "StreamNetwork",
+    "decode_request",
+    "decode_response",
+    "encode_error",
+    "encode_reply",
+    "encode_request",
+    "raft_service_resource",
+    "raft_site",
+    "request_limits",
+]
+__dir__ = __all__.copy

@@ -1,68 +1,54 @@
-"""The public names. Each is loaded when it is first used."""
+"""What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
-from ._codec import (
-    PROTOCOL_VERSION as PROTOCOL_VERSION,
-    Frame as Frame,
-    decode_response as decode_response,
-    decode_request as decode_request,
-    encode_reply as encode_reply,
-    encode_request as encode_request,
-)
-from ._errors import (
-    decode_forwarded_error as decode_forwarded_error,
-    encode_error as encode_error,
-    encode_forwarded_error as encode_forwarded_error,
-)
-from ._messages import (
-    MAX_DIGEST_BYTES as MAX_DIGEST_BYTES,
-    MAX_DIGEST_KIND as MAX_DIGEST_KIND,
-    MAX_DIGESTS as MAX_DIGESTS,
-    MAX_EVENTS as MAX_EVENTS,
-    MAX_STATUS_BYTES as MAX_STATUS_BYTES,
-    MAX_FORWARDED as MAX_FORWARDED,
-    MAX_OUTCOME_BYTES as MAX_OUTCOME_BYTES,
-    MAX_TIMEOUT_MS as MAX_TIMEOUT_MS,
-    DigestAt as DigestAt,
-    DigestReply as DigestReply,
-    DigestRequest as DigestRequest,
-    Event as Event,
-    ForwardedOutcome as ForwardedOutcome,
-    ForwardedProposal as ForwardedProposal,
-    IdentifyReply as IdentifyReply,
-    IdentifyRequest as IdentifyRequest,
-    OperateReply as OperateReply,
-    OperateRequest as OperateRequest,
-    ProbeReply as ProbeReply,
-    ProbeRequest as ProbeRequest,
-    ProposeReply as ProposeReply,
-    ProposeRequest as ProposeRequest,
-    SnapshotChunk as SnapshotChunk,
-    SnapshotChunkReply as SnapshotChunkReply,
-    StatusReply as StatusReply,
-    StatusRequest as StatusRequest,
-)
-from ._endpoints import (
-    MAX_BODY_BYTES as MAX_BODY_BYTES,
-    request_limits as request_limits,
-)
-from .http._client import (
-    HttpNetwork as HttpNetwork,
-)
-from .http._service import (
-    raft_service_resource as raft_service_resource,
-    raft_site as raft_site,
-)
-from .http._stream_network import (
-    StreamNetwork as StreamNetwork,
-)
-from .interfaces import (
-    Envelope as Envelope,
-    INetwork as INetwork,
-    IRaftService as IRaftService,
-    Progress as Progress,
-    RpcReply as RpcReply,
-    RpcRequest as RpcRequest,
-)
-from .stream._frames import (
-    Traffic as Traffic,
-)
+from ._codec import decode_request as decode_request
+from ._codec import decode_response as decode_response
+from ._codec import encode_reply as encode_reply
+from ._codec import encode_request as encode_request
+from ._codec import PROTOCOL_VERSION as PROTOCOL_VERSION
+from ._endpoints import MAX_BODY_BYTES as MAX_BODY_BYTES
+from ._endpoints import request_limits as request_limits
+from ._errors import decode_forwarded_error as decode_forwarded_error
+from ._errors import encode_error as encode_error
+from ._errors import encode_forwarded_error as encode_forwarded_error
+from ._http._client import HttpNetwork as HttpNetwork
+from ._http._service import raft_service_resource as raft_service_resource
+from ._http._service import raft_site as raft_site
+from ._http._stream_network import StreamNetwork as StreamNetwork
+from ._interfaces import Envelope as Envelope
+from ._interfaces import INetwork as INetwork
+from ._interfaces import IRaftService as IRaftService
+from ._interfaces import Progress as Progress
+from ._interfaces import RpcReply as RpcReply
+from ._interfaces import RpcRequest as RpcRequest
+from ._messages import DigestAt as DigestAt
+from ._messages import DigestReply as DigestReply
+from ._messages import DigestRequest as DigestRequest
+from ._messages import Event as Event
+from ._messages import ForwardedOutcome as ForwardedOutcome
+from ._messages import ForwardedProposal as ForwardedProposal
+from ._messages import IdentifyReply as IdentifyReply
+from ._messages import IdentifyRequest as IdentifyRequest
+from ._messages import MAX_DIGEST_BYTES as MAX_DIGEST_BYTES
+from ._messages import MAX_DIGEST_KIND as MAX_DIGEST_KIND
+from ._messages import MAX_DIGESTS as MAX_DIGESTS
+from ._messages import MAX_EVENTS as MAX_EVENTS
+from ._messages import MAX_FORWARDED as MAX_FORWARDED
+from ._messages import MAX_OUTCOME_BYTES as MAX_OUTCOME_BYTES
+from ._messages import MAX_STATUS_BYTES as MAX_STATUS_BYTES
+from ._messages import MAX_TIMEOUT_MS as MAX_TIMEOUT_MS
+from ._messages import OperateReply as OperateReply
+from ._messages import OperateRequest as OperateRequest
+from ._messages import ProbeReply as ProbeReply
+from ._messages import ProbeRequest as ProbeRequest
+from ._messages import ProposeReply as ProposeReply
+from ._messages import ProposeRequest as ProposeRequest
+from ._messages import SnapshotChunk as SnapshotChunk
+from ._messages import SnapshotChunkReply as SnapshotChunkReply
+from ._messages import StatusReply as StatusReply
+from ._messages import StatusRequest as StatusRequest
+from ._stream._client import ClientStream as ClientStream
+from ._stream._frames import request_frame_limits as request_frame_limits
+from ._stream._frames import Traffic as Traffic
+from ._stream._pool import MakeStream as MakeStream
+from ._stream._pool import StreamPool as StreamPool
+from ._stream._server import ServerStream as ServerStream

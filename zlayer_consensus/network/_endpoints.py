@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from .. import raft
 from . import _messages as messages
-from .interfaces import RpcReply, RpcRequest
+from ._interfaces import RpcReply, RpcRequest
 
 _MIB = 1 << 20
 _SMALL = 4 << 10

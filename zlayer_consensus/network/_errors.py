@@ -11,9 +11,9 @@ from typing import Annotated, Any
 
 from msgspec import Struct
 
-from .._encoding import _cbor
-from .._encoding._plain import PlainCodec
-from .._encoding._validation import U64, matching, validate
+from .._encoding import cbor
+from .._encoding.plain import PlainCodec
+from .._encoding.validation import U64, matching, validate
 from ..errors import (
     ConsensusError,
     InvalidMessage,
@@ -24,8 +24,8 @@ from ..errors import (
     error_classes,
 )
 from ..raft import NONCE_BYTES, OptionalId
+from ._interfaces import Envelope
 from ._messages import Text, Word
-from .interfaces import Envelope
 
 MAX_ERROR_BYTES = 16 << 10
 """Maximum number of bytes that a caller reads of an error's body."""
@@ -79,7 +79,7 @@ def encode_error(error: BaseException) -> tuple[int, bytes]:
 
 def error_body(code: str, message: str, attributes: dict[str, Any] | None = None) -> bytes:
     """Return the body of an error."""
-    return _cbor.dumps({"code": code, "message": _clean(message), "attributes": attributes or {}})
+    return cbor.dumps({"code": code, "message": _clean(message), "attributes": attributes or {}})
 
 
 def _clean(value: Any) -> Any:
@@ -118,7 +118,7 @@ def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> 
 def _parse(body: bytes) -> tuple[str, str, dict[str, Any]]:
     """Return the code, message and attributes in an error's body. The code is empty if the body is malformed."""
     try:
-        error = validate(_cbor.loads(body, max_items=_cbor.FEW_ITEMS), _ErrorBody)
+        error = validate(cbor.loads(body, max_items=cbor.FEW_ITEMS), _ErrorBody)
     except ValueError:
         return "", _NO_TEXT, {}
     return error.code, error.message, error.attributes
@@ -132,7 +132,7 @@ def _attribute(name: str, value: object, hint: Any) -> object:
 
 # The error of a forwarded operation
 
-_ATTRIBUTES = PlainCodec("error", keep_order=True, max_items=_cbor.MANY_ITEMS)
+_ATTRIBUTES = PlainCodec("error", keep_order=True, max_items=cbor.MANY_ITEMS)
 _FORWARDABLE = {kind.code: kind for kind in error_classes() if kind.travels}
 
 

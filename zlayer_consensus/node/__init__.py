@@ -2,4 +2,18 @@
 
 from lazy_loader import attach_stub
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = [
+    "Application",
+    "Applied",
+    "Change",
+    "CommandApplied",
+    "ConsensusNode",
+    "InitialMember",
+    "Leadership",
+    "SnapshotRestored",
+    "TimerFired",
+    "Wait",
+]
+__dir__ = __all__.copy

@@ -9,7 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.python.failure import Failure
 
-from .._addresses import is_loopback
+from .._util.addresses import is_loopback
 from ..errors import ConsensusError, MembershipRefused, NodeStopped, OutcomeUnknown, VersionTooOld
 from ..network import IdentifyReply
 from ..raft import (
@@ -27,14 +27,14 @@ from ..raft import (
 )
 from ..status import Status
 from . import _operations as ops
+from ._commands._forward_client import ForwardClient
 from ._context import NodeContext, Part
 from ._deadlines import check_timeout
 from ._driver import Driver
 from ._log_limit import LogLimit
+from ._members._address_book import GENERATION, AddressBook
 from ._observers import Observers
 from ._upgrades import application_of
-from .commands._forward_client import ForwardClient
-from .members._address_book import GENERATION, AddressBook
 
 
 class _Budget:

@@ -8,9 +8,9 @@ from typing import Any
 import attrs
 from twisted.logger import Logger
 
-from ..admission import TimeBudget
-from ..config import ConsensusConfig
-from ._events import EventLog
+from .._config.consensus import ConsensusConfig
+from .._util.admission import TimeBudget
+from ._events import RecentEvents
 from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
 from ._upgrades import ApplicationVersion
@@ -56,7 +56,7 @@ class NodeContext:
     budget: TimeBudget
     wall_clock: Callable[[], float]
     log: Logger
-    events: EventLog
+    events: RecentEvents
     chunk_sizes: ChunkSizes
     release: ApplicationVersion
     check_command: Callable[[Any], None] | None = None

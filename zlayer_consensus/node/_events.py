@@ -14,7 +14,7 @@ _MAX_TEXT: Final = 1000
 
 
 @implementer(ILogObserver)
-class EventLog:
+class RecentEvents:
     """Forwards a node's log to the global log, and keeps the latest messages of level "info" and above."""
 
     def __init__(self) -> None:

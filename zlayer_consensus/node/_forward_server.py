@@ -10,7 +10,8 @@ from typing import NamedTuple
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from .._encoding import _cbor
+from .._encoding import cbor
+from .._encoding.raft_types import RaftTypes
 from ..errors import (
     ConsensusError,
     ConversionError,
@@ -34,19 +35,18 @@ from ..network import (
     encode_forwarded_error,
 )
 from ..raft import EntryKind, HardState, NewEntry, RaftCore, Role, RunId
-from ..types import RaftTypes
 from ._admin import Admin
 from ._clock import Timer
+from ._commands._command_check import CommandCheck
+from ._commands._proposal import Applied, Proposal, check_session
+from ._commands._proposals import Proposals
 from ._context import NodeContext, Part
 from ._lifecycle import error_in
+from ._members._address_book import AddressBook
 from ._operations import decode_operation
 from ._replies import describe
-from .commands._command_check import CommandCheck
-from .commands._proposal import Applied, Proposal, check_session
-from .commands._proposals import Proposals
-from .members._address_book import AddressBook
-from .state._applied import AppliedState
-from .state._sessions import SessionSettings, decode_registration
+from ._state._applied import AppliedState
+from ._state._sessions import SessionSettings, decode_registration
 
 _MAX_OPERATIONS = 64
 """The most forwarded administrative operations in progress at once."""
@@ -224,7 +224,7 @@ class ForwardServer(Part):
             return OperateReply(*_encode_error(error))
         finally:
             self._operations -= 1
-        return OperateReply("", _cbor.dumps(result))
+        return OperateReply("", cbor.dumps(result))
 
 
 def _encode_error(error: BaseException) -> tuple[str, bytes]:

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256
 
-from .._encoding import _cbor
-from .._encoding._validation import validate
+from .._encoding import cbor
+from .._encoding.validation import validate
 from ..raft import Membership, default_name
 
 _CLUSTER_ID_BYTES = 16
@@ -36,7 +36,7 @@ class InitialMember:
 def encode_members(cluster_name: str, members: Iterable[InitialMember]) -> bytes:
     """Encode the list in canonical form, which does not depend on the order of the members."""
     rows = [[m.node_id, m.peer_address, m.client_address, m.name] for m in sorted(members)]
-    return _cbor.dumps([cluster_name, rows])
+    return cbor.dumps([cluster_name, rows])
 
 
 def decode_members(listed: bytes) -> tuple[str, list[InitialMember]]:
@@ -44,14 +44,14 @@ def decode_members(listed: bytes) -> tuple[str, list[InitialMember]]:
 
     :raises ValueError: if the bytes are not such a list.
     """
-    plain = _cbor.loads(listed, max_items=_cbor.FEW_ITEMS)
+    plain = cbor.loads(listed, max_items=cbor.FEW_ITEMS)
     name, rows = validate(plain, tuple[str, list[tuple[int, str, str, str]]], "initial members")
     return name, [InitialMember(*row) for row in rows]
 
 
 def cluster_id_of(cluster_name: str, initial: Membership) -> bytes:
     """Derive a cluster's id from its first entry, so that members with different first entries never work together."""
-    return sha256(_cbor.dumps([cluster_name, initial.encode()])).digest()[:_CLUSTER_ID_BYTES]
+    return sha256(cbor.dumps([cluster_name, initial.encode()])).digest()[:_CLUSTER_ID_BYTES]
 
 
 def name_digest(cluster_name: str) -> bytes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..raft import default_name
-from ..storage.interfaces import Identity
+from ..storage import Identity
 from ._initial_members import decode_members
 
 

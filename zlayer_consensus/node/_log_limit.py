@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .._backoff import backoff
+from .._util.backoff import backoff
 
 _MIN_REPEAT_SECONDS = 60.0
 _MAX_REPEAT_SECONDS = 600.0

@@ -9,8 +9,8 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from .._encoding import _cbor
-from .._encoding._validation import validate
+from .._encoding import cbor
+from .._encoding.validation import validate
 from ..errors import InvalidMessage
 
 
@@ -22,7 +22,7 @@ class Operation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def encode(self) -> bytes:
         """Return the arguments for an ``OperateRequest``."""
-        return _cbor.dumps(msgspec.to_builtins(self))
+        return cbor.dumps(msgspec.to_builtins(self))
 
 
 class AddLearner(Operation, frozen=True):
@@ -114,6 +114,6 @@ def decode_operation(name: str, arguments: bytes) -> Operation:
     if name not in _BY_NAME:
         raise InvalidMessage(f"there is no operation {name!r}")
     try:
-        return validate(_cbor.loads(arguments, max_items=_cbor.FEW_ITEMS), _BY_NAME[name], name)
+        return validate(cbor.loads(arguments, max_items=cbor.FEW_ITEMS), _BY_NAME[name], name)
     except ValueError as error:
         raise InvalidMessage(str(error)) from error

@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from .._encoding._cbor import FEW_ITEMS
-from .._encoding._plain import PlainCodec
+from .._encoding.cbor import FEW_ITEMS
+from .._encoding.plain import PlainCodec
+from .._encoding.raft_types import RaftTypes
 from ..errors import ConsensusError, ConversionError, DomainError, InvariantBroken, ResultUnavailable, StorageError
-from ..types import RaftTypes
 
 _OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
 _REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias
 
+from .._encoding.raft_types import Request, Response
 from ..errors import DomainError
-from ..types import Request, Response
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from .._encoding import _cbor
-from .._encoding._shapes import Change, changes
-from ..config import ConsensusConfig
+from .._config.consensus import ConsensusConfig
+from .._encoding import cbor
+from .._encoding.raft_types import RaftTypes
+from .._encoding.shapes import Change, changes
 from ..errors import CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
 from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership, name_rule
 from ..storage import IStateTimers
-from ..types import RaftTypes
 from ._replies import describe
 
 _MAX_SCHEMA_BYTES = 64 << 10
@@ -51,7 +51,7 @@ class ApplicationVersion:
             "state": getattr(machine, "state_shape", None),
             "timers": IStateTimers.providedBy(machine),
         }
-        self.schema = _cbor.dumps(shapes, canonical=True)
+        self.schema = cbor.dumps(shapes, canonical=True)
         """The name, and the shapes of the declared types, as the log records them."""
         if len(self.schema) > _MAX_SCHEMA_BYTES:
             raise ValueError(f"describing the types takes {len(self.schema)} bytes, more than {_MAX_SCHEMA_BYTES}")
@@ -124,7 +124,7 @@ class ApplicationVersion:
 @lru_cache(maxsize=8)
 def shapes_in(schema: bytes) -> dict[str, Any]:
     """Decode a schema: ``name``, the shapes of ``request``, ``response`` and ``state``, and the flag ``timers``."""
-    shapes: dict[str, Any] = _cbor.loads(schema, max_items=_cbor.MANY_ITEMS)
+    shapes: dict[str, Any] = cbor.loads(schema, max_items=cbor.MANY_ITEMS)
     return shapes
 
 

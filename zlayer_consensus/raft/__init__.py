@@ -31,4 +31,39 @@ campaigns. A leader keeps a ``Progress`` for each peer, in one of three states::
 
 from lazy_loader import attach_stub
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = [
+    "NEW_CLUSTER",
+    "NO_LOG",
+    "AddLearner",
+    "ChangeAddress",
+    "ChangeVoters",
+    "Done",
+    "Effects",
+    "Entry",
+    "EntryKind",
+    "HardState",
+    "LogId",
+    "LogRead",
+    "LogWrite",
+    "Member",
+    "Membership",
+    "NewEntry",
+    "Persist",
+    "RaftCore",
+    "ReadReady",
+    "RecoveredState",
+    "Refused",
+    "RemoveLearner",
+    "ReplaceMember",
+    "Reply",
+    "Request",
+    "Role",
+    "RunId",
+    "Send",
+    "SendReply",
+    "SendSnapshot",
+    "SnapshotPoint",
+]
+__dir__ = __all__.copy

@@ -1,92 +1,74 @@
-"""The public names. Each is loaded when it is first used."""
+"""What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
-from ._core import (
-    RaftCore as RaftCore,
-)
-from ._effects import (
-    SendReply as SendReply,
-    Done as Done,
-    Effects as Effects,
-    LogRead as LogRead,
-    LogWrite as LogWrite,
-    PeerAlarm as PeerAlarm,
-    Persist as Persist,
-    Proposed as Proposed,
-    ReadReady as ReadReady,
-    RecoveredState as RecoveredState,
-    Refused as Refused,
-    Send as Send,
-    SendSnapshot as SendSnapshot,
-    SnapshotPoint as SnapshotPoint,
-    StateChange as StateChange,
-    SteppedDown as SteppedDown,
-    Token as Token,
-)
-from ._run_id import (
-    NONCE_BYTES as NONCE_BYTES,
-    MAX_NONCES as MAX_NONCES,
-    NO_RUN_ID as NO_RUN_ID,
-    RunId as RunId,
-)
-from ._membership import (
-    AddLearner as AddLearner,
-    ChangeAddress as ChangeAddress,
-    ChangeVoters as ChangeVoters,
-    Member as Member,
-    Membership as Membership,
-    MembershipChange as MembershipChange,
-    RemoveLearner as RemoveLearner,
-    ReplaceMember as ReplaceMember,
-    default_name as default_name,
-    is_default_name as is_default_name,
-    name_rule as name_rule,
-)
-from ._messages import (
-    AppendReply as AppendReply,
-    AppendRequest as AppendRequest,
-    HeartbeatReply as HeartbeatReply,
-    HeartbeatRequest as HeartbeatRequest,
-    Message as Message,
-    ReadIndexReply as ReadIndexReply,
-    ReadIndexRequest as ReadIndexRequest,
-    Reply as Reply,
-    Request as Request,
-    TimeoutNowReply as TimeoutNowReply,
-    TimeoutNowRequest as TimeoutNowRequest,
-    VoteReply as VoteReply,
-    VoteRequest as VoteRequest,
-)
-from ._progress import (
-    PeerProgress as PeerProgress,
-)
-from ._quorum import (
-    has_quorum as has_quorum,
-    majority as majority,
-)
-from ._types import (
-    schema_id as schema_id,
-    ENTRY_OVERHEAD as ENTRY_OVERHEAD,
-    FIRST_LEVELS as FIRST_LEVELS,
-    MAX_INDEX as MAX_INDEX,
-    MAX_TERM as MAX_TERM,
-    NEW_CLUSTER as NEW_CLUSTER,
-    NO_LOG as NO_LOG,
-    TOOLKIT_LEVEL as TOOLKIT_LEVEL,
-    ClusterId as ClusterId,
-    ElectedTerm as ElectedTerm,
-    Entry as Entry,
-    EntryKind as EntryKind,
-    FeatureLevels as FeatureLevels,
-    HardState as HardState,
-    Incarnation as Incarnation,
-    Index as Index,
-    LeaderContact as LeaderContact,
-    LogId as LogId,
-    NewEntry as NewEntry,
-    NodeId as NodeId,
-    OptionalId as OptionalId,
-    Position as Position,
-    Role as Role,
-    SchemaId as SchemaId,
-    Term as Term,
-)
+from ._core import RaftCore as RaftCore
+from ._effects import Done as Done
+from ._effects import Effects as Effects
+from ._effects import LogRead as LogRead
+from ._effects import LogWrite as LogWrite
+from ._effects import PeerAlarm as PeerAlarm
+from ._effects import Persist as Persist
+from ._effects import Proposed as Proposed
+from ._effects import ReadReady as ReadReady
+from ._effects import RecoveredState as RecoveredState
+from ._effects import Refused as Refused
+from ._effects import Send as Send
+from ._effects import SendReply as SendReply
+from ._effects import SendSnapshot as SendSnapshot
+from ._effects import SnapshotPoint as SnapshotPoint
+from ._effects import StateChange as StateChange
+from ._effects import SteppedDown as SteppedDown
+from ._membership import AddLearner as AddLearner
+from ._membership import ChangeAddress as ChangeAddress
+from ._membership import ChangeVoters as ChangeVoters
+from ._membership import default_name as default_name
+from ._membership import is_default_name as is_default_name
+from ._membership import Member as Member
+from ._membership import Membership as Membership
+from ._membership import MembershipChange as MembershipChange
+from ._membership import name_rule as name_rule
+from ._membership import RemoveLearner as RemoveLearner
+from ._membership import ReplaceMember as ReplaceMember
+from ._messages import AppendReply as AppendReply
+from ._messages import AppendRequest as AppendRequest
+from ._messages import HeartbeatReply as HeartbeatReply
+from ._messages import HeartbeatRequest as HeartbeatRequest
+from ._messages import Message as Message
+from ._messages import ReadIndexReply as ReadIndexReply
+from ._messages import ReadIndexRequest as ReadIndexRequest
+from ._messages import Reply as Reply
+from ._messages import Request as Request
+from ._messages import TimeoutNowReply as TimeoutNowReply
+from ._messages import TimeoutNowRequest as TimeoutNowRequest
+from ._messages import VoteReply as VoteReply
+from ._messages import VoteRequest as VoteRequest
+from ._non_members import MAX_TERM_JUMP as MAX_TERM_JUMP
+from ._quorum import has_quorum as has_quorum
+from ._quorum import majority as majority
+from ._run_id import NO_RUN_ID as NO_RUN_ID
+from ._run_id import NONCE_BYTES as NONCE_BYTES
+from ._run_id import RunId as RunId
+from ._types import ClusterId as ClusterId
+from ._types import ElectedTerm as ElectedTerm
+from ._types import Entry as Entry
+from ._types import ENTRY_OVERHEAD as ENTRY_OVERHEAD
+from ._types import EntryKind as EntryKind
+from ._types import FeatureLevels as FeatureLevels
+from ._types import FIRST_LEVELS as FIRST_LEVELS
+from ._types import HardState as HardState
+from ._types import Incarnation as Incarnation
+from ._types import Index as Index
+from ._types import LeaderContact as LeaderContact
+from ._types import LogId as LogId
+from ._types import MAX_INDEX as MAX_INDEX
+from ._types import MAX_TERM as MAX_TERM
+from ._types import NEW_CLUSTER as NEW_CLUSTER
+from ._types import NewEntry as NewEntry
+from ._types import NO_LOG as NO_LOG
+from ._types import NodeId as NodeId
+from ._types import OptionalId as OptionalId
+from ._types import Position as Position
+from ._types import Role as Role
+from ._types import schema_id as schema_id
+from ._types import SchemaId as SchemaId
+from ._types import Term as Term
+from ._types import TOOLKIT_LEVEL as TOOLKIT_LEVEL

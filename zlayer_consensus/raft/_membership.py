@@ -14,8 +14,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct, structs
 
-from .._encoding import _cbor
-from .._encoding._validation import validate
+from .._encoding import cbor
+from .._encoding.validation import validate
 from ..errors import MembershipRefused
 from ._types import FIRST_LEVELS, FeatureLevels, NodeId
 
@@ -326,7 +326,7 @@ class Membership:
 
     def encode(self) -> bytes:
         """Return the payload of a CONFIG entry."""
-        return _cbor.dumps(self.to_plain())
+        return cbor.dumps(self.to_plain())
 
     def to_plain(self) -> dict[str, Any]:
         """Return the configuration as plain values, in one canonical order."""
@@ -350,7 +350,7 @@ class Membership:
 
         :raises ValueError: if the payload is not a valid configuration.
         """
-        return cls.from_plain(_cbor.loads(payload, max_items=_cbor.MANY_ITEMS))
+        return cls.from_plain(cbor.loads(payload, max_items=cbor.MANY_ITEMS))
 
     @classmethod
     def from_plain(cls, plain: Any) -> Membership:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from .._encoding._validation import U64
+from .._encoding.validation import U64
 from ._types import FIRST_LEVELS, ElectedTerm, Entry, FeatureLevels, Index, Position, SchemaId, Term
 
 

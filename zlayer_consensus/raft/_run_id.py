@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from .._encoding._validation import U64, Rule
+from .._encoding.validation import U64, Rule
 
 NONCE_BYTES = 8
 MAX_NONCES = 8

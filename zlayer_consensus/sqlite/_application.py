@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from ..application import Application
+from .._encoding.raft_types import RaftTypes, Request, Response
+from ..node import Application
 from ..storage import ApplyContext
-from ..types import RaftTypes, Request, Response
 from ._connections import Migration
 from ._database import Database
 from ._machine import Definition, SqliteMachine, TimedSqliteMachine

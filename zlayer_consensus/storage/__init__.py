@@ -2,4 +2,34 @@
 
 from lazy_loader import attach_stub
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = [
+    "ApplyContext",
+    "DiskSpace",
+    "FileLogStore",
+    "FileStateMachine",
+    "FunctionStateMachine",
+    "IExecutor",
+    "IFile",
+    "IFileLock",
+    "IFileSystem",
+    "ILogStore",
+    "ISnapshotReader",
+    "ISnapshotReceiver",
+    "ISnapshotWriter",
+    "IStateDigest",
+    "IStateMachine",
+    "IStateMachineStore",
+    "IStateThreads",
+    "IStateTimers",
+    "IWorkingDirectory",
+    "Identity",
+    "InlineExecutor",
+    "Manifest",
+    "MemLogStore",
+    "MemStateMachine",
+    "RealFileSystem",
+    "ThreadExecutor",
+]
+__dir__ = __all__.copy

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ..errors import StorageFailed
-from .files import IFile, IFileSystem
+from ._files import IFile, IFileSystem
 
 
 @contextmanager

@@ -11,9 +11,9 @@ from zope.interface import alsoProvides, implementer
 from zope.interface.exceptions import Invalid
 from zope.interface.verify import verifyObject
 
-from .._encoding._shapes import Shape
+from .._encoding.shapes import Shape
 from .._encoding.typed import StateCodec, is_class_type
-from .interfaces import ApplyContext, IStateMachine, IStateThreads, IStateTimers, IWorkingDirectory
+from ._interfaces import ApplyContext, IStateMachine, IStateThreads, IStateTimers, IWorkingDirectory
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 

@@ -7,7 +7,7 @@ from posixpath import basename, dirname
 from zope.interface import implementer
 
 from ..errors import StorageFailed
-from .files import IFile, IFileLock, IFileSystem
+from ._files import IFile, IFileLock, IFileSystem
 
 _UNLIMITED = 1 << 60
 

@@ -15,27 +15,28 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from ..admission import TimeBudget
+from .._util.admission import TimeBudget
 from ..errors import ConsensusError, InvalidMessage, PeerUnreachable
 from ..network import (
+    PROTOCOL_VERSION,
+    ClientStream,
     Envelope,
     INetwork,
     IRaftService,
+    MakeStream,
     Progress,
     RpcReply,
     RpcRequest,
+    ServerStream,
+    StreamPool,
     decode_request,
     decode_response,
     encode_error,
     encode_reply,
     encode_request,
+    request_frame_limits,
+    request_limits,
 )
-from ..network._codec import PROTOCOL_VERSION
-from ..network._endpoints import request_limits
-from ..network.stream._client import ClientStream
-from ..network.stream._frames import request_frame_limits
-from ..network.stream._pool import MakeStream, StreamPool
-from ..network.stream._server import ServerStream
 from ..raft import VoteRequest
 from ._connections import Enter, Handshake, Medium, Socket
 

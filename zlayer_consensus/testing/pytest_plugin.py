@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from .simulation import Report
+    from .simulation._report import Report
 
 __all__ = ["consensus_simulation"]
 

@@ -22,4 +22,7 @@
 
 from lazy_loader import attach_stub
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = ["CertificateAuthority", "ClientTls", "ListenerTls", "PeerTls", "certified_name"]
+__dir__ = __all__.copy

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from .._sync import replace_file
+from .._util.sync import replace_file
 from ..errors import ConfigError
 from ._chains import read_certificates
 from ._files import read_file

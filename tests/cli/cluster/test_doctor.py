@@ -20,15 +20,15 @@ from treq.testing import StubTreq
 
 from tests.kits.cli import CliTestCase, flip, make_log, segments
 from tests.kits.node_cluster import NodeTestCase
+from zlayer_consensus.cli._cluster import _doctor_node
+from zlayer_consensus.cli._cluster._doctor_cluster import examine_cluster, works
+from zlayer_consensus.cli._cluster._doctor_node import examine_node, load_node, silent_process
+from zlayer_consensus.cli._cluster._finding import Finding, show_findings
+from zlayer_consensus.cli._cluster._survey import Response
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.cli._output import Output
-from zlayer_consensus.cli.cluster import _doctor_node
-from zlayer_consensus.cli.cluster._doctor_cluster import examine_cluster, works
-from zlayer_consensus.cli.cluster._doctor_node import examine_node, load_node, silent_process
-from zlayer_consensus.cli.cluster._finding import Finding, show_findings
-from zlayer_consensus.cli.cluster._survey import Response
-from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._model import NodeConfig
-from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.daemon._api._resource import client_resource
+from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.errors import ClusterUnreachable, ExitCode, RequestRefused
 from zlayer_consensus.status import CertificateStatus, ClientRights, ClusterStatus, Problem, Status
 from zlayer_consensus.storage import MemLogStore, RealFileSystem

@@ -26,13 +26,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.cli import CliTestCase
 from tests.kits.fake_cluster import ONE, THREE, TUNNEL, TWO, FakeCluster
 from tests.kits.fake_node import FakeNode, member
-from zlayer_consensus._version import VERSION
+from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
+from zlayer_consensus.cli._cluster import _lease, _member, _remote, _status
 from zlayer_consensus.cli._exit import exit_codes
-from zlayer_consensus.cli.cluster import _lease, _member, _remote, _status
 from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.client._settings import settings_from_environment
-from zlayer_consensus.daemon.config._parser import load_config
+from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
 from zlayer_consensus.kv import Revoke, encode
 from zlayer_consensus.raft import LogId, Membership

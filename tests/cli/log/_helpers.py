@@ -4,7 +4,7 @@ import attrs
 
 from tests.kits.application import Counter
 from zlayer_consensus import Application
-from zlayer_consensus.types import declare_raft_types
+from zlayer_consensus._encoding.raft_types import declare_raft_types
 
 
 @attrs.frozen

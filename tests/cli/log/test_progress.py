@@ -51,7 +51,7 @@ class LogTests(CliTestCase):
         filters = ("--term", 7), ("--type", "session"), ("--from", 40, "--term", 7)
         for some in filters:
             self.assertEqual([], self.bars("dump", self.data, *some))
-        with mock.patch("zlayer_consensus.cli.log._dump._LONG", 0):
+        with mock.patch("zlayer_consensus.cli._log._dump._LONG", 0):
             found = [bar for some in filters for bar in self.bars("dump", self.data, *some)]
             self.assertEqual(3, len(found))
             self.assertEqual([bar.length for bar in found], [sum(bar.steps) for bar in found])

@@ -36,20 +36,20 @@ from tests.kits.cli import (
     write,
 )
 from tests.kits.log_store import result
+from zlayer_consensus.cli._log._diff import diff
+from zlayer_consensus.cli._log._directory import DataDirectory, lock_holder
+from zlayer_consensus.cli._log._dump import Selection, dump
+from zlayer_consensus.cli._log._payload import Payloads
+from zlayer_consensus.cli._log._stat import stat
+from zlayer_consensus.cli._log._verdict import judge, refusal
+from zlayer_consensus.cli._log._verify import verify
 from zlayer_consensus.cli._output import Output
-from zlayer_consensus.cli.log._diff import diff
-from zlayer_consensus.cli.log._directory import DataDirectory, lock_holder
-from zlayer_consensus.cli.log._dump import Selection, dump
-from zlayer_consensus.cli.log._payload import Payloads
-from zlayer_consensus.cli.log._stat import stat
-from zlayer_consensus.cli.log._verdict import judge, refusal
-from zlayer_consensus.cli.log._verify import verify
 from zlayer_consensus.errors import ExitCode, StorageCorrupt, StorageError, StorageFailed, WrongIdentity
-from zlayer_consensus.offline.inspect_log import ReadOnlyFileSystem, scan_records
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Membership
 from zlayer_consensus.storage import FileLogStore, IFileSystem, InlineExecutor, RealFileSystem
-from zlayer_consensus.storage.log.record import SEAL, SECTOR, check_record, encode_record
-from zlayer_consensus.storage.log.segment import SEGMENT_HEADER, decode_header
+from zlayer_consensus.storage._log.record import SEAL, SECTOR, check_record, encode_record
+from zlayer_consensus.storage._log.segment import SEGMENT_HEADER, decode_header
+from zlayer_consensus.storage._offline.inspect_log import ReadOnlyFileSystem, scan_records
 
 
 class VerifyTests(CliTestCase):

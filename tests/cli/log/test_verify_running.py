@@ -15,13 +15,13 @@ import pytest
 from tests.kits.cli import MEMBERSHIP, CliTestCase, config, flip, open_log, put, records, segments, write
 from tests.kits.log_store import result
 from tests.kits.snapshots import ignore, save
+from zlayer_consensus.cli._log._directory import DataDirectory
+from zlayer_consensus.cli._log._verify import verify
 from zlayer_consensus.cli._output import Output
-from zlayer_consensus.cli.log._directory import DataDirectory
-from zlayer_consensus.cli.log._verify import verify
 from zlayer_consensus.errors import ExitCode
 from zlayer_consensus.raft import LogId, SnapshotPoint
 from zlayer_consensus.storage import FileStateMachine, InlineExecutor, RealFileSystem
-from zlayer_consensus.storage.log.segment import SEGMENT_HEADER
+from zlayer_consensus.storage._log.segment import SEGMENT_HEADER
 
 
 class Node:

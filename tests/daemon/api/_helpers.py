@@ -10,8 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 
 from tests.kits.fake_node import FakeNode
-from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._clients import Clients
+from zlayer_consensus.daemon._api._resource import client_resource
+from zlayer_consensus.daemon._config._clients import Clients
 from zlayer_consensus.kv import Client, Right
 
 JSON = "application/json"

@@ -16,9 +16,9 @@ from twisted.web.server import Site
 
 from tests.daemon.api._helpers import ALL, JSON, AccessTestCase, Page
 from tests.kits.heads import head_for
-from zlayer_consensus.daemon import api
-from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._routes import routes_of
+from zlayer_consensus.daemon import _api as api
+from zlayer_consensus.daemon._api._resource import client_resource
+from zlayer_consensus.daemon._api._routes import routes_of
 from zlayer_consensus.errors import ConfigError
 from zlayer_consensus.kv import Client, Right
 

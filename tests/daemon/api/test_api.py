@@ -22,12 +22,13 @@ from tests.kits.api import JSON, ApiTestCase, Response
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.node_cluster import NodeCluster, log_lines
-from zlayer_consensus.admission import TimeBudget
+from zlayer_consensus._http import Route
+from zlayer_consensus._util.admission import TimeBudget
+from zlayer_consensus.daemon._api._components import Components
+from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.api._components import Components
-from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._clients import Clients
-from zlayer_consensus.daemon.process._gc import CollectorStats
+from zlayer_consensus.daemon._config._clients import Clients
+from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import (
     DeadlineExceeded,
     MembershipRefused,
@@ -36,11 +37,11 @@ from zlayer_consensus.errors import (
     Overloaded,
     PeerUnreachable,
 )
-from zlayer_consensus.kv import MAX_KEY_BYTES, Client, KeyValueMachine, Right
+from zlayer_consensus.kv import Client, KeyValueMachine, Right
+from zlayer_consensus.kv._model import MAX_KEY_BYTES
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.status import DigestStatus, LoopStatus, Problem
 from zlayer_consensus.storage import MemStateMachine
-from zlayer_consensus.web import Route
 
 
 def b64(value: bytes) -> str:

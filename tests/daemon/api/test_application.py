@@ -11,7 +11,7 @@ import cbor2
 import pytest
 
 import zlayer_consensus as zc
-from zlayer_consensus.daemon.api._application import ApplicationCalls
+from zlayer_consensus.daemon._api._application import ApplicationCalls
 from zlayer_consensus.errors import RequestRefused
 from zlayer_consensus.kv import ANYBODY, Client, Right
 from zlayer_consensus.testing import Cluster

@@ -21,11 +21,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.turns import turn
-from zlayer_consensus.admission import TimeBudget
+from zlayer_consensus._util.admission import TimeBudget
+from zlayer_consensus.daemon._api._components import Components
+from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.api._components import Components
-from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._clients import Clients
+from zlayer_consensus.daemon._config._clients import Clients
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
 from zlayer_consensus.kv import Client, Right
 

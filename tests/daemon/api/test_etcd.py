@@ -17,9 +17,10 @@ from twisted.internet.testing import MemoryReactor
 from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import errors
-from zlayer_consensus.admission import ABORTS_PER_TURN
-from zlayer_consensus.daemon.api import _access, _etcd
-from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_LEASES, Client, Right
+from zlayer_consensus._util.admission import ABORTS_PER_TURN
+from zlayer_consensus.daemon._api import _access, _etcd
+from zlayer_consensus.kv import MAX_LEASES, Client, Right
+from zlayer_consensus.kv._model import MAX_KEY_BYTES
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 

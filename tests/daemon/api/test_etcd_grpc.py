@@ -14,9 +14,10 @@ from tests.kits.etcd_messages import RPCS
 from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import ClientCall, GrpcClient, framed
 from tests.kits.node_cluster import log_lines
-from zlayer_consensus.admission import Kind
-from zlayer_consensus.etcd.grpc._protobuf import message_class
-from zlayer_consensus.kv import MAX_TXN_TOTAL, Client, Right
+from zlayer_consensus._util.admission import Kind
+from zlayer_consensus.kv import Client, Right
+from zlayer_consensus.kv._etcd.grpc._protobuf import message_class
+from zlayer_consensus.kv._model import MAX_TXN_TOTAL
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 WATCH = RPCS["Watch"]

@@ -23,14 +23,14 @@ from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import GrpcClient, framed, request_headers
 from tests.kits.node_cluster import log_lines
 from tests.kits.turns import turn
-from zlayer_consensus import etcd
-from zlayer_consensus.admission import Kind, TimeBudget
+from zlayer_consensus._util.admission import Kind, TimeBudget
+from zlayer_consensus.daemon._api import _access
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.api import _access
 from zlayer_consensus.errors import NodeStopped
-from zlayer_consensus.etcd import grpc
-from zlayer_consensus.etcd.grpc import Call, GrpcError, GrpcServer, Method, _connection
 from zlayer_consensus.kv import Client, Right
+from zlayer_consensus.kv import _etcd as etcd
+from zlayer_consensus.kv._etcd import grpc
+from zlayer_consensus.kv._etcd.grpc import Call, GrpcError, GrpcServer, Method, _connection
 
 
 class Http2TestCase(EtcdCase):

@@ -23,15 +23,15 @@ from tests import DOCS
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.node_cluster import DiskCluster
-from zlayer_consensus._histogram import BOUNDS, Histogram
-from zlayer_consensus.admission import TimeBudget
+from zlayer_consensus._util.admission import TimeBudget
+from zlayer_consensus._util.histogram import BOUNDS, Histogram
+from zlayer_consensus.daemon._api._components import Components
+from zlayer_consensus.daemon._api._errors import ErrorResponses
+from zlayer_consensus.daemon._api._http import ApiError
+from zlayer_consensus.daemon._api._metrics import MetricsApi, NodeCollector
+from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.api._components import Components
-from zlayer_consensus.daemon.api._errors import ErrorResponses
-from zlayer_consensus.daemon.api._http import ApiError
-from zlayer_consensus.daemon.api._metrics import MetricsApi, NodeCollector
-from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.process._gc import CollectorStats
+from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import ANYBODY, Compact, Grant, KeyValueMachine, KeyValueService, Put, Watch
 from zlayer_consensus.network import Traffic

@@ -13,9 +13,9 @@ from tests.kits.etcd_wire import EtcdCase
 from tests.kits.fake_node import FakeNode
 from tests.kits.kv_model import Replica
 from zlayer_consensus.daemon import _backups
-from zlayer_consensus.daemon.api import _status
-from zlayer_consensus.daemon.api._components import Components
-from zlayer_consensus.daemon.api._errors import ErrorResponses
+from zlayer_consensus.daemon._api import _status
+from zlayer_consensus.daemon._api._components import Components
+from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.kv import (
     AsClient,

@@ -23,9 +23,9 @@ from tests.kits.local_cluster import LocalCluster
 from tests.kits.log_store import entry
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.site import SiteTestCase
+from zlayer_consensus.cli._demo._local_cluster import TWISTD
 from zlayer_consensus.client import ConsensusClient
-from zlayer_consensus.daemon.process._descriptors import connection_limits, raise_descriptor_limit
-from zlayer_consensus.demo._local_cluster import TWISTD
+from zlayer_consensus.daemon._process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
 from zlayer_consensus.network import Envelope, HttpNetwork
 from zlayer_consensus.raft import HeartbeatRequest, LogWrite, RunId

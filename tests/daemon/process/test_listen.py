@@ -19,8 +19,8 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
 
-from zlayer_consensus.daemon.process import _listen
-from zlayer_consensus.daemon.process._listen import listen, remove_stale_pid_file
+from zlayer_consensus.daemon._process import _listen
+from zlayer_consensus.daemon._process._listen import listen, remove_stale_pid_file
 from zlayer_consensus.storage import IFileLock, RealFileSystem
 
 

@@ -11,7 +11,7 @@ from twisted.python import log as legacy
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.daemon.process._log import as_json, level_filter
+from zlayer_consensus.daemon._process._log import as_json, level_filter
 
 
 class LogLevelTests(SynchronousTestCase):

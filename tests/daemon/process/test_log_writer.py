@@ -9,7 +9,7 @@ from threading import Event
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.daemon.process._log_writer import BackgroundWriter
+from zlayer_consensus.daemon._process._log_writer import BackgroundWriter
 
 from ... import ROOT
 
@@ -87,7 +87,7 @@ class BackgroundWriterTests(SynchronousTestCase):
         """
         program = (
             "import os, sys\n"
-            "from zlayer_consensus.daemon.process._log_writer import BackgroundWriter\n"
+            "from zlayer_consensus.daemon._process._log_writer import BackgroundWriter\n"
             "writer = BackgroundWriter(sys.stdout)\n"
             "writer.write('parent\\n')\n"
             "child = os.fork()\n"

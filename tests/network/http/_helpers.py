@@ -13,6 +13,7 @@ from twisted.trial.unittest import TestCase
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
+from zlayer_consensus._http import SiteLimits, limited_site
 from zlayer_consensus.errors import (
     PeerUnreachable,
 )
@@ -29,8 +30,7 @@ from zlayer_consensus.network import (
 from zlayer_consensus.raft import (
     VoteReply,
 )
-from zlayer_consensus.testing.contracts._network import ENVELOPE, RecordingService
-from zlayer_consensus.web import SiteLimits, limited_site
+from zlayer_consensus.testing._contracts._network import ENVELOPE, RecordingService
 
 Error = TypeVar("Error", bound=Exception)
 

@@ -18,6 +18,7 @@ from twisted.web.pages import notFound
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
+from zlayer_consensus._http import SiteLimits, base_url, limited_site
 from zlayer_consensus.errors import (
     InvalidMessage,
     NodeStopped,
@@ -33,7 +34,7 @@ from zlayer_consensus.network import (
 from zlayer_consensus.network._codec import decode_request, encode_reply
 from zlayer_consensus.network._endpoints import ENDPOINTS
 from zlayer_consensus.network._errors import encode_error
-from zlayer_consensus.network.http import _client
+from zlayer_consensus.network._http import _client
 from zlayer_consensus.raft import (
     NO_LOG,
     AppendRequest,
@@ -43,8 +44,7 @@ from zlayer_consensus.raft import (
     LogId,
     VoteRequest,
 )
-from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
-from zlayer_consensus.web import SiteLimits, base_url, limited_site
+from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 
 from ._helpers import GRANTED, LoopbackCase, Peer, http_response
 

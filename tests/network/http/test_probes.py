@@ -17,7 +17,7 @@ from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest, StreamNetwork, raft_site
 from zlayer_consensus.network._endpoints import ENDPOINT_OF
 from zlayer_consensus.raft import NO_RUN_ID
-from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
+from zlayer_consensus.testing._contracts._network import REPLIES, REQUESTS
 from zlayer_consensus.tls import CertificateAuthority, PeerTls
 
 reactor: Any = _reactor

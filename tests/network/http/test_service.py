@@ -26,7 +26,7 @@ from zlayer_consensus.network import (
 )
 from zlayer_consensus.network._codec import encode_request
 from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, LogId, VoteRequest
-from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES
+from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES
 
 from ... import ROOT
 from ._helpers import GRANTED, FakeNode
@@ -407,7 +407,7 @@ class ImportTests(SynchronousTestCase):
     def test_client_and_site_need_no_global_reactor(self) -> None:
         program = (
             "from twisted.internet.task import Clock\nfrom twisted.web.resource import Resource\n"
-            "from zlayer_consensus.network import *\nfrom zlayer_consensus.web import *\n"
+            "from zlayer_consensus.network import *\nfrom zlayer_consensus._http import *\n"
             "HttpNetwork(Clock()); limited_site(Resource(), limits=SiteLimits(body=0), reactor=Clock())"
         )
         self.assertEqual(self.run_python(program), "loaded:")

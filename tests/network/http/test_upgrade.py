@@ -14,14 +14,14 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 from twisted.web.server import Site
 
+from zlayer_consensus._http import LimitedSite
 from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped
 from zlayer_consensus.network import StreamNetwork, encode_reply, encode_request, raft_service_resource, raft_site
 from zlayer_consensus.network._codec import decode_request
-from zlayer_consensus.network.http._headers import identity_headers
-from zlayer_consensus.network.stream._frames import NUMBERS, PING, PONG, REPLY, REQUEST, frame_header
+from zlayer_consensus.network._http._headers import identity_headers
+from zlayer_consensus.network._stream._frames import NUMBERS, PING, PONG, REPLY, REQUEST, frame_header
 from zlayer_consensus.raft import HeartbeatRequest
-from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS
-from zlayer_consensus.web import LimitedSite
+from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES, REQUESTS
 
 from ._helpers import FakeNode, LoopbackCase, Peer, http_response
 

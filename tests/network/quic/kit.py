@@ -18,13 +18,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits import pki
 from zlayer_consensus.network import Envelope, RpcReply, RpcRequest
-from zlayer_consensus.network.http._headers import identity_headers
+from zlayer_consensus.network._http._headers import identity_headers
+from zlayer_consensus.network._stream._client import ClientStream
 from zlayer_consensus.network.quic import QuicListener
 from zlayer_consensus.network.quic._aioquic import Quic
 from zlayer_consensus.network.quic._connection import Connection
 from zlayer_consensus.network.quic._port import Address, Port
-from zlayer_consensus.network.stream._client import ClientStream
-from zlayer_consensus.testing.contracts._network import ENVELOPE, RecordingService
+from zlayer_consensus.testing._contracts._network import ENVELOPE, RecordingService
 from zlayer_consensus.tls import PeerTls
 
 SERVER = "10.0.0.2", 7000

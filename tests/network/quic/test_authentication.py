@@ -17,7 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from tests.kits import pki
 from zlayer_consensus.errors import ClusterMismatch, PeerUnreachable
 from zlayer_consensus.network.quic._aioquic import ID_BYTES, Quic
-from zlayer_consensus.testing.contracts._network import REQUESTS
+from zlayer_consensus.testing._contracts._network import REQUESTS
 
 from .kit import ROUND_TRIP, SERVER, SimulatedCase
 

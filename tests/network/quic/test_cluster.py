@@ -18,7 +18,7 @@ import zlayer_consensus as zc
 from tests.kits import pki
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
-from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.errors import AddressInUse
 from zlayer_consensus.network import Envelope
 from zlayer_consensus.network.quic import QuicNetwork

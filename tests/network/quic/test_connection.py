@@ -20,7 +20,7 @@ from zlayer_consensus.network.quic import _connection, _server
 from zlayer_consensus.network.quic._aioquic import Quic
 from zlayer_consensus.network.quic._port import Address, Port
 from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, EntryKind, ReadIndexRequest
-from zlayer_consensus.testing.contracts._network import REQUESTS
+from zlayer_consensus.testing._contracts._network import REQUESTS
 
 from . import kit
 from .kit import ROUND_TRIP, SERVER, SimulatedCase

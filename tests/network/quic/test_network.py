@@ -18,7 +18,7 @@ from zlayer_consensus.network import Envelope, INetwork, IRaftService, RpcReply,
 from zlayer_consensus.network._endpoints import ENDPOINT_OF
 from zlayer_consensus.network.quic import QuicListener, QuicNetwork, _aioquic
 from zlayer_consensus.testing import NetworkContract
-from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
+from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 
 from .kit import CertificateTestCase
 

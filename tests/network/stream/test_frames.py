@@ -6,7 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.network import request_limits
 from zlayer_consensus.network._endpoints import ENDPOINTS
-from zlayer_consensus.network.stream._frames import (
+from zlayer_consensus.network._stream._frames import (
     NUMBERS,
     PING,
     REPLY,

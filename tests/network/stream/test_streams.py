@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.turns import turn
-from zlayer_consensus.admission import TimeBudget
+from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus.errors import ClusterMismatch, InvalidMessage, NodeRemoved, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import (
     Envelope,
@@ -24,12 +24,12 @@ from zlayer_consensus.network import (
     request_limits,
 )
 from zlayer_consensus.network._errors import encode_error
-from zlayer_consensus.network.stream import _client, _server
-from zlayer_consensus.network.stream._client import ClientStream
-from zlayer_consensus.network.stream._frames import NUMBERS, REQUEST, Traffic, frame_header, request_frame_limits
-from zlayer_consensus.network.stream._server import SILENCE_TIMEOUT, ServerStream
+from zlayer_consensus.network._stream import _client, _server
+from zlayer_consensus.network._stream._client import ClientStream
+from zlayer_consensus.network._stream._frames import NUMBERS, REQUEST, Traffic, frame_header, request_frame_limits
+from zlayer_consensus.network._stream._server import SILENCE_TIMEOUT, ServerStream
 from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, EntryKind, ReadIndexReply, ReadIndexRequest, RunId
-from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
+from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 
 LARGE = AppendRequest(5, 1, 0, NO_LOG, (Entry.make(1, 5, EntryKind.COMMAND, bytes(1 << 20)),), 0)
 

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from zlayer_consensus.node._clock import NodeClock
-from zlayer_consensus.node.health._loop_lag import LoopProbe
+from zlayer_consensus.node._health._loop_lag import LoopProbe
 from zlayer_consensus.status import LoopStatus
 
 from ...kits.node_cluster import NodeCluster

@@ -8,7 +8,7 @@ from twisted.logger import LogLevel
 
 from zlayer_consensus.errors import InvalidMessage, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import MAX_STATUS_BYTES, StatusReply, StatusRequest
-from zlayer_consensus.node._events import EventLog
+from zlayer_consensus.node._events import RecentEvents
 
 from ...kits.node_cluster import NodeTestCase, parts
 
@@ -60,7 +60,7 @@ class StatusTests(NodeTestCase):
 
     def test_event_times_keep_increasing_when_clock_is_set_back(self) -> None:
         """A client polls for events after the last time it saw, so it would miss an event with an earlier time."""
-        events = EventLog()
+        events = RecentEvents()
         for time in (5.0, 1.0, 1.0, 7.0):
             events({"log_level": LogLevel.info, "log_format": "at {time}", "log_time": time, "time": time})
         self.assertEqual([each.at_ms for each in events.since(0)], [5000, 5001, 5002, 7000])

@@ -15,7 +15,7 @@ from zlayer_consensus.errors import StateDiverged
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.network import MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.node.state._digest_comparison import FAILED, describe_difference, majority_digests
+from zlayer_consensus.node._state._digest_comparison import FAILED, describe_difference, majority_digests
 from zlayer_consensus.raft import Member, Membership
 from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, MemStateMachine
 

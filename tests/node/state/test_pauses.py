@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import SnapshotFailed
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.node.state import _snapshots
+from zlayer_consensus.node._state import _snapshots
 from zlayer_consensus.status import LogPosition
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 

@@ -10,18 +10,8 @@ from twisted.internet.defer import gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DeadlineExceeded, OutOfSpace, TransferInProgress
-from zlayer_consensus.kv import (
-    ANYBODY,
-    MAX_KEY_BYTES,
-    Compare,
-    Comparison,
-    Delete,
-    KeyValueService,
-    Put,
-    Target,
-    Txn,
-    encode,
-)
+from zlayer_consensus.kv import ANYBODY, Compare, Comparison, Delete, KeyValueService, Put, Target, Txn, encode
+from zlayer_consensus.kv._model import MAX_KEY_BYTES
 
 from ...kits.node_cluster import parts
 from ._helpers import SmallDiskCluster, SmallDiskStoreCluster

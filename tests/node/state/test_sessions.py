@@ -15,7 +15,7 @@ from zlayer_consensus.errors import (
     SessionSequenceReused,
     SessionSequenceStale,
 )
-from zlayer_consensus.node.state._sessions import SessionLoader, SessionSettings, SessionTable, decode_registration
+from zlayer_consensus.node._state._sessions import SessionLoader, SessionSettings, SessionTable, decode_registration
 
 from ...kits.node_cluster import NodeCluster, NodeTestCase, parts
 

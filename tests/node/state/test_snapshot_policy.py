@@ -8,7 +8,7 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.node.state import _snapshots
+from zlayer_consensus.node._state import _snapshots
 from zlayer_consensus.storage import ApplyContext, MemStateMachine
 
 from ...kits.node_cluster import ChunkedMachine, NodeCluster

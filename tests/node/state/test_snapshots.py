@@ -26,7 +26,7 @@ from zlayer_consensus.storage import (
     MemStateMachine,
     encode_manifest,
 )
-from zlayer_consensus.storage.snapshots.format import frame
+from zlayer_consensus.storage._snapshots.format import frame
 
 from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts
 

@@ -11,7 +11,7 @@ from itertools import chain, combinations
 from typing import Any
 
 from tests.kits.core_checks import is_quorum
-from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus._config.consensus import ConsensusConfig
 from zlayer_consensus.raft import (
     AppendReply,
     AppendRequest,

@@ -102,7 +102,7 @@ class SyncOrderTests(SynchronousTestCase):
             return sorted(name for name in os.listdir(f"{directory}/wal") if name.endswith(".seg"))
 
         last = 0
-        with mock.patch.multiple("zlayer_consensus.storage.files", sync_data=note, sync_file=note):
+        with mock.patch.multiple("zlayer_consensus.storage._files", sync_data=note, sync_file=note):
             while len(segments()) < 2:
                 synced.clear()
                 append(log, last + 1, last + 10)

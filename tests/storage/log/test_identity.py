@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import StorageCorrupt
 from zlayer_consensus.storage import Identity
-from zlayer_consensus.storage.log.identity import read_identity
+from zlayer_consensus.storage._log.identity import read_identity
 from zlayer_consensus.testing import SimulatedFileSystem
 
 IDENTITY = Identity(3, b"3" * 16, b"c" * 16, b"members", "n3")

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.log_store import entries, entry
 from zlayer_consensus.raft import ENTRY_OVERHEAD, Entry, EntryKind, HardState, LogId
-from zlayer_consensus.storage.log.record import (
+from zlayer_consensus.storage._log.record import (
     BATCH,
     MARK,
     RECORD_HEADER,
@@ -30,7 +30,7 @@ from zlayer_consensus.storage.log.record import (
     parse_header,
     record_bound,
 )
-from zlayer_consensus.storage.log.segment import (
+from zlayer_consensus.storage._log.segment import (
     SEGMENT_HEADER,
     BadSegment,
     NewerFormat,

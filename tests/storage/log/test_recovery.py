@@ -28,10 +28,9 @@ from tests.kits.log_store import (
 )
 from tests.kits.real_disk import OnRealFiles
 from zlayer_consensus.errors import StorageCorrupt, StorageError, WrongIdentity
-from zlayer_consensus.offline.inspect_log import ReadOnlyFileSystem, examine_log
 from zlayer_consensus.raft import Entry, HardState, LogId, LogWrite, RecoveredState
 from zlayer_consensus.storage import FileLogStore, IFileSystem, InlineExecutor
-from zlayer_consensus.storage.log.record import (
+from zlayer_consensus.storage._log.record import (
     BATCH,
     RECORD_HEADER,
     SECTOR,
@@ -40,8 +39,9 @@ from zlayer_consensus.storage.log.record import (
     encode_operation,
     encode_record,
 )
-from zlayer_consensus.storage.log.segment import SEGMENT_HEADER, decode_header, encode_header, segment_name
-from zlayer_consensus.storage.log.verify import full_replay
+from zlayer_consensus.storage._log.segment import SEGMENT_HEADER, decode_header, encode_header, segment_name
+from zlayer_consensus.storage._log.verify import full_replay
+from zlayer_consensus.storage._offline.inspect_log import ReadOnlyFileSystem, examine_log
 from zlayer_consensus.testing import SimulatedFileSystem
 
 

@@ -7,9 +7,9 @@ from random import Random
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import StorageCorrupt
-from zlayer_consensus.offline.inspect_log import examine_log
 from zlayer_consensus.raft import NO_RUN_ID, RunId
 from zlayer_consensus.storage import FileLogStore, InlineExecutor
+from zlayer_consensus.storage._offline.inspect_log import examine_log
 from zlayer_consensus.testing import SimulatedFileSystem
 
 DIRECTORY = "/data"

@@ -30,7 +30,7 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, RecoveredState
 from zlayer_consensus.storage import FileLogStore, Identity, MemLogStore
-from zlayer_consensus.storage.log.identity import write_identity
+from zlayer_consensus.storage._log.identity import write_identity
 from zlayer_consensus.testing import SimulatedFileSystem
 
 

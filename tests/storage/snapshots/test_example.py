@@ -6,12 +6,13 @@ import re
 from itertools import chain
 
 from tests.kits.snapshots import SnapshotTestCase
+from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus.kv import KeyValueMachine, Put, encode
-from zlayer_consensus.node.state._sessions import SessionLoader, SessionSettings, SessionTable
+from zlayer_consensus.node._state._sessions import SessionLoader, SessionSettings, SessionTable
 from zlayer_consensus.raft import LogId, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import ApplyContext, FileStateMachine, InlineExecutor
-from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
-from zlayer_consensus.types import declare_raft_types
+from zlayer_consensus.testing import SimulatedFileSystem
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
 from ... import DOCS
 

@@ -13,7 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.crashes import PowerFailure
 from tests.kits.real_disk import OnRealFiles
 from tests.kits.snapshots import MEMBERSHIP, NEW, OLD, ROOT, SnapshotTestCase, ignore, point
-from zlayer_consensus._encoding import _cbor
+from zlayer_consensus._encoding import cbor
 from zlayer_consensus.errors import ConfigError, StorageCorrupt, StorageFailed, StorageLocked
 from zlayer_consensus.raft import LogId, SnapshotPoint
 from zlayer_consensus.storage import (
@@ -358,7 +358,7 @@ class DamageTests(SnapshotTestCase):
 
     def test_newer_format_is_reported_as_unsupported(self) -> None:
         """The snapshot of a later release is not damaged, and the error says so (S-25)."""
-        from zlayer_consensus.storage.snapshots import format as format_module
+        from zlayer_consensus.storage._snapshots import format as format_module
 
         path = f"{self.directory}/manifest"
         newest = self.opened(self.files.crash("all")).newest()
@@ -417,7 +417,7 @@ class ManifestTests(SynchronousTestCase):
 
     def test_manifest_that_violates_the_schema_is_refused(self) -> None:
         """Every key must be known and present, and every value must have the right type and range (A-18)."""
-        good = _cbor.loads(encode_manifest(self.manifest()))
+        good = cbor.loads(encode_manifest(self.manifest()))
         changes: list[dict[str, Any]] = [{name: None} for name in good]
         changes += [{"more": 1}, {"format": 2}, {"format": True}, {"format": "1"}]
         changes += [{"index": 0}, {"index": -1}, {"index": 1 << 62}, {"index": True}, {"index": 5.0}]
@@ -446,20 +446,20 @@ class ManifestTests(SynchronousTestCase):
         changes += [{"parts": parts} for parts in wrong_parts]
         changes += [{"membership": {}}, {"membership": {**good["membership"], "voters": [99]}}]
         for change in changes:
-            self.assertRaises(ValueError, decode_manifest, _cbor.dumps({**good, **change}))
+            self.assertRaises(ValueError, decode_manifest, cbor.dumps({**good, **change}))
         for name in good:
-            self.assertRaises(ValueError, decode_manifest, _cbor.dumps({k: v for k, v in good.items() if k != name}))
+            self.assertRaises(ValueError, decode_manifest, cbor.dumps({k: v for k, v in good.items() if k != name}))
         for data in (b"", b"\x80", encode_manifest(self.manifest()) + b"\x00", encode_manifest(self.manifest())[:-1]):
             self.assertRaises(ValueError, decode_manifest, data)
 
     def test_manifest_error_names_the_invalid_key_or_the_newer_format(self) -> None:
-        good = _cbor.loads(encode_manifest(self.manifest()))
+        good = cbor.loads(encode_manifest(self.manifest()))
         for change, expected in (({"time_ms": -1}, "manifest.time_ms"), ({"format": 2, "new": 1}, "format 2 is not")):
-            self.assertIn(expected, str(self.assertRaises(ValueError, decode_manifest, _cbor.dumps(good | change))))
+            self.assertIn(expected, str(self.assertRaises(ValueError, decode_manifest, cbor.dumps(good | change))))
 
     def test_manifest_with_non_canonical_encoding_is_refused(self) -> None:
         """A transfer is identified by the digest of its manifest, so each manifest must have one encoding."""
-        good = _cbor.loads(encode_manifest(self.manifest()))
-        reordered = _cbor.dumps(dict(reversed(good.items())), canonical=False)
+        good = cbor.loads(encode_manifest(self.manifest()))
+        reordered = cbor.dumps(dict(reversed(good.items())), canonical=False)
         self.assertNotEqual(reordered, encode_manifest(self.manifest()))
         self.assertRaises(ValueError, decode_manifest, reordered)

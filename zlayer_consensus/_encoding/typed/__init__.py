@@ -11,9 +11,9 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from ...errors import ConversionError
-from .. import _cbor
-from .._plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
-from .._shapes import Shape
+from .. import cbor
+from ..plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
+from ..shapes import Shape
 from ._compare import compare
 from ._declared import Configure, declared_name, form_of, is_class_type, members_of
 from ._forms import ANY, form_of_shape, path_of_problem, shape_of, type_name
@@ -30,7 +30,7 @@ class Codec(Protocol):
     """Turns values of one declared type into bytes, and back."""
 
     shape: Shape
-    """The description of the type; see :mod:`zlayer_consensus._encoding._shapes`."""
+    """The description of the type; see :mod:`zlayer_consensus._encoding.shapes`."""
 
     def encode(self, value: Any) -> bytes:
         """Encode ``value``.
@@ -103,7 +103,7 @@ class TypedCodec:
 
     :param kind: the type.
     :param what: ``request`` or ``response``, for errors.
-    :param max_items, max_depth: as for :class:`~zlayer_consensus._encoding._plain.PlainCodec`.
+    :param max_items, max_depth: as for :class:`~zlayer_consensus._encoding.plain.PlainCodec`.
     :param configure: registers further hooks.
     :raises TypeError: if the type, or one that it contains, cannot be converted.
     """
@@ -139,10 +139,10 @@ class TypedCodec:
     def decode(self, data: bytes) -> Any:
         """Decode strictly: exact types, no missing and no unknown field."""
         try:
-            return self._form.read(_cbor.loads(data, max_depth=CBOR_DEPTH, max_items=self._max_items, schema=True))
+            return self._form.read(cbor.loads(data, max_depth=CBOR_DEPTH, max_items=self._max_items, schema=True))
         except Problem as problem:
             raise self._error(problem.at(self._what)) from problem.__cause__
-        except _cbor.CborError as error:
+        except cbor.CborError as error:
             raise self._error(str(error)) from error
 
     def find_incompatibility(self, value: Any, old_shape: Shape) -> str:
@@ -159,8 +159,8 @@ class TypedCodec:
         data = dumps(wire)
         if self._max_items is not None and len(data) > self._max_items:
             try:
-                _cbor.check_count(data, self._max_items)
-            except _cbor.CborError as error:
+                cbor.check_count(data, self._max_items)
+            except cbor.CborError as error:
                 raise self._error(str(error)) from None
         return data
 
@@ -184,7 +184,7 @@ def _find_incompatibility(data: bytes, old_shape: Shape, what: str) -> str:
     if old_shape == _RAW:
         return what
     try:
-        form_of_shape(old_shape).read(_cbor.loads(data, max_depth=CBOR_DEPTH))
+        form_of_shape(old_shape).read(cbor.loads(data, max_depth=CBOR_DEPTH))
     except Problem as problem:
         return path_of_problem(problem, what)
     return ""

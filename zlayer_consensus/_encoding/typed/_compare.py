@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from .._plain import MAPPINGS, SCALARS, Problem, shown
+from ..plain import MAPPINGS, SCALARS, Problem, shown
 from ._declared import field_names, is_class_type
 from ._forms import slot_names, type_name
 

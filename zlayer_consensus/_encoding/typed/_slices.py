@@ -20,8 +20,8 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Any, NamedTuple
 
-from .. import _cbor
-from .._plain import (
+from .. import cbor
+from ..plain import (
     CBOR_DEPTH,
     CONTAINERS,
     MAPPINGS,
@@ -338,7 +338,7 @@ class Loader:
             self._open.pop()
             self._open[-1].put(innermost.slot, value)
             return
-        items = _cbor.loads(body, max_depth=CBOR_DEPTH, schema=True)
+        items = cbor.loads(body, max_depth=CBOR_DEPTH, schema=True)
         if type(items) is not list or kind not in (_RUN, _OPEN) or len(self._open) > MAX_DEPTH + (kind == _RUN):
             raise ValueError(f"{kind!r} does not belong here")
         if kind == _RUN:

@@ -9,8 +9,8 @@ from itertools import count
 from typing import Any
 
 from ...errors import ConversionError
-from .._plain import MAPPINGS, SCALARS, Problem, shown
-from .._shapes import Shape
+from ..plain import MAPPINGS, SCALARS, Problem, shown
+from ..shapes import Shape
 from ._compare import contents
 from ._declared import declared_name, form_of, is_class_type
 from ._forms import form_of_shape, path_of_problem, shape_of

@@ -11,11 +11,11 @@ from zope.interface import implementer
 
 from ...errors import ConfigError
 from .._endpoints import ENDPOINT_OF
-from ..http._headers import identity_headers
-from ..http._stream_network import StreamNetwork
-from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
-from ..stream._client import ClientStream
-from ..stream._pool import MakeStream, StreamPool
+from .._http._headers import identity_headers
+from .._http._stream_network import StreamNetwork
+from .._interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
+from .._stream._client import ClientStream
+from .._stream._pool import MakeStream, StreamPool
 from ._aioquic import Quic
 from ._connection import Connection
 from ._port import Port

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import DatagramProtocol
 
-from ...admission import TimeBudget
+from ..._util.admission import TimeBudget
 from ._aioquic import ID_BYTES
 
 Address = tuple[str, int]

@@ -17,17 +17,17 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
-from ..._clock import monotonic
-from ...admission import RefusalLog, TimeBudget
+from ..._util.admission import RefusalLog, TimeBudget
+from ..._util.clock import monotonic
 from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
 from ...raft import VoteRequest
 from .._codec import SUPPORTED_VERSIONS
 from .._endpoints import request_limits
 from .._errors import encode_error
-from ..http._headers import parse_identities
-from ..interfaces import Envelope, IRaftService
-from ..stream._frames import Traffic, request_frame_limits
-from ..stream._server import ServerStream
+from .._http._headers import parse_identities
+from .._interfaces import Envelope, IRaftService
+from .._stream._frames import Traffic, request_frame_limits
+from .._stream._server import ServerStream
 from ._aioquic import ID_BYTES, VERSION, Quic
 from ._connection import Connection
 from ._port import Address, Port

@@ -7,8 +7,8 @@ from typing import ClassVar
 
 from ...raft import NO_RUN_ID, RunId
 from ...storage import IExecutor, ILogStore, IStateMachineStore
+from .._contracts._log_store import Base
 from .._simfs import SimulatedFileSystem
-from ..contracts._log_store import Base
 from ._explore import CrashStatistics, CrashSubject, Workload, explore_crashes, explore_failures
 from ._logs import GatedExecutor, LogSubject, log_workload, outcome
 from ._nodes import NODE_SCRIPTS, NodeSubject, node_workload

@@ -9,7 +9,7 @@ from typing import Self
 
 from twisted.internet.defer import Deferred
 
-from ...node.state._recovery import recover
+from ...node import recover
 from ...raft import Entry, LogId, LogWrite
 from ...storage import ILogStore, IStateMachineStore
 from .._simfs import SimulatedFileSystem

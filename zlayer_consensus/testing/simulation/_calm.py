@@ -31,15 +31,14 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, NotLeader, OutcomeUnknown, Overloaded
-from ...node import ConsensusNode
-from ...node._upgrades import shapes_in
-from ...raft import NO_LOG, Role
-from ...raft._non_members import MAX_TERM_JUMP
+from ...node import ConsensusNode, shapes_in
+from ...raft import MAX_TERM_JUMP, NO_LOG, Role
 from ...status import Status
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
 from ._cluster import SimulatedCluster
 from ._context import Context
+from ._coordination._coordination import Coordination
 from ._evidence import quorum
 from ._host import LATENESS, Host, Process
 from ._quorums import Quorums
@@ -47,7 +46,6 @@ from ._traffic import Traffic
 from ._trials import Trials
 from ._working_time import WorkingTime
 from ._workload import Workload
-from .coordination._coordination import Coordination
 
 _ELECTIONS = 20
 _ENTRY_BYTES = 100

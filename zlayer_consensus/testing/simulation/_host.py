@@ -11,11 +11,10 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...application import Application
-from ...config import ConsensusConfig
+from ..._config.consensus import ConsensusConfig
 from ...errors import DomainError
-from ...kv._machine import KeyValueMachine
-from ...node import Change, ChunkSizes, ConsensusNode, InitialMember, SnapshotRestored
+from ...kv import KeyValueMachine
+from ...node import Application, Change, ChunkSizes, ConsensusNode, InitialMember, SnapshotRestored
 from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
 from .._memory_network import MemoryNetwork
 from .._node_internals import NodeInternals

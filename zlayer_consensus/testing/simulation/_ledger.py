@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred, maybeDeferred
 
-from ..._encoding._plain import PlainCodec
+from ..._encoding.plain import PlainCodec
 from ...errors import ConversionError, DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IWorkingDirectory, MemStateMachine
+from .._contracts._state_machine import apply_like_node, restore_snapshot, result_now
 from .._in_place import RULE, InPlaceCheck
-from ..contracts._state_machine import apply_like_node, restore_snapshot, result_now
 from ._actions import Action, Propose, ask
 from ._checker import Checker
 from ._scenario import Scenario, Version

@@ -8,9 +8,8 @@ from typing import Any, Literal
 
 import attrs
 
-from ...config import ConsensusConfig
-from ...kv import MIN_TTL
-from ...kv._snapshot import BLOCK_ITEMS
+from ..._config.consensus import ConsensusConfig
+from ...kv import BLOCK_ITEMS, MIN_TTL
 from ...node import ChunkSizes
 
 BUFFER_BYTES = 256 << 10

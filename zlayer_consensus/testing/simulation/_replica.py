@@ -9,7 +9,7 @@ from twisted.internet.defer import maybeDeferred
 
 from ...errors import DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateTimers
-from ..contracts._state_machine import apply_like_node, result_now
+from .._contracts._state_machine import apply_like_node, result_now
 from ._checker import Checker
 from ._ledger import Ledger, Source
 from ._scenario import Version

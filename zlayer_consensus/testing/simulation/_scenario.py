@@ -8,9 +8,8 @@ from functools import cached_property
 from random import Random
 from typing import Any
 
-from ...application import Application
 from ...errors import CommandTooNew
-from ...node._upgrades import ApplicationVersion
+from ...node import Application, ApplicationVersion
 from ...raft import Membership
 from ...storage import FunctionStateMachine, IStateMachine
 from ..linearizability import Model

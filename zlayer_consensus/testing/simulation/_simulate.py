@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from ...application import Application
+from ...node import Application
 from ..linearizability import Model
 from ._plan import Plan
 from ._plan_file import describe, dump_plan, read_plan

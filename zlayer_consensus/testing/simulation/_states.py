@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, NamedTuple
 
-from ..._encoding._plain import MAPPINGS, shown
+from ..._encoding.plain import MAPPINGS, shown
 from ..._encoding.typed._compare import contents
 from ...storage import FunctionStateMachine, IStateDigest, IStateTimers
-from ..contracts._state_machine import digest_of
+from .._contracts._state_machine import digest_of
 
 
 class Summary(NamedTuple):

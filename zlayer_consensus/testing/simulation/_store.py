@@ -9,8 +9,8 @@ from typing import Any
 
 import attrs
 
-from ...application import Application
 from ...kv import (
+    HISTORY_CHANGES,
     TYPES,
     Compare,
     Comparison,
@@ -25,7 +25,7 @@ from ...kv import (
     decode_result,
     encode,
 )
-from ...kv._store import HISTORY_CHANGES
+from ...node import Application
 from ...storage import ApplyContext
 from ..linearizability import VersionedRegister
 from ._actions import Action, Propose, Query, Record

@@ -11,6 +11,18 @@ from ._calm import Calm
 from ._checker import Checker
 from ._cluster import SimulatedCluster
 from ._context import Context
+from ._coordination._coordination import Coordination
+from ._faults._application import ApplicationFaults
+from ._faults._catalogue import Faults
+from ._faults._copies import CopyFaults
+from ._faults._disk import DiskFaults
+from ._faults._forwarding import ForwardingFaults
+from ._faults._members import MemberFaults
+from ._faults._membership_changes import ChangeFaults
+from ._faults._network import NetworkFaults
+from ._faults._non_members import NonMemberFaults
+from ._faults._process import ProcessFaults
+from ._faults._snapshots import SnapshotFaults
 from ._host import Host, Process
 from ._ledger import Ledger
 from ._plan import Plan
@@ -22,18 +34,6 @@ from ._traffic import Traffic
 from ._trials import Trials
 from ._working_time import WorkingTime
 from ._workload import Workload
-from .coordination._coordination import Coordination
-from .faults._application import ApplicationFaults
-from .faults._catalogue import Faults
-from .faults._copies import CopyFaults
-from .faults._disk import DiskFaults
-from .faults._forwarding import ForwardingFaults
-from .faults._members import MemberFaults
-from .faults._membership_changes import ChangeFaults
-from .faults._network import NetworkFaults
-from .faults._non_members import NonMemberFaults
-from .faults._process import ProcessFaults
-from .faults._snapshots import SnapshotFaults
 
 
 class World:

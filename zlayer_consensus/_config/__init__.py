@@ -1,0 +1,1 @@
+"""Settings, as far as several packages read them."""

@@ -1,0 +1,104 @@
+"""The messages of ``POST /v1/calls``: a batch of calls, and the frames with their replies."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Annotated, Any, Final, NamedTuple
+
+from msgspec import Meta
+
+from . import cbor
+from .plain import PlainCodec
+from .validation import validate
+
+CONTENT_TYPE: Final = "application/cbor"
+MAX_CALLS: Final = 64
+"""The most calls in one request."""
+RESULT, PART = 200, 206
+"""The statuses of a result, and of a part that comes before it. Errors have their HTTP status."""
+
+_LENGTH: Final = struct.Struct(">I")
+_ERRORS: Final = PlainCodec("error", keep_order=True, max_items=cbor.MANY_ITEMS)
+_Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+
+
+class CallKind(IntEnum):
+    """What a call does."""
+
+    COMMAND = 0
+    QUERY = 1
+    STALE_QUERY = 2
+
+
+class Call(NamedTuple):
+    """One call. ``data`` is a command or a query, in the encoding of the application."""
+
+    kind: CallKind
+    data: bytes
+    timeout_ms: Annotated[int, Meta(ge=1, le=300_000)]
+    session: _Number
+    sequence: _Number
+
+
+class Reply(NamedTuple):
+    """The result of a call, a part of that, or its error.
+
+    :param position: of the call in its request, from 0.
+    :param log_index: of the entry of a command that has a result; otherwise 0.
+    """
+
+    position: _Number
+    status: _Number
+    data: bytes
+    log_index: _Number
+
+
+_Batch = Annotated[list[Call], Meta(min_length=1, max_length=MAX_CALLS)]
+
+
+def encode_calls(calls: Sequence[Call]) -> bytes:
+    """Return the body of a request."""
+    return cbor.dumps([[int(call.kind), *call[1:]] for call in calls], canonical=False)
+
+
+def decode_calls(body: bytes) -> list[Call]:
+    """Return the calls in the body of a request.
+
+    :raises ValueError: if it is not a batch.
+    """
+    plain = cbor.loads(body, max_items=1 + MAX_CALLS * (1 + len(Call._fields)), schema=True)
+    calls: list[Call] = validate(plain, _Batch, "calls")
+    if any(bool(call.session) != bool(call.sequence) for call in calls):
+        raise ValueError("a session needs a sequence from 1 on, and a sequence needs a session")
+    return calls
+
+
+def encode_frame(replies: Sequence[Reply]) -> bytes:
+    """Return a part of the body of a response."""
+    data = cbor.dumps(list(map(list, replies)), canonical=False)
+    return _LENGTH.pack(len(data)) + data
+
+
+def take_frames(buffer: bytearray) -> list[Reply]:
+    """Remove the complete frames from the start of a buffer, and return their replies.
+
+    :raises ValueError: if a frame is invalid.
+    """
+    replies: list[Reply] = []
+    while len(buffer) >= _LENGTH.size and len(buffer) >= (end := _LENGTH.size + _LENGTH.unpack_from(buffer)[0]):
+        replies += validate(cbor.loads(bytes(buffer[_LENGTH.size : end]), schema=True), list[Reply], "replies")
+        del buffer[:end]
+    return replies
+
+
+def encode_error(code: str, message: str, attributes: dict[str, Any]) -> bytes:
+    """Return the data of a reply with an error.
+
+    :raises ConversionError: if an attribute is not a plain value.
+    """
+    return _ERRORS.encode({"code": code, "message": message, "attributes": attributes})
+
+
+decode_error: Final = _ERRORS.decode

@@ -1,0 +1,604 @@
+"""An HTTP/1 server connection that enforces the limits of its site. ``docs/internals/http-server.rst`` has its states.
+
+twisted.web's own connection reads a body of any size before it looks for the resource, restarts its timeout with every
+byte, and serves all pipelined requests in one turn of the event loop.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, auto
+from functools import lru_cache, partial
+from time import time
+from typing import Any, Final
+
+from twisted.internet import tcp
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.interfaces import (
+    IDelayedCall,
+    IHalfCloseableProtocol,
+    IProtocol,
+    IPushProducer,
+    IReactorTime,
+    ITCPTransport,
+)
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.web import server
+from twisted.web.http import RESPONSES, datetimeToString
+from twisted.web.resource import IResource, Resource
+from zope.interface import implementer
+
+from .._util.admission import WITHOUT_SLOT, Kind, TimeBudget
+from ._channel import Channel
+from ._congestion import use_bbr
+from ._headers import BROWSER_HEADERS, Head, HttpRefusal, HttpResponse, Response, header_lines
+from ._parser import MAX_HEAD_BYTES, RequestParser
+from ._site import LimitedSite, Route, SiteLimits
+
+HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+_UNCOUNTED_BYTES: Final = 1 << 10
+"""Bytes that a connection may buffer without being charged to the site's memory limit."""
+_ORDINARY_HEAD_MEMORY: Final = 16 << 10
+"""A head up to this size is no longer charged once its request executes. Otherwise long-lived responses would be the
+first to be dropped when memory runs out."""
+_MAX_DISCARDED_BYTES: Final = 4 << 20
+_HALF_CLOSED_SECONDS: Final = 10.0
+"""Time for responses after the client has closed its side. We cannot tell whether it is waiting or gone."""
+_CLOSING_SECONDS: Final = 15.0
+_KEEPALIVE_SECONDS: Final = 60
+_WATCH_SEND_BYTES: Final = 8 << 20
+"""How much the connection of a watch may send in one turn of the event loop. With Twisted's 128 KiB, it would fall
+behind any three writers, each of whose connections reads 64 KiB."""
+_NO_ROUTE: Final = Route()
+
+_log = Logger()
+
+
+def limited_site(
+    resource: IResource, *, limits: SiteLimits, reactor: IReactorTime, budget: TimeBudget | None = None
+) -> LimitedSite:
+    """Return a site that serves ``resource`` and enforces ``limits`` while requests arrive.
+
+    A body whose declared length is too large is refused with 413 as soon as its headers are complete; a chunked body,
+    as soon as too much of it has arrived. Requests that arrive too slowly get 408, and invalid HTTP gets 400. Each of
+    these refusals closes the connection. Bodies are kept in memory. The site parses no forms, shows no tracebacks and
+    logs no requests. It does not support twisted.web's WebSockets. Each response has the headers
+    ``X-Content-Type-Options: nosniff`` and ``Cross-Origin-Resource-Policy: same-origin``, unless its resource changes
+    them.
+
+    Requests are executed for up to 10 ms per turn of the event loop; the rest wait for later turns. A connection
+    executes at most one request per turn, and the next only once the client is reading the response.
+
+    :param budget: shares this time with others; by default the site has its own.
+    """
+    return LimitedSite(resource, limits, reactor, budget or TimeBudget(reactor), Connection)
+
+
+class State(Enum):
+    """What a connection waits for."""
+
+    IDLE = auto()
+    """The first byte of another request."""
+    HEAD = auto()
+    """The rest of a head."""
+    BODY = auto()
+    """The rest of a body."""
+    READY = auto()
+    """The request's turn."""
+    RESPONDING = auto()
+    """The end of the response."""
+    FLUSHING = auto()
+    """The client to read the response."""
+    UPGRADED = auto()
+    """Nothing: another protocol has the connection."""
+    HTTP2 = auto()
+    """Nothing: the site's protocol for HTTP/2 has the connection."""
+    REFUSED = auto()
+    """The client to stop sending, so that it can read a refusal."""
+    CLOSING = auto()
+    """The transport to send the rest, and to close."""
+    CLOSED = auto()
+
+
+_READING: Final = (State.IDLE, State.HEAD, State.BODY)
+_WITHOUT_TIMEOUT: Final = (State.READY, State.RESPONDING, State.UPGRADED, State.HTTP2, State.CLOSED)
+_ENDING: Final = (State.REFUSED, State.CLOSING, State.CLOSED)
+
+
+@implementer(IHalfCloseableProtocol, IPushProducer)
+class Connection(Protocol):
+    """One client's connection. It has one request at a time; later ones wait unparsed in its buffer.
+
+    :param network: the client's network, as returned by ``_network_of``. Networks take turns.
+    """
+
+    transport: Any
+
+    def __init__(self, site: LimitedSite, network: str) -> None:
+        self.site = site
+        self.network = network
+        self.state = State.HEAD
+        self.queued = False
+        """Whether the next step waits for a later turn of the event loop."""
+        self.blocked = False
+        """Whether the transport's buffer is full, because the client does not read."""
+        self.on_close: Callable[[], object] | None = None
+        """A resource may set this. It is called when the connection has closed."""
+        self._clock = site.reactor
+        self._reading_paused = False
+        self._deadline = 0.0
+        self._timer: IDelayedCall | None = None
+        self._half_closed: IDelayedCall | None = None
+        """The timer that aborts the connection after the client has closed its side."""
+        self._unsent = 0
+        """Bytes that were written while the connection was blocked."""
+        self._never_buffered = False
+        """Whether the transport is a plain socket whose buffer is unused, so that direct writes stay in order."""
+        self._counted = 0
+        self._discarded = 0
+        self._upgraded: IProtocol | None = None
+        self._is_new = True
+        # The current request.
+        self._head: Head | None = None
+        self._route = _NO_ROUTE
+        self._body = b""
+        self._slot: Kind | None = None
+        self._started_at = 0.0
+        self._is_stream = False
+        """Whether a response without a declared length has started."""
+        self._channel: Channel | None = None
+        self._result: Deferred[Any] | None = None
+
+    # Events of the transport
+
+    def connectionMade(self) -> None:
+        """Wait for the first request."""
+        self._parser = RequestParser(self.transport, self.transport.getPeer())
+        self._never_buffered = isinstance(self.transport, tcp.Connection) and not self.transport.TLS
+        if ITCPTransport.providedBy(self.transport):
+            self.transport.setTcpNoDelay(True)
+            if self.site.bbr:
+                use_bbr(_socket_of(self.transport))
+        self.transport.registerProducer(self, True)
+        self.site.add(self)
+        self._set_timeout(self.site.limits.headers_timeout)
+
+    def dataReceived(self, data: bytes) -> None:
+        """Process input."""
+        if self.state in _ENDING:
+            self._discarded += len(data)
+            if self._discarded > _MAX_DISCARDED_BYTES:
+                self.close()
+        elif self._upgraded is not None:
+            if self.state is State.HTTP2:
+                self.site.received += len(data)
+            else:
+                self.site.mark(self, busy=False)
+            self._upgraded.dataReceived(data)
+        else:
+            self.site.received += len(data)
+            self._parser.buffer += data
+            has_time = self.site.admission.budget.may_start()
+            self._advance(may_parse=has_time, may_execute=has_time)
+
+    def pauseProducing(self) -> None:
+        """Pause the response, because the client is not reading."""
+        self.blocked = True
+        if self._channel is not None:
+            self._channel.pause()
+
+    def resumeProducing(self) -> None:
+        """Resume, because the client has read all that was written."""
+        self.blocked, self._unsent = False, 0
+        if self._channel is not None:
+            self._channel.resume()
+        elif self.state is State.FLUSHING:
+            self._await_next_request()
+        self._account()
+
+    def stopProducing(self) -> None:
+        """Do nothing: the transport calls :meth:`connectionLost`, too."""
+
+    def readConnectionLost(self) -> None:
+        """The client has closed its side. It still gets the responses to its complete requests, except streams."""
+        if self._half_closed is None and self.state is not State.CLOSED:
+            self._half_closed = self._clock.callLater(_HALF_CLOSED_SECONDS, self.abort)
+            self._abort_stream()
+            if self.state in (State.UPGRADED, State.HTTP2, State.REFUSED):
+                self.close()
+            self._advance()
+
+    def writeConnectionLost(self) -> None:
+        """Do nothing: the site never closes only its own side."""
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Notify the protocol, resource or route that is serving this connection."""
+        upgraded, channel, result = self._upgraded, self._channel, self._result
+        self._upgraded = self._channel = self._result = None  # they refer to this connection
+        self._set_closed()
+        if upgraded is not None:
+            upgraded.connectionLost(reason)
+        elif channel is not None:
+            channel.disconnected(reason)
+        elif result is not None:
+            result.cancel()
+        on_close, self.on_close = self.on_close, None
+        if on_close is not None:
+            on_close()
+
+    # Reading a request
+
+    def _advance(self, may_parse: bool = False, may_execute: bool = False) -> None:
+        """Process the next request as far as input and time allow."""
+        try:
+            if self.state in _READING and not self.queued:
+                self._read(may_parse)
+            if self.state is State.READY and not self.queued:
+                if may_execute:
+                    self._execute()
+                else:
+                    self._queue_request()
+        except HttpRefusal as refusal:
+            self._refuse(refusal)
+        except Exception:  # a bug; work in a turn must not raise
+            _log.failure("A request could not be handled; its client is disconnected")
+            self.abort()
+        self._account()
+
+    def _read(self, may_parse: bool) -> None:
+        if self._parser.buffer and not (may_parse or self.site.parsing.may_start()):
+            self._queue_parsing()
+            return
+        if self.state is not State.BODY:
+            self._read_head()
+        if self.state is State.BODY:
+            self._read_body()
+        if self.state in _READING and not self.queued:  # the client has to send more
+            if self._half_closed is None:
+                _acknowledge(self.transport)
+            else:
+                self.close()
+
+    def _read_head(self) -> None:
+        parser, limits = self._parser, self.site.limits
+        if self._is_new and self.site.http2 and HTTP2_PREFACE.startswith(parser.buffer[: len(HTTP2_PREFACE)]):
+            if len(parser.buffer) >= len(HTTP2_PREFACE):
+                self._start_http2(self.site.http2(self))
+            return
+        self._is_new = False
+        head = self._head = parser.read_head()
+        if head is None:
+            if self.state is State.IDLE and parser.buffer:
+                self.state = State.HEAD
+                self._set_timeout(limits.headers_timeout)
+            return
+        route = self._route = self.site.route(head)
+        length, limit = parser.length, route.body_limit
+        if length is not None and length > limit:
+            raise HttpRefusal(413, f"the body has {length} bytes, the limit is {limit}", size=length, limit=limit)
+        self.state = State.BODY
+        expects = b"expect" in head.headers and (head.header(b"expect") or b"").lower() == b"100-continue"
+        if length is not None and length <= len(parser.buffer) and not expects:
+            return
+        if route.refuse is not None:
+            self._send_refusal(route.refuse())
+            return
+        if expects and parser.version == b"HTTP/1.1":
+            self.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self._set_timeout(limits.body_timeout + (length / limits.body_rate if length and limits.body_rate else 0))
+
+    def _read_body(self) -> None:
+        parser, site = self._parser, self.site
+        while (body := parser.read_body(self._route.body_limit)) is None:
+            if not parser.has_chunks:
+                if not site.limits.body_rate:
+                    self._set_timeout(site.limits.body_timeout)
+                return
+            if site.parsing.over:
+                self._queue_parsing()
+                return
+        kind = self._route.kind
+        if self._route.refuse is None and kind not in WITHOUT_SLOT:
+            if not site.admission.enter(kind):
+                reason = "too many watches are open" if kind is Kind.WATCH else "too many requests wait"
+                raise HttpRefusal(503, f"{reason} here already")
+            self._slot = kind
+        self.state, self._body, self._started_at = State.READY, body, self._clock.seconds()
+
+    def _queue_parsing(self) -> None:
+        self.queued = True
+        self.site.parsing.later(partial(self._take_turn, may_execute=False), caller=self.network)
+
+    def _queue_request(self) -> None:
+        self.queued = True
+        # Anybody can send requests that need no slot, so a new connection may evict them while they wait.
+        self.site.mark(self, busy=self._slot is not None)
+        urgent = self._route.refuse is None and self._route.kind in (Kind.PROBE, Kind.ADMINISTRATION)
+        self.site.admission.budget.later(partial(self._take_turn, may_execute=True), urgent, self.network)
+
+    def _take_turn(self, may_execute: bool) -> None:
+        self.queued = False
+        self._advance(may_parse=True, may_execute=may_execute)
+
+    # Responding
+
+    def _execute(self) -> None:
+        head, route, body, self._body = self._head, self._route, self._body, b""
+        assert head is not None
+        self.state = State.RESPONDING
+        self.site.mark(self, busy=True)
+        if self._parser.head_memory <= _ORDINARY_HEAD_MEMORY:
+            self._parser.head_memory = 0
+        if route.refuse is not None:
+            self._respond(route.refuse(), head)
+        elif route.serve is None:
+            self._channel = Channel(self, head)
+            self._channel.serve(body, self._parser.version)
+        else:
+            try:
+                self._result = route.serve(body)
+            except Exception:  # render_error distinguishes refusals from bugs
+                self._result = fail()
+            _ = self._result.addBoth(self._respond, head)
+
+    def _respond(self, result: Response | Failure, head: Head) -> None:
+        if isinstance(result, Resource):
+            # Also if the connection is closing: only the channel notifies the resource of that.
+            self._channel = Channel(self, head)
+            self._channel.serve(b"", self._parser.version, result)
+        elif self.state is State.RESPONDING:
+            if isinstance(result, Failure):
+                result = self.site.render_error(result.value, self._head)
+            self._send(result)
+            self.finish_response(result.status)
+
+    def _send(self, response: HttpResponse) -> None:
+        status, headers, body = response
+        start = self._status_line(status, RESPONSES.get(status, b"Unknown Status"))
+        content = b"" if self._head is not None and self._head.method == b"HEAD" else body
+        common = _server_lines(int(time()))
+        data = b"%b%bContent-Length: %d\r\n%b\r\n%b" % (start, common, len(body), headers, content)
+        # transport.write would leave the work to the next turn, which costs a small request 10 to 20 % more.
+        if self._never_buffered and isinstance(sent := self.transport.writeSomeData(data), int):
+            self.site.sent += sent
+            data = data[sent:]
+        if data:
+            self.write(data)
+
+    def _status_line(self, status: int, reason: bytes) -> bytes:
+        """Return the status line, plus ``Connection: close`` if this is the connection's last response."""
+        if self.site.stopping:
+            self._parser.keep_alive = False
+        close = b"" if self._parser.keep_alive else b"Connection: close\r\n"
+        return b"%b %d %b\r\n%b" % (self._parser.version, status, reason, close)
+
+    def start_response(self, status: int, reason: bytes, headers: bytes, *, is_stream: bool) -> None:
+        """Write the head of a response.
+
+        :param is_stream: whether it has no declared length. If the client has closed its side, such a response has to
+            be finished within this turn.
+        """
+        self._is_stream = is_stream
+        if self._route.kind is Kind.WATCH:
+            _tune_for_watches(self.transport)
+        if is_stream and self._half_closed is not None:
+            self._clock.callLater(0, self._abort_stream)
+        self.write(b"%b%b\r\n" % (self._status_line(status, reason), headers))
+
+    def write(self, data: bytes) -> None:
+        """Write a part of a response."""
+        if self.state in _ENDING:
+            return
+        self._never_buffered = False
+        self.site.sent += len(data)
+        self.transport.write(data)
+        if self.blocked:
+            self._unsent += len(data)
+            self._account()
+
+    def finish_response(self, status: int) -> None:
+        """Continue with the next request, as soon as the client has read this response."""
+        self._channel = self._result = None
+        if self.state is not State.RESPONDING:
+            return
+        self.site.count_request(self._route.label, status, self._clock.seconds() - self._started_at)
+        self.site.mark(self, busy=False)
+        self._forget_request()
+        if self.blocked:
+            self.state = State.FLUSHING
+            self._set_timeout(self.site.limits.idle_timeout)
+        else:
+            self._await_next_request()
+        self._account()
+
+    def _await_next_request(self) -> None:
+        self.state = State.IDLE
+        self._set_timeout(self.site.limits.idle_timeout)
+        if not self._parser.keep_alive:
+            self.close()
+        elif self._parser.buffer or self._half_closed is not None:
+            self._advance()
+
+    def _forget_request(self) -> None:
+        if self._slot is not None:
+            self.site.admission.leave(self._slot)
+        self._head = self._slot = None
+        self._route, self._body, self._is_stream = _NO_ROUTE, b"", False
+        self._parser.head_memory = 0
+
+    def upgrade(self, headers: bytes, protocol: IProtocol) -> None:
+        """Respond with 101, and give the connection to another protocol, which reports its memory to :meth:`hold`."""
+        # A client must not send more before it knows whether the upgrade is accepted.
+        if self._parser.buffer or self.state is not State.RESPONDING:
+            self.abort()
+            return
+        self.write(b"HTTP/1.1 101 Switching Protocols\r\n%b\r\n" % headers)
+        self.site.mark(self, busy=False)
+        self._hand_over(State.UPGRADED, protocol)
+
+    def _start_http2(self, protocol: IProtocol | str) -> None:
+        if isinstance(protocol, str):
+            # Without a response. After a server's settings, a gRPC client would take it to be available.
+            client = getattr(self.transport.getPeer(), "host", "unknown")
+            self.site.refusals.log("Refused the gRPC client {client}: {reason}", client=client, reason=protocol)
+            self.close()
+            return
+        rest = bytes(self._parser.buffer[len(HTTP2_PREFACE) :])
+        self._parser.clear()
+        _tune_for_watches(self.transport)
+        self._hand_over(State.HTTP2, protocol)
+        protocol.dataReceived(rest)
+
+    def _hand_over(self, state: State, protocol: IProtocol) -> None:
+        self._forget_request()
+        self._account()
+        self.state, self._upgraded, self._channel = state, protocol, None
+        self.transport.unregisterProducer()
+        protocol.makeConnection(self.transport)
+
+    def set_busy(self, busy: bool) -> None:
+        """Tell the site whether a connection of HTTP/2 has calls that a new connection must not end."""
+        if self.state is State.HTTP2:
+            self.site.mark(self, busy=busy)
+
+    # Memory and time
+
+    def _account(self) -> None:
+        """Report the memory that the connection takes, and read only a little ahead of the current request."""
+        if self._upgraded is not None or self.state is State.CLOSED:
+            return
+        parser = self._parser
+        pause = len(parser.buffer) > MAX_HEAD_BYTES and (self.queued or self.state not in _READING)
+        if pause != self._reading_paused:
+            self._reading_paused = pause
+            (self.transport.pauseProducing if pause else self.transport.resumeProducing)()
+        size = parser.size + parser.head_memory + len(self._body) + self._unsent
+        if size > _UNCOUNTED_BYTES or self._counted:
+            self.hold(size if size > _UNCOUNTED_BYTES else 0)
+
+    def hold(self, size: int) -> None:
+        """Set the bytes that are charged to this connection under the site's memory limit."""
+        self._counted = 0 if self.state is State.CLOSED else size
+        self.site.admission.keep(self, self._counted)
+
+    def forfeit(self) -> None:
+        """Free the memory, because others need it."""
+        if self.state in (*_READING, State.READY) and not self._unsent:
+            self._refuse(HttpRefusal(503, "there is no memory for the request now"))
+        else:
+            self.abort()
+
+    def _set_timeout(self, seconds: float) -> None:
+        """Set the deadline of the current state. A timer that is due earlier is left alone, to avoid rescheduling."""
+        self._deadline = self._clock.seconds() + seconds
+        if self._timer is not None:
+            if self._timer.getTime() <= self._deadline:
+                return
+            self._timer.cancel()
+        self._timer = self._clock.callLater(seconds, self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        self._timer = None
+        if self.state in _WITHOUT_TIMEOUT:
+            return
+        if (left := self._deadline - self._clock.seconds()) > 0:
+            self._set_timeout(left)
+        elif self.state is State.CLOSING:
+            self.abort()
+        elif self.state in _READING and self.queued:  # the rest of the request may be here already
+            self._set_timeout(1.0)
+        elif self.state is State.BODY or (self.state is State.HEAD and self._parser.buffer):
+            self._refuse(HttpRefusal(408, "the request took too long to arrive"))
+        else:  # no response, because browsers open spare connections in advance
+            self.close()
+
+    # Ending
+
+    def _refuse(self, refusal: HttpRefusal) -> None:
+        client = getattr(self.transport.getPeer(), "host", "unknown")
+        text = "Refused a request from {client} with {status}: {reason}"
+        self.site.refusals.log(text, client=client, status=refusal.status, reason=str(refusal))
+        self._send_refusal(self.site.render_error(refusal, self._head))
+
+    def _send_refusal(self, response: HttpResponse) -> None:
+        """Send a final response, and drop what the client still sends."""
+        self._parser.keep_alive = False
+        self._send(response)
+        if self._half_closed is not None:
+            self.close()
+        elif self.state not in _ENDING:
+            self._end(State.REFUSED, self.site.limits.linger_timeout)
+
+    def close(self) -> None:
+        """Close the connection after what was written. Abort it if the client does not read that."""
+        if self.state not in (State.CLOSING, State.CLOSED):
+            self._end(State.CLOSING, _CLOSING_SECONDS)
+            self.transport.unregisterProducer()  # otherwise TLS would wait for it
+            self.transport.loseConnection()
+
+    def _end(self, state: State, timeout: float) -> None:
+        if self.state in (State.READY, State.RESPONDING, State.HTTP2):
+            self.site.mark(self, busy=False)
+        self.state = state
+        self._forget_request()
+        self._parser.clear()
+        self._set_timeout(timeout)
+        self._account()
+
+    def abort(self) -> None:
+        """Close the connection at once."""
+        if self.state is not State.CLOSED:
+            self._set_closed()
+            self.transport.abortConnection()
+
+    def _abort_stream(self) -> None:
+        if self._is_stream:
+            self.abort()
+
+    def _set_closed(self) -> None:
+        if self.state is State.CLOSED:
+            return
+        self.state = State.CLOSED
+        self._forget_request()
+        self._parser.clear()
+        self.hold(0)
+        self.site.remove(self)
+        for timer in (self._timer, self._half_closed):
+            if timer is not None and timer.active():
+                timer.cancel()
+
+
+@lru_cache(1)
+def _server_lines(second: int) -> bytes:
+    """Return the headers that every response has."""
+    return b"%bServer: %b\r\nDate: %b\r\n" % (header_lines(BROWSER_HEADERS), server.version, datetimeToString(second))
+
+
+def _acknowledge(transport: Any) -> None:
+    """Acknowledge the part of a request that has arrived, if the system lets us.
+
+    Many clients send head and body separately, and hold the body back until the head is acknowledged (Nagle's
+    algorithm). Linux delays that by 40 ms, to send it together with the response.
+    """
+    with suppress(AttributeError, OSError):  # another system, or a unix socket
+        _socket_of(transport).setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+
+
+def _tune_for_watches(transport: Any) -> None:
+    """Send more in a turn, and turn on TCP keepalive.
+
+    A silent stream has no timeout, so a client that has vanished would keep its slot.
+    """
+    getattr(transport, "transport", transport).SEND_LIMIT = _WATCH_SEND_BYTES  # below TLS
+    with suppress(AttributeError, OSError):  # another system, or a unix socket
+        connection = _socket_of(transport)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_SECONDS)
+
+
+def _socket_of(transport: Any) -> Any:
+    return getattr(transport, "transport", transport).getHandle()  # below TLS

@@ -1,0 +1,354 @@
+"""``zconsensus member``, ``transfer`` and ``snapshot``: administration of a running cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar
+
+import click
+import msgspec
+from click.shell_completion import CompletionItem
+from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall, deferLater
+
+from ..._util.addresses import address_rule
+from ...client import ConsensusClient
+from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused
+from ...raft import name_rule
+from ...status import MembershipStatus, MemberStatus
+from .._exit import CommandFailed
+from .._options import YES
+from .._output import Output, confirmed, printable
+from ._doctor_cluster import lost_majority
+from ._remote import Remote, cluster_command, completions, is_distrusted
+from ._survey import Response, query_members
+
+_T = TypeVar("_T")
+_STARTUP_TIMEOUT: Final = 30.0
+"""Seconds to wait for a newly started node to respond."""
+_RETRY_DELAY: Final = 0.5
+
+
+class _MemberId(click.types.StringParamType):
+    """A member: its id or its name. The shell completes both."""
+
+    name = "member"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """See :meth:`click.ParamType.convert`."""
+        if not value:
+            self.fail("it is empty", param, ctx)
+        return str(value)
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        """Return the ids, with names and addresses as help, and the names."""
+
+        async def read(client: ConsensusClient) -> list[str]:
+            members = (await client.members()).members
+            known = [*(str(each.id) for each in members), *(each.name for each in members)]
+            return [each for each in known if each.startswith(incomplete)]
+
+        return completions(ctx, read)
+
+
+_MEMBER = _MemberId()
+
+
+def _address(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str:
+    rule = address_rule(value) if value else None
+    if rule is not None:
+        raise click.BadParameter(f"{value!r} {rule}")
+    return value or ""
+
+
+def _new_member(ctx: click.Context, param: click.Parameter, value: str) -> int | str:
+    if value.isdecimal():
+        return click.IntRange(1, (1 << 63) - 1).convert(int(value), param, ctx)
+    if rule := name_rule(value):
+        raise click.BadParameter(f"{value!r} {rule}")
+    return value
+
+
+async def _find(client: ConsensusClient, wanted: str) -> MemberStatus:
+    """Return the member with an id or a name.
+
+    :raises CommandFailed: if there is none.
+    """
+    members = (await client.members()).members
+    found = next((each for each in members if wanted in (str(each.id), each.name)), None)
+    if found is None:
+        known = ", ".join(f"{each.id} ({printable(each.name)})" for each in members)
+        raise CommandFailed(f"there is no member {wanted}; the members are: {known}", ExitCode.CONFIGURATION)
+    return found
+
+
+def _change(remote: Remote, action: Callable[[ConsensusClient], Awaitable[_T]]) -> _T:
+    """Like ``remote.ask``, for a coroutine function that changes the cluster.
+
+    :raises CommandFailed: immediately if the cluster has no majority, for which the change would wait.
+    """
+
+    async def change(client: ConsensusClient) -> _T:
+        responses = await query_members(client, remote)
+        silent = [each.error for each in responses if each.error and not each.refused]
+        if len(silent) == len(responses):
+            raise silent[0]
+        if finding := lost_majority(responses):
+            problem = f"{finding.subject} {finding.problem}; this request has done nothing"
+            raise CommandFailed(f"{problem}\n{finding.remedy}", ExitCode.UNAVAILABLE)
+        return await action(client)
+
+    return remote.ask(change)
+
+
+def _show(membership: MembershipStatus, out: Output) -> None:
+    rows = []
+    for each in membership.members:
+        out.put("member", msgspec.to_builtins(each))
+        role = out.good("voter") if each.role == "voter" else "learner"
+        notes = [
+            *(["gets a vote when it has caught up"] if each.auto_promote else []),
+            *([f"is to move from {each.former_address}"] if each.planned else []),
+        ]
+        addresses = each.peer_address, each.client_address or "?"
+        rows.append([str(each.id), printable(each.name), role, *addresses, out.faint("; ".join(notes))])
+    out.table(("ID", "NAME", "ROLE", "PEER ADDRESS", "CLIENT ADDRESS", ""), rows)
+
+
+async def _with_progress(
+    client: ConsensusClient, wanted: int | str, change: Awaitable[MembershipStatus], out: Output
+) -> MembershipStatus:
+    """Wait for a membership change, and show how far the new member has caught up."""
+    with out.progress(100, f"node {wanted} catches up") as advance:
+        shown = 0
+
+        async def poll() -> None:
+            nonlocal shown
+            try:
+                status = await client.status(timeout=1)
+            except ConsensusError:
+                return
+            node_id = next((each.id for each in status.members if wanted in (each.id, each.name)), 0)
+            peer = status.replication.get(node_id)
+            if peer is not None and status.last.index:
+                percent = min(99, 100 * peer.match_index // status.last.index)
+                advance(max(0, percent - shown))
+                shown = max(shown, percent)
+
+        polling = LoopingCall(poll)
+        polling.clock = client.clock
+        ended = polling.start(0.5)
+        try:
+            membership = await change
+            advance(100 - shown)
+            return membership
+        finally:
+            if polling.running:  # otherwise it has failed, and the await raises its error
+                polling.stop()
+            await ended
+
+
+async def _once_it_responds(
+    client: ConsensusClient, change: Callable[[], Awaitable[MembershipStatus]], remote: Remote, out: Output
+) -> MembershipStatus:
+    """Change the membership, and retry for a while if the node does not respond yet.
+
+    :param change: makes an attempt.
+    """
+    wait = min(_STARTUP_TIMEOUT, remote.long_timeout)
+    end = client.clock.seconds() + wait
+    noted = False
+    while True:
+        try:
+            return await change()
+        except MembershipRefused as error:
+            if error.reason != "unreachable" or is_distrusted(error) or client.clock.seconds() >= end:
+                raise
+            if not noted:
+                out.note(f"{error.detail}; waiting up to {wait:g} s for it to start")
+            noted = True
+        await deferLater(client.clock, _RETRY_DELAY)
+
+
+@click.group("member")
+def member_command() -> None:
+    """Show, add, promote, move, replace and remove members of a running cluster."""
+
+
+@member_command.command("list")
+@cluster_command
+def list_command(remote: Remote, out: Output) -> None:
+    """List the members in the cluster's configuration. zconsensus status also shows their health."""
+    _show(remote.ask(lambda client: client.members()), out)
+
+
+@member_command.command("add")
+@click.argument("node", callback=_new_member)
+@click.argument("peer_address", metavar="PEER", callback=_address)
+@click.argument("client_address", metavar="[CLIENT]", required=False, callback=_address)
+@click.option("--learner", is_flag=True, help="Give it no vote. It only keeps a copy.")
+@cluster_command
+def add_command(
+    remote: Remote, out: Output, node: int | str, peer_address: str, client_address: str, learner: bool
+) -> None:
+    """Add a node as a member, and wait until it has caught up and votes.
+
+    NODE is its name or its id. It must already be running, with the addresses of members in cluster.join. PEER is its
+    address for the other members, and CLIENT its address for clients, both as host:port.
+
+    \b
+      zconsensus member add node-4 10.0.0.4:7001
+    """
+
+    async def add(client: ConsensusClient) -> MembershipStatus:
+        def change() -> Deferred[MembershipStatus]:
+            return client.add_member(
+                node, peer_address, client_address, voter=not learner, wait=learner, timeout=remote.long_timeout
+            )
+
+        return await _with_progress(client, node, _once_it_responds(client, change, remote, out), out)
+
+    _show(_change(remote, add), out)
+
+
+@member_command.command("promote")
+@click.argument("member", type=_MEMBER)
+@cluster_command
+def promote_command(remote: Remote, out: Output, member: str) -> None:
+    """Give a learner a vote, once it has caught up. MEMBER is an id or a name."""
+
+    async def promote(client: ConsensusClient) -> MembershipStatus:
+        found = await _find(client, member)
+        return await _with_progress(client, found.id, client.promote_member(found.id, timeout=remote.long_timeout), out)
+
+    _show(_change(remote, promote), out)
+
+
+@member_command.command("move")
+@click.argument("member", type=_MEMBER)
+@click.argument("peer_address", metavar="PEER", callback=_address)
+@click.argument("client_address", metavar="[CLIENT]", required=False, callback=_address)
+@click.option("--force", is_flag=True, help="Set the address before the member has moved.")
+@cluster_command
+def move_command(remote: Remote, out: Output, member: str, peer_address: str, client_address: str, force: bool) -> None:
+    """Change the address of a member that has moved. MEMBER is an id or a name."""
+
+    async def move(client: ConsensusClient) -> MembershipStatus:
+        found = await _find(client, member)
+        return await _once_it_responds(
+            client, lambda: client.move_member(found.id, peer_address, client_address, force=force), remote, out
+        )
+
+    _show(_change(remote, move), out)
+
+
+@member_command.command("replace")
+@click.argument("member", type=_MEMBER)
+@click.argument("peer_address", metavar="[PEER]", required=False, callback=_address)
+@cluster_command
+def replace_command(remote: Remote, out: Output, member: str, peer_address: str) -> None:
+    """Give a new id to a member that is running but has lost its data. MEMBER is an id or a name.
+
+    The node gets the data from the others. If the member had a vote, the command waits until it has one again. The old
+    id can never be used again. PEER is its address for the other members, host:port, if that has changed.
+    """
+
+    async def replace(client: ConsensusClient) -> MembershipStatus:
+        found = await _find(client, member)
+        membership = await _once_it_responds(
+            client, lambda: client.replace_member(found.id, peer_address, timeout=remote.long_timeout), remote, out
+        )
+        new = next(each for each in membership.members if each.name == found.name)
+        if not new.auto_promote:
+            return membership
+        return await _with_progress(client, new.id, client.promote_member(new.id, timeout=remote.long_timeout), out)
+
+    _show(_change(remote, replace), out)
+
+
+@member_command.command("remove")
+@click.argument("member", type=_MEMBER)
+@click.option("--retain", is_flag=True, help="Only demote it: it stays as a learner.")
+@click.option("--force", is_flag=True, help="Remove it even if no majority of the others can be reached.")
+@YES
+@cluster_command
+@click.pass_context
+def remove_command(
+    ctx: click.Context, remote: Remote, out: Output, member: str, retain: bool, force: bool, yes: bool
+) -> None:
+    """Remove a member permanently. MEMBER is an id or a name.
+
+    Its id can never be used again, and its node stops. Then revoke its certificate: zconsensus certs --revoke.
+    """
+    found = _change(remote, lambda client: _find(client, member))
+    question = f"Remove node {found.id} ({printable(found.name)}, {found.peer_address}) permanently?"
+    if not retain and not confirmed(question, yes):
+        ctx.exit(ExitCode.CANCELLED)
+    _show(remote.ask(lambda client: client.remove_member(found.id, retain=retain, force=force)), out)
+    if not retain:
+        name = found.name.partition("~")[0]  # its name may have passed to a successor
+        successor = f"; the current {name} then needs the new key" if name != found.name else ""
+        out.note(
+            "if the members use TLS, its certificate can still control the cluster. Next, run zconsensus certs "
+            f"DIRECTORY --revoke {name}, and copy crl.pem to every node{successor}. If its files may be in the "
+            "wrong hands, replace the clients' tokens too: every node has them"
+        )
+
+
+@click.command("transfer")
+@click.argument("member", type=_MEMBER, required=False)
+@cluster_command
+def transfer_command(remote: Remote, out: Output, member: str | None) -> None:
+    """Transfer leadership to MEMBER, an id or a name, or to the most up-to-date voter.
+
+    Do this before you stop the leader's machine. Writes pause briefly.
+    """
+
+    async def transfer(client: ConsensusClient) -> int:
+        return await client.transfer((await _find(client, member)).id if member else None)
+
+    leader = _change(remote, transfer)
+    out.put("transfer", {"leader_id": leader}, f"node {leader} {out.good('leads')}")
+
+
+@click.command("snapshot")
+@click.argument("members", type=_MEMBER, nargs=-1, metavar="[MEMBER]...")
+@cluster_command
+@click.pass_context
+def snapshot_command(ctx: click.Context, remote: Remote, out: Output, members: tuple[str, ...]) -> None:
+    """Make members save their state now, so that they can shorten their logs. By default, all members do.
+
+    The snapshots stay on their disks. To save a copy elsewhere, use zconsensus backup.
+
+    Exit codes: 0 all have saved their state, 14 some have not. A member that fails does not hold up the others.
+    """
+
+    async def save(client: ConsensusClient) -> bool:
+        wanted = [await _find(client, each) for each in members] or (await client.members()).members
+        responses = await query_members(client, remote)
+        return all([await _snapshot(client, each, responses, remote, out) for each in wanted])
+
+    if not remote.ask(save):
+        ctx.exit(ExitCode.UNAVAILABLE)
+
+
+async def _snapshot(
+    client: ConsensusClient, member: MemberStatus, responses: Sequence[Response], remote: Remote, out: Output
+) -> bool:
+    """Make a member take a snapshot, at an address where it has just responded; return whether it has."""
+    address = next((each.address for each in responses if each.status and each.status.node_id == member.id), None)
+    error = next((each.error for each in responses if each.address == member.client_address), None)
+    if address is not None:
+        try:
+            position = await client.at(address).snapshot(member.id, timeout=remote.long_timeout)
+        except ConsensusError as failure:
+            error = failure
+        else:
+            text = f"node {member.id} {out.good('has saved')} its state as of entry {position.index:,}"
+            out.put("snapshot", {"id": member.id, **msgspec.to_builtins(position)}, text)
+            return True
+    problem = "; ".join(error.reasons.values()) if isinstance(error, ClusterUnreachable) else str(error or "")
+    problem = problem or "none of the addresses leads to it; name its own in --endpoints"
+    text = f"node {member.id} {out.bad('has not saved')} its state: {printable(problem)}"
+    out.put("snapshot", {"id": member.id, "problem": problem}, text)
+    return False

@@ -1,0 +1,227 @@
+"""Status and administration over HTTP: health, members, leadership transfer, snapshots, sessions."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, Final, Literal
+
+from attrs import evolve
+from msgspec import Meta, Struct, to_builtins
+from twisted.web.iweb import IRequest
+
+from ..._util.addresses import address_rule
+from ..._util.admission import Kind
+from ...errors import TargetMismatch
+from ...kv import Right
+from ...node import ConsensusNode, members_of
+from ...raft import name_rule
+from .._config._clients import Clients
+from ._access import Policy, principal_of
+from ._components import Components
+from ._http import MAX_JSON_BYTES, ApiError, Options, bad, invalid_field, read_json, reply_json
+from ._routes import ADMINISTER, HEALTH, STATUS, route
+from ._status import full_status
+
+_ID: Final = re.compile(r"[0-9]{1,19}", re.ASCII)
+_OPTIONS: Final = ("forward", "timeout")
+
+
+def _optional_address_rule(address: str) -> str | None:
+    return address_rule(address) if address else None
+
+
+_NodeId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+_Name = Annotated[str, Meta(description="a name"), name_rule]
+_Address = Annotated[str, Meta(description="an address, host:port"), address_rule]
+_OptionalAddress = Annotated[str, Meta(description="an address, host:port"), _optional_address_rule]
+
+
+class _NoFields(Struct):
+    pass
+
+
+class _NewMember(Struct):
+    peer_address: _Address
+    id: _NodeId | None = None
+    name: _Name | None = None
+    client_address: _OptionalAddress = ""
+    role: Literal["learner", "voter"] = "learner"
+    auto_promote: bool | None = None
+    wait: bool | None = None
+
+
+class _NewAddresses(Struct):
+    peer_address: _Address
+    client_address: _OptionalAddress = ""
+
+
+class _Replacement(Struct):
+    peer_address: _OptionalAddress = ""
+
+
+class _Transfer(Struct):
+    target: _NodeId | None = None
+
+
+class _Snapshot(Struct):
+    id: _NodeId = 0
+
+
+class AdminApi:
+    """Serves status and administration of one node.
+
+    :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
+    :param clients: the clients that the configuration names.
+    """
+
+    def __init__(self, node: ConsensusNode, components: Components, clients: Clients) -> None:
+        self._node = node
+        self._components = components
+        self._clients = clients
+
+    # --- status
+
+    # HAProxy checks with OPTIONS, by default.
+    @route("GET OPTIONS", "/health", HEALTH)
+    def health(self, request: IRequest) -> bytes:
+        """Serve ``GET /health``: 200 unless the node has stopped. The body has etcd's fields, too.
+
+        Unlike in etcd, the status stays 200 without a leader: supervisors restart a node that fails this check.
+        """
+        alone = Options(request.uri, ("serializable", "exclude")).choice("serializable", ("true", "false")) == "true"
+        if self._node.metrics().stopped:
+            raise ApiError(503, "node_stopped", "the node has stopped")
+        reason = "" if alone or self._node.leader_id is not None else "RAFT NO LEADER"
+        return reply_json(request, {"status": "live", "health": "false" if reason else "true", "reason": reason})
+
+    @route("GET OPTIONS", "/ready", HEALTH)
+    def ready(self, request: IRequest) -> bytes:
+        """Serve ``GET /ready``: 200 if this node has caught up, so that another may be stopped."""
+        Options(request.uri, ())
+        metrics = self._node.metrics()
+        if not metrics.ready:
+            raise ApiError(503, "not_ready", metrics.not_ready, {b"retry-after": b"1"})
+        return reply_json(request, {"status": "ready", "leader_id": metrics.leader_id})
+
+    @route("GET", "/v1/status", STATUS)
+    def status(self, request: IRequest) -> bytes:
+        """Serve ``GET /v1/status``."""
+        Options(request.uri, ())
+        status = full_status(self._node, self._components, self._clients, principal_of(request).client)
+        return reply_json(request, to_builtins(status))
+
+    @route("GET", "/v1/members", Policy(None, Kind.ADMINISTRATION, "administration"))
+    def members(self, request: IRequest) -> bytes:
+        """Serve ``GET /v1/members``."""
+        Options(request.uri, ())
+        metrics = self._node.metrics()
+        if not metrics.members:  # clients then ask another node
+            raise ApiError(503, "not_ready", metrics.not_ready, {b"retry-after": b"1"})
+        return _show_members(request, self._node.membership)
+
+    # --- administration
+
+    @route("POST", "/v1/members", ADMINISTER)
+    async def add_member(self, request: IRequest) -> bytes:
+        """Serve ``POST /v1/members``."""
+        keywords = Options(request.uri, _OPTIONS).keywords
+        body = read_json(request, _NewMember)
+        node = body.id or body.name
+        if not node or (body.id and body.name):
+            raise invalid_field("id", "or name must be given, but not both")
+        member = node, body.peer_address, body.client_address
+        if body.role == "voter":
+            if body.auto_promote is not None or body.wait is not None:
+                name = "wait" if body.auto_promote is None else "auto_promote"
+                raise invalid_field(name, "applies to learners only; a voter has caught up before the response")
+            membership = await self._node.add_voter(*member, **keywords)
+        else:
+            membership = await self._node.add_learner(
+                *member, blocking=bool(body.wait), auto_promote=bool(body.auto_promote), **keywords
+            )
+        return _show_members(request, membership)
+
+    @route("POST", "/v1/members/<node_id>/promote", ADMINISTER)
+    async def promote(self, request: IRequest, node_id: str) -> bytes:
+        """Serve ``POST /v1/members/{id}/promote``."""
+        keywords = Options(request.uri, _OPTIONS).keywords
+        read_json(request, _NoFields)
+        number = _path_id(node_id)
+        # Without an address: the leader knows the member's address, and whether it is a member.
+        membership = await self._node.add_voter(number, **keywords)
+        return _show_members(request, membership)
+
+    @route("POST", "/v1/members/<node_id>/replace", ADMINISTER)
+    async def replace_member(self, request: IRequest, node_id: str) -> bytes:
+        """Serve ``POST /v1/members/{id}/replace``."""
+        keywords = Options(request.uri, _OPTIONS).keywords
+        address = read_json(request, _Replacement).peer_address
+        membership = await self._node.replace_member(_path_id(node_id), address, **keywords)
+        return _show_members(request, membership)
+
+    @route("DELETE", "/v1/members/<node_id>", evolve(ADMINISTER, body=0))
+    async def remove_member(self, request: IRequest, node_id: str) -> bytes:
+        """Serve ``DELETE /v1/members/{id}``."""
+        options = Options(request.uri, (*_OPTIONS, "retain", "force"))
+        flags = {name: options.choice(name, ("yes", "no")) == "yes" for name in ("retain", "force")}
+        number = _path_id(node_id)
+        if number in self._node.learner_ids:
+            if flags["retain"]:
+                raise bad("retain", f"node {number} is a learner already; retain applies to voters only")
+            membership = await self._node.remove_learner(number, **options.keywords)
+        else:
+            membership = await self._node.remove_voter(number, **flags, **options.keywords)
+        return _show_members(request, membership)
+
+    @route("PUT", "/v1/members/<node_id>/address", ADMINISTER)
+    async def change_address(self, request: IRequest, node_id: str) -> bytes:
+        """Serve ``PUT /v1/members/{id}/address``."""
+        options = Options(request.uri, (*_OPTIONS, "force"))
+        force = options.choice("force", ("yes", "no")) == "yes"
+        body = read_json(request, _NewAddresses)
+        membership = await self._node.change_address(
+            _path_id(node_id), body.peer_address, body.client_address, force=force, **options.keywords
+        )
+        return _show_members(request, membership)
+
+    @route("POST", "/v1/transfer", ADMINISTER)
+    async def transfer(self, request: IRequest) -> bytes:
+        """Serve ``POST /v1/transfer``."""
+        keywords = Options(request.uri, _OPTIONS).keywords
+        leader_id = await self._node.transfer_leadership(read_json(request, _Transfer).target, **keywords)
+        return reply_json(request, {"leader_id": leader_id})
+
+    @route("POST", "/v1/snapshot", ADMINISTER)
+    async def snapshot(self, request: IRequest) -> bytes:
+        """Serve ``POST /v1/snapshot``: this node takes one now."""
+        Options(request.uri, ())
+        wanted = read_json(request, _Snapshot).id
+        if wanted not in (0, self._node.node_id):
+            raise TargetMismatch(self._node.node_id, wanted)
+        await self._node.trigger("snapshot")
+        return reply_json(request, {"snapshot": to_builtins(self._node.metrics().snapshot)})
+
+    @route("POST", "/v1/check", ADMINISTER)
+    async def check_writes(self, request: IRequest) -> bytes:
+        """Serve ``POST /v1/check``: an entry that changes nothing goes through the log, and back to this node."""
+        timeout = Options(request.uri, ("timeout",)).timeout
+        read_json(request, _NoFields)
+        return reply_json(request, {"index": await self._node.check_writes(timeout=timeout)})
+
+    @route("POST", "/v1/sessions", Policy(Right.WRITE, Kind.DATA, "session", MAX_JSON_BYTES, some_keys=True))
+    async def open_session(self, request: IRequest) -> bytes:
+        """Serve ``POST /v1/sessions``."""
+        keywords = Options(request.uri, _OPTIONS).keywords
+        read_json(request, _NoFields)
+        session = await self._node.register_session(owner=principal_of(request).client.name, **keywords)
+        return reply_json(request, {"session": session})
+
+
+def _path_id(text: str) -> int:
+    if not _ID.fullmatch(text) or not 0 < int(text) < 1 << 63:
+        raise ApiError(400, "invalid_path", "a member's id is a number from 1 to 2^63 - 1", field="id")
+    return int(text)
+
+
+def _show_members(request: IRequest, membership: Any) -> bytes:
+    return reply_json(request, {"members": to_builtins(members_of(membership)), "joint": membership.joint})

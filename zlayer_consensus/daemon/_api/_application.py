@@ -1,0 +1,115 @@
+"""Executes the commands and queries that clients send to an application."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from ..._util.admission import RefusalLog
+from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused, ResultUnavailable
+from ...kv import ANYBODY, Client, Right, check_session
+from ...node import Application, Applied, ConsensusNode, describe
+
+
+class ApplicationCalls:
+    """Checks a client's rights, decodes its call with the types that are open to clients, and passes it to the node.
+
+    The methods report every error through their Deferred.
+    """
+
+    _log = Logger("zlayer_consensus.daemon")
+
+    def __init__(self, node: ConsensusNode, application: Application) -> None:
+        self.name = node.metrics().application
+        self._node = node
+        self._application = application
+        self._types = application.types
+        self._failures = RefusalLog(self._log, node.clock.seconds)
+
+    def propose(
+        self, client: Client, data: bytes, *, session: int, sequence: int, timeout: float
+    ) -> Deferred[Applied[bytes]]:
+        """Propose an encoded command; fires with the index of its entry, and its encoded result."""
+        try:
+            _need(client, Right.WRITE, "propose commands")
+            command = _decode(self._types.client_command_codec.decode, data, "command")
+            frees_space = self._check(client, command)
+        except ConsensusError as error:
+            return fail(error)
+
+        def propose(seconds: float) -> Deferred[Applied[Any]]:
+            # The node encodes the command again. So no client chooses the bytes in the log, and all limits hold.
+            return self._node.propose_with_index(
+                command, session=session, sequence=sequence, timeout=seconds, frees_space=frees_space
+            )
+
+        if session and client is not ANYBODY:
+            applied = check_session(self._node, client, session, timeout).addCallback(propose)
+        else:
+            applied = propose(timeout)
+        return applied.addCallback(self._encode_result)
+
+    def _encode_result(self, applied: Applied[Any]) -> Applied[bytes]:
+        try:
+            return Applied(applied.index, self._types.encode_response(applied.result))
+        except Exception as error:  # any other error would tell the client that the command was not applied
+            raise ResultUnavailable(applied.index, describe(error)) from error
+
+    def _check(self, client: Client, command: Any) -> bool:
+        """Have the application check a command; return whether it frees space."""
+        check_client, frees_space = self._application.check_client, self._application.frees_space
+        try:
+            if check_client is not None and (returned := check_client(client.name, command)) is not None:
+                raise TypeError(f"check_client must return None or raise a DomainError, but returned {returned!r}")
+            return frees_space is not None and bool(frees_space(command))
+        except DomainError as error:
+            raise CommandRefused(error.reason, error.message, error.details) from error
+        except Exception as error:  # a faulty check must not let the command pass
+            raise self._failed("check_failed", "the check of", client, command, Failure()) from error
+
+    def query(self, client: Client, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
+        """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
+        try:
+            _need(client, Right.READ, "send queries")
+            query = _decode(self._types.client_query_codec.decode, data, "query")
+        except ConsensusError as error:
+            return fail(error)
+
+        def failed(failure: Failure) -> Failure:
+            if failure.check(ConsensusError, CancelledError):
+                return failure
+            raise self._failed("query_failed", "the query", client, query, failure)
+
+        encode = self._types.result_codec(type(query)).encode
+        return self._node.query(query, timeout, linearizable=False).addCallbacks(encode, failed)
+
+    def _failed(self, code: str, what: str, client: Client, call: object, failure: Failure) -> RequestRefused:
+        """Log an exception of the application, and return the error for the client."""
+        assert failure.value is not None
+        message = f"{what} {type(call).__qualname__} has failed with {describe(failure.value)}"
+        self._failures.log(
+            "A call of client {client} is refused, because {problem}",
+            client=client.name,
+            problem=message,
+            log_failure=failure,
+        )
+        return RequestRefused(code, message)
+
+
+def _need(client: Client, right: Right, action: str) -> None:
+    if not client.may(right):
+        message = f'the client {client.name} may not {action}; that needs {right.value} = [""]'
+        raise RequestRefused("forbidden", message, {"right": right.value})
+
+
+def _decode(decode: Callable[[bytes], Any], data: bytes, what: str) -> Any:
+    try:
+        return decode(data)
+    except ConversionError:
+        raise
+    except Exception as error:  # the codecs are made for data that one of them has encoded
+        raise ConversionError(what, "declared", describe(error)) from error

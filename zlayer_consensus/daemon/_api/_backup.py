@@ -1,0 +1,77 @@
+"""Backups over HTTP: streams a snapshot at the client's pace."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError
+from twisted.logger import Logger
+from twisted.web.iweb import IRequest
+
+from ..._util.admission import Kind
+from ...errors import Overloaded
+from ...kv import Right
+from ...node import ConsensusNode
+from ...storage import BACKUP_DIGEST_BYTES, BackupHeader, ISnapshotReader, encode_backup_head
+from .._backups import copy_backup
+from ._access import Policy, principal_of
+from ._http import Options
+from ._routes import route
+from ._streams import Outflow
+
+_OPTIONS: Final = ("consistency", "forward", "timeout")
+_log = Logger()
+
+
+class BackupApi:
+    """Serves backups, one at a time per client, so that a deliberately slow client cannot delay others.
+
+    :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
+    :param clock: an ``IReactorTime``, for the client's timeout.
+    """
+
+    def __init__(self, node: ConsensusNode, clock: Any) -> None:
+        self._node = node
+        self._clock = clock
+        self._served: set[str] = set()
+        """The names of the clients that are being sent a backup."""
+
+    @route("GET", "/v1/backup", Policy(Right.READ, Kind.ADMINISTRATION, "administration"))
+    async def backup(self, request: IRequest) -> bytes:
+        """Serve ``GET /v1/backup``. An error after the first byte aborts the connection."""
+        options = Options(request.uri, _OPTIONS)
+        stale = options.choice("consistency", ("linearizable", "stale")) == "stale"
+        client = principal_of(request).client.name
+        if client in self._served:
+            raise Overloaded("backups", 1)
+        self._served.add(client)
+        try:
+            reader = await self._node.backup(options.timeout, forward=options.forward, linearizable=not stale)
+            try:
+                await self._send(request, reader, self._node.node_id if stale else None)
+            finally:
+                reader.close()
+        finally:
+            self._served.remove(client)
+        return b""
+
+    async def _send(self, request: Any, reader: ISnapshotReader, stale_of: int | None) -> None:
+        manifest = reader.manifest
+        header = BackupHeader(self._node.cluster_id, self._node.cluster_name, manifest, stale_of)
+        size = len(encode_backup_head(header)) + manifest.size + BACKUP_DIGEST_BYTES
+        request.setHeader(b"content-type", b"application/octet-stream")
+        request.setHeader(b"content-length", b"%d" % size)
+        request.setHeader(b"x-zlayer-index", b"%d" % manifest.point.last.index)
+        outflow = Outflow(request, self._clock)
+        try:
+            await copy_backup(header, reader.read, outflow.write)
+        except CancelledError:  # the client has disconnected
+            raise
+        except Exception as error:
+            # The response has started, so an incomplete body is the only way to signal the error.
+            _log.error("a backup was aborted, and the client has an incomplete file: {error}", error=error)
+            gone = request.notifyFinish().addErrback(lambda _: None)
+            request.channel.transport.abortConnection()
+            await gone
+        finally:
+            outflow.close()

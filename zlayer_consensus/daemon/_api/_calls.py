@@ -1,0 +1,252 @@
+"""The endpoint of our own clients: batches of commands and queries, for any application."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, Protocol
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from ..._encoding.calls import (
+    CONTENT_TYPE,
+    PART,
+    RESULT,
+    Call,
+    CallKind,
+    Reply,
+    decode_calls,
+    encode_error,
+    encode_frame,
+)
+from ..._http import BATCH_LABEL, Head, LimitedSite, Response
+from ..._util.admission import Kind, TimeBudget
+from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused
+from ...kv import Client
+from ...node import Applied, ConsensusNode
+from ._access import Gate, Policy, Principal
+from ._errors import ErrorResponses
+from ._http import ApiError, Options, text_of
+from ._routes import direct
+from ._streams import Stream, Streams
+
+_FRAME_BYTES: Final = 256 << 10
+"""Replies of this size together are sent at once. No further call of the batch starts until that is possible."""
+_FRAME_SECONDS: Final = 0.01
+"""How long a reply waits for the others of its batch."""
+
+OnPart = Callable[[bytes], Awaitable[object]]
+
+
+class CallHandler(Protocol):
+    """Decodes, checks and executes the calls of one application. That includes the client's rights and its session."""
+
+    name: str
+    """The name by which clients ask for the application."""
+
+    def propose(
+        self, client: Client, data: bytes, *, session: int, sequence: int, timeout: float
+    ) -> Awaitable[Applied[bytes]]:
+        """Execute a command. A ``DomainError`` other than ``CommandRefused`` must be its result."""
+
+    def query(self, client: Client, data: bytes, *, timeout: float, on_part: OnPart) -> Awaitable[bytes]:
+        """Execute a query on this node's state, which is as recent as the client has asked for.
+
+        :param on_part: sends a part of a large result in advance.
+        """
+
+
+class CallsApi:
+    """Serves ``/v1/calls`` for one node.
+
+    :param site: provides a slot for each call, and counts it; None in another program's site.
+    """
+
+    def __init__(
+        self,
+        node: ConsensusNode,
+        handler: CallHandler,
+        gate: Gate,
+        errors: ErrorResponses,
+        clock: IReactorTime,
+        budget: TimeBudget,
+        site: LimitedSite | None,
+    ) -> None:
+        self._node = node
+        self._handler = handler
+        self._streams = Streams(gate, errors, clock)
+        self._errors = errors
+        self._clock = clock
+        self._budget = budget
+        self._site = site
+
+    # The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write.
+    @direct("POST", "/v1/calls", Policy(None, Kind.DATA, BATCH_LABEL, 256 << 10, proposes_body=True, in_base64=True))
+    def serve(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+        """Serve ``POST /v1/calls``."""
+        if b"?" in head.target:
+            Options(head.target, ())
+        wanted, name = head.header(b"x-zlayer-application") or b"", self._handler.name
+        if wanted not in (name.encode(), b"*"):
+            message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"
+            raise ApiError(409, "other_application", message, application=name)
+        try:
+            calls = decode_calls(body)
+        except ValueError as error:
+            raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
+        stream = self._streams.create(head, principal, content_type=CONTENT_TYPE.encode())
+        replies = _Replies(len(calls), self._clock, self._site)
+        for position, call in enumerate(calls):
+            replies.calls.append(Deferred.fromCoroutine(self._serve_call(head, principal, replies, position, call)))
+        return stream.respond(replies.send(stream))
+
+    async def _serve_call(self, head: Head, principal: Principal, replies: _Replies, position: int, call: Call) -> None:
+        started, site = self._clock.seconds(), self._site
+        admission = site.admission if site is not None and position else None  # the first has the request's slot
+        try:
+            if admission is not None and not admission.enter(Kind.DATA):
+                assert site is not None
+                raise Overloaded("calls", site.limits.slots()[Kind.DATA])
+            try:
+                log_index, data = await self._execute(principal.client, replies, position, call)
+            finally:
+                if admission is not None:
+                    admission.leave(Kind.DATA)
+            reply = Reply(position, RESULT, data, log_index)
+        except Exception as error:  # a defect, too, fails only this call
+            if isinstance(error, CancelledError) and replies.has_ended:
+                return
+            reply = Reply(position, *self._encode_error(head, principal, error), 0)
+        if site is not None:
+            label = "propose" if call.kind is CallKind.COMMAND else "query"
+            site.count_request(label, reply.status, self._clock.seconds() - started)
+        replies.add(reply)
+
+    async def _execute(self, client: Client, replies: _Replies, position: int, call: Call) -> tuple[int, bytes]:
+        end = self._clock.seconds() + call.timeout_ms / 1000
+        if call.kind is CallKind.QUERY:
+            # All queries that wait here continue in the same turn. Their work and their results are paced below.
+            await self._node.ensure_linearizable(call.timeout_ms / 1000)
+        # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
+        if (position or call.kind is not CallKind.COMMAND) and (replies.is_full or self._budget.over):
+            await self._wait(client, replies)
+        timeout = max(0.001, end - self._clock.seconds())
+        if call.kind is CallKind.COMMAND:
+            session, sequence = call.session, call.sequence
+            return await self._handler.propose(client, call.data, session=session, sequence=sequence, timeout=timeout)
+        on_part = partial(self._send_part, client, replies, position)
+        return 0, await self._handler.query(client, call.data, timeout=timeout, on_part=on_part)
+
+    async def _send_part(self, client: Client, replies: _Replies, position: int, data: bytes) -> None:
+        replies.add(Reply(position, PART, data, 0))
+        del data  # it has to be freed once it is written
+        await self._wait(client, replies)
+
+    async def _wait(self, client: Client, replies: _Replies) -> None:
+        """Wait for a turn of the event loop in which the response has room for a result."""
+        await self._budget.wait(client.name)
+        while replies.is_full:
+            await replies.room()
+            await self._budget.wait(client.name)
+
+    def _encode_error(self, head: Head, principal: Principal, error: Exception) -> tuple[int, bytes]:
+        described = self._errors.describe(error, head)
+        code, attributes = described.code, described.attributes
+        if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
+            principal.refused(described)
+        if isinstance(error, DomainError):  # its class tells the client whether the command was applied
+            code, attributes = error.code, {"reason": error.reason, "message": error.message, "details": error.details}
+        try:
+            return described.status, encode_error(code, described.message, attributes)
+        except ConversionError:
+            return InternalError.http_status, encode_error(InternalError.code, str(InternalError()), {})
+
+
+class _Replies:
+    """The replies to one batch that have not been written yet.
+
+    :param count: the number of calls.
+    """
+
+    def __init__(self, count: int, clock: IReactorTime, site: LimitedSite | None) -> None:
+        self.calls: list[Deferred[None]] = []
+        """They are cancelled if the response ends before them."""
+        self.has_ended = False
+        self._unfinished = count
+        self._clock = clock
+        self._site = site
+        self._replies: list[Reply] = []
+        self._size = 0
+        self._timer: IDelayedCall | None = None
+        self._sending: Deferred[bytes] | None = None
+        self._due: Deferred[None] | None = None
+        self._waiting: list[Deferred[None]] = []
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the client has to read before more results should be produced."""
+        return self._size >= _FRAME_BYTES
+
+    def room(self) -> Deferred[None]:
+        """Wait until the replies have been written."""
+        self._waiting.append(Deferred())
+        return self._waiting[-1]
+
+    def add(self, reply: Reply) -> None:
+        """Send a reply: at once if it is the last one or large, and otherwise soon."""
+        if self.has_ended:
+            return
+        self._replies.append(reply)
+        self._size += len(reply.data)
+        self._unfinished -= reply.status != PART
+        if self.is_full or not self._unfinished:
+            self._wake()
+            if self.is_full and self._site is not None:  # commands cannot wait with their results
+                self._site.admission.keep(self, self._size)
+        elif self._timer is None:
+            self._timer = self._clock.callLater(_FRAME_SECONDS, self._wake)
+
+    def forfeit(self) -> None:
+        """End the response, because others need the memory."""
+        if self._sending is not None:
+            self._sending.cancel()
+
+    def send(self, stream: Stream) -> Deferred[bytes]:
+        """Write frames, and fire with the last one. Usually that is the only one."""
+
+        async def run() -> bytes:
+            try:
+                while self._unfinished:
+                    if self.is_full or (self._timer is not None and not self._timer.active()):
+                        await stream.write(self._take_frame())
+                    else:
+                        self._due = Deferred()
+                        await self._due
+            finally:
+                self.has_ended, self._due, self._sending = True, None, None
+                if self._unfinished:
+                    for each in self.calls:
+                        each.cancel()
+                last = self._take_frame()
+            return last
+
+        sending = self._sending = Deferred.fromCoroutine(run())
+        return sending
+
+    def _wake(self) -> None:
+        due, self._due = self._due, None
+        if due is not None:
+            due.callback(None)
+
+    def _take_frame(self) -> bytes:
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+        if self.is_full and self._site is not None:
+            self._site.admission.keep(self, 0)
+        replies, waiting = self._replies, self._waiting
+        self._replies, self._size, self._timer, self._waiting = [], 0, None, []
+        for each in waiting:
+            if not each.called:
+                each.callback(None)
+        return encode_frame(replies)

@@ -1,0 +1,167 @@
+"""The short way to the key-value store, for ``curl``: single keys with their value as the body, and pages of keys."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.web.iweb import IRequest
+
+from ..._http import Head, HttpResponse, header_lines
+from ..._util.admission import Kind
+from ...kv import (
+    MAX_RANGE_KEYS,
+    TO_THE_END,
+    Delete,
+    DeleteResult,
+    KeyValue,
+    KeyValueService,
+    Put,
+    PutResult,
+    Range,
+    RangeResult,
+    Right,
+    prefix_end,
+)
+from ...node import Applied
+from ._access import Policy, Principal, principal_of
+from ._http import NO_STORE, ApiError, Options, bad, has_broken_escape, reply, to_json, write_options
+from ._routes import direct, route
+
+_NO_KEY: Final = to_json({"code": "key_not_found", "message": "there is no such key", "attributes": {}})
+_JSON: Final = b"application/json"
+_OCTETS: Final = b"application/octet-stream"
+_READ_OPTIONS: Final = ("consistency", "forward", "revision", "timeout")
+
+
+def _numbered(content_type: bytes, *names: bytes, is_read: bool = True) -> bytes:
+    """Return a template for response headers, with a ``%d`` placeholder for each name."""
+    numbers = {b"X-ZLayer-" + name: b"%d" for name in names}
+    return header_lines({b"Content-Type": content_type, **numbers, **(NO_STORE if is_read else {})})
+
+
+_KEY_NUMBERS: Final = (b"Revision", b"Create-Revision", b"Mod-Revision", b"Version", b"Index")
+_KEY_HEADERS: Final = _numbered(_OCTETS, *_KEY_NUMBERS)
+_PUT_HEADERS: Final = _numbered(_JSON, *_KEY_NUMBERS, is_read=False)
+_NO_KEY_HEADERS: Final = _numbered(_JSON, b"Revision", b"Index")
+
+
+class _PageIsFull(Exception):
+    """Ends the read of a range at its first part."""
+
+    def __init__(self, page: RangeResult) -> None:
+        self.page = page
+
+
+class KeyValueApi:
+    """Serves ``/v1/kv``. Each request is translated into a call of the key-value service."""
+
+    def __init__(self, store: KeyValueService) -> None:
+        self._store = store
+
+    @direct("GET HEAD", "/v1/kv/...", Policy(None, Kind.DATA, "get"))
+    def get(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
+        """Serve ``GET /v1/kv/{key}``."""
+        key = _key_of(head)
+        if b"?" not in head.target:
+            return self._store.get(principal.client, key).addCallbacks(_show_key, principal.log_forbidden)
+        options = Options(head.target, _READ_OPTIONS)
+        revision = options.number("revision")
+        reading = self._store.get(principal.client, key, revision=revision, **_read_keywords(options))
+        return reading.addCallbacks(partial(_show_key, at=revision), principal.log_forbidden)
+
+    @direct("PUT", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "put", proposes_body=True, some_keys=True))
+    def put(self, head: Head, principal: Principal, value: bytes) -> Deferred[HttpResponse]:
+        """Serve ``PUT /v1/kv/{key}``."""
+        executing = self._store.execute(principal.client, Put(_key_of(head), value), **write_options(head))
+        return executing.addCallbacks(_show_put, principal.log_forbidden)
+
+    @direct("DELETE", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "delete", some_keys=True))
+    def delete(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
+        """Serve ``DELETE /v1/kv/{key}``."""
+        executing = self._store.execute(principal.client, Delete(_key_of(head)), **write_options(head))
+        return executing.addCallbacks(_show_delete, principal.log_forbidden)
+
+    @route("GET", "/v1/kv", Policy(None, Kind.DATA, "range"))
+    async def range(self, request: IRequest) -> bytes:
+        """Serve ``GET /v1/kv``: one page of a range."""
+        options = Options(request.uri, (*_READ_OPTIONS, "prefix", "start", "end", "limit"))
+        limit = min(options.number("limit") or MAX_RANGE_KEYS, MAX_RANGE_KEYS)
+        wanted, principal = Range(*_bounds(options), limit, options.number("revision")), principal_of(request)
+
+        def stop(part: RangeResult) -> None:
+            raise _PageIsFull(part)
+
+        reading = self._store.range(principal.client, wanted, on_part=stop, **_read_keywords(options))
+        try:
+            page = (await reading.addErrback(principal.log_forbidden)).result
+        except _PageIsFull as full:
+            page = full.page
+        revision = wanted.revision or page.revision
+        return reply(request, 200, _encode_page(page, revision), _JSON, {b"x-zlayer-revision": b"%d" % revision})
+
+
+def _key_of(head: Head) -> bytes:
+    """Return the key in a path, which may have slashes.
+
+    :raises ApiError: 400.
+    """
+    if b"%" in head.target and has_broken_escape(head.raw_path):
+        raise ApiError(400, "invalid_path", "the path has a % that two hexadecimal digits do not follow")
+    return b"/".join(head.segments[2:])
+
+
+def _read_keywords(options: Options) -> dict[str, Any]:
+    if options.raw("consistency") == b"lease":
+        raise bad("consistency", "lease reads are not offered; use linearizable or stale", "lease_reads_refused")
+    stale = options.choice("consistency", ("linearizable", "stale")) == "stale"
+    return {"stale": stale, **options.keywords}
+
+
+def _bounds(options: Options) -> tuple[bytes, bytes]:
+    """Return the first key and the ``range_end``."""
+    prefix, start, end = options.raw("prefix"), options.raw("start"), options.raw("end")
+    if prefix is not None:
+        if end is not None:
+            raise bad("end", "end and prefix cannot be combined")
+        if start is not None and not start.startswith(prefix):
+            raise bad("start", "start does not have the prefix")
+        return start or prefix, prefix_end(prefix)
+    if end == TO_THE_END:
+        raise bad("end", "no key comes before this end")
+    return start or b"", end or TO_THE_END
+
+
+def _show_put(applied: Applied[Any]) -> HttpResponse:
+    result: PutResult = applied.result
+    revision, created, version = result.revision, result.create_revision, result.version
+    headers = _PUT_HEADERS % (revision, created, revision, version, applied.index)
+    body = b'{"revision":%d,"create_revision":%d,"version":%d}\n' % (revision, created, version)
+    return HttpResponse(200, headers, body)
+
+
+def _show_delete(applied: Applied[Any]) -> HttpResponse:
+    result: DeleteResult = applied.result
+    headers = _NO_KEY_HEADERS % (result.revision, applied.index)
+    return HttpResponse(200, headers, to_json({"deleted": bool(result.deleted), "revision": result.revision}))
+
+
+def _show_key(found: tuple[KeyValue | None, int, int], at: int = 0) -> HttpResponse:
+    kv, revision, index = found
+    if kv is None:
+        return HttpResponse(404, _NO_KEY_HEADERS % (at or revision, index), _NO_KEY)
+    headers = _KEY_HEADERS % (at or revision, kv.create_revision, kv.mod_revision, kv.version, index)
+    return HttpResponse(200, headers, kv.value)
+
+
+def _encode_page(page: RangeResult, revision: int) -> bytes:
+    # The json module would examine each character of the base64, and block the event loop for 30 ms.
+    pair = b'{"key":"%b","value":"%b","create_revision":%d,"mod_revision":%d,"version":%d}'
+    kvs = b",".join(
+        pair % (b64encode(kv.key), b64encode(kv.value), kv.create_revision, kv.mod_revision, kv.version)
+        for kv in page.kvs
+    )
+    rest = b'true,"next":"%b"' % b64encode(page.kvs[-1].key + b"\0") if page.more else b'false,"next":null'
+    return b'{"revision":%d,"kvs":[%b],"more":%b}\n' % (revision, kvs, rest)

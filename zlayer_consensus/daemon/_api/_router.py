@@ -1,0 +1,117 @@
+"""Finds what serves a request to the client listener. Importing this module imports Klein, which installs a reactor."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple
+
+from klein import Klein
+from twisted.internet.defer import Deferred, fail
+from twisted.web.resource import IResource
+from werkzeug.exceptions import MethodNotAllowed, NotFound
+
+from ..._http import Head, Response
+from ..._util.admission import Kind
+from ._access import Policy, Principal
+from ._errors import ErrorResponses
+from ._http import MAX_JSON_BYTES, ApiError, not_found
+from ._routes import routes_of
+
+_UNKNOWN: Final = Policy(None, Kind.DATA, "other", MAX_JSON_BYTES)
+_OTHERS: Final = "*"
+"""Stands for all methods that have no route of their own."""
+_REST: Final = b"..."
+"""As the last segment of a path, stands for one or more segments."""
+_REST_DEPTH: Final = 2
+"""How many segments may come before it."""
+
+
+class Endpoint(NamedTuple):
+    """What serves a request, and under which policy. Exactly one of the two functions is set."""
+
+    policy: Policy
+    serve: Callable[[Head, Principal, bytes], Deferred[Response]] | None = None
+    resource: Callable[[Any], IResource] | None = None
+
+
+class Router:
+    """The routes of one client listener."""
+
+    def __init__(self, errors: ErrorResponses) -> None:
+        self._app = Klein()
+        self._app.handle_errors(Exception)(lambda request, failure: errors.reply(request, failure.value))
+        self._klein_paths = self._app.url_map.bind("localhost")
+        self._in_klein: dict[str, Endpoint] = {}
+        """By the name of Klein's endpoint."""
+        self._outside_klein: dict[tuple[bytes, ...], dict[str, Endpoint]] = {}
+        """By the segments of the path, and by the method."""
+
+    def add(self, api: object) -> None:
+        """Serve the routes that an object's methods declare."""
+        self._add(type(api), lambda name: getattr(api, name))
+
+    def refuse(self, api: type, message: str) -> None:
+        """Respond with 404 to the routes that a class declares. Their policies still apply."""
+
+        def refuse(*_: object, **__: object) -> Deferred[Response]:
+            return fail(ApiError(404, "not_found", message))
+
+        self._add(api, lambda _name: refuse)
+
+    def mount(self, methods: str, path: str, policy: Policy, resource: IResource) -> None:
+        """Serve a path with a resource; also all paths below it, unless it is the root.
+
+        :param methods: the HTTP methods, or ``*`` for all that have no route of their own.
+        """
+        for each in (path,) if path == "/" else (path, f"{path}/..."):
+            self._add_outside_klein(methods.split(), each, Endpoint(policy, resource=lambda _request: resource))
+
+    def _add(self, api: type, handler: Callable[[str], Any]) -> None:
+        for name, (methods, path, policy, is_direct) in routes_of(api):
+            if is_direct:
+                self._add_outside_klein(methods, path, Endpoint(policy, serve=handler(name)))
+            else:
+                endpoint = f"{methods} {path}"
+                self._app.route(path, methods=methods, endpoint=endpoint)(handler(name))
+                self._in_klein[endpoint] = Endpoint(policy, resource=self._enter_klein)
+
+    def _add_outside_klein(self, methods: list[str], path: str, endpoint: Endpoint) -> None:
+        segments = tuple(path.encode().split(b"/")[1:])
+        assert _REST not in segments[_REST_DEPTH + 1 :], path
+        self._outside_klein.setdefault(segments, {}).update(dict.fromkeys(methods, endpoint))
+
+    def find(self, head: Head) -> Endpoint:
+        """Return the endpoint of a request. For an unknown path or method, it responds with 404 or 405."""
+        segments, method = head.segments, head.method.decode()
+        found = self._outside_klein.get(segments)
+        depth = min(len(segments) - 1, _REST_DEPTH)
+        while found is None and depth:
+            found = self._outside_klein.get((*segments[:depth], _REST))
+            depth -= 1
+        if found is not None:
+            return found.get(method) or found.get(_OTHERS) or _refusal(_not_allowed(found))
+        # Klein rejoins the segments, so refuse any that would change meaning when joined.
+        if not all(segments) or any(b"/" in segment for segment in segments):
+            return _refusal(not_found())
+        try:
+            name, _ = self._klein_paths.match("/" + b"/".join(segments).decode(), method)
+        except MethodNotAllowed as error:
+            return _refusal(_not_allowed(sorted(error.valid_methods or ())))
+        except (NotFound, UnicodeDecodeError):
+            return _refusal(not_found())
+        return self._in_klein[name]
+
+    def _enter_klein(self, request: Any) -> IResource:
+        request.postpath.insert(0, request.prepath.pop())
+        # The host is not used from here on, and Werkzeug raises if it is invalid.
+        request.requestHeaders.setRawHeaders(b"host", [b"localhost"])
+        return self._app.resource()
+
+
+def _refusal(error: ApiError) -> Endpoint:
+    return Endpoint(_UNKNOWN, serve=lambda *_: fail(error))
+
+
+def _not_allowed(methods: Iterable[str]) -> ApiError:
+    allowed = ", ".join(methods).encode()
+    return ApiError(405, "method_not_allowed", "this path does not support that method", {b"allow": allowed})

@@ -1,0 +1,67 @@
+"""A node's configuration from the arguments of a call, validated by the same rules as a file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+from twisted.internet.endpoints import quoteStringArgument
+
+from ..._config.consensus import ConsensusConfig
+from ..._util.addresses import address_rule
+from ...node import InitialMember
+from ._model import ConfigFileError, NodeConfig, Sources
+from ._parser import parse_config
+
+
+def config_from_arguments(
+    node_id: int,
+    members: Sequence[InitialMember],
+    directory: str | os.PathLike[str],
+    config: ConsensusConfig | None,
+    join: Sequence[str],
+    tables: Mapping[str, Mapping[str, Any] | None],
+    *,
+    embedded: bool,
+    transport: str = "stream",
+) -> NodeConfig:
+    """Return the configuration for the arguments of ``node_service`` or ``run``.
+
+    :param tables: tables of a configuration file, by name.
+    :param embedded: whether the call is ``node_service``. Its members need no client addresses.
+    :raises ConfigFileError: if an argument is wrong.
+    """
+    source = "zlayer_consensus.node_service" if embedded else "zlayer_consensus.run"
+    if type(node_id) is not int:
+        raise ConfigFileError(source, "node_id", node_id, "must be a number")
+    for at, member in enumerate(members, 1):
+        if not isinstance(member, InitialMember):
+            raise ConfigFileError(source, f"members[{at}]", member, "must be a zlayer_consensus.InitialMember")
+    ids = [member.node_id for member in members]
+    if node_id not in ids:
+        raise ConfigFileError(source, "members", ids, f"lacks this node itself (id {node_id})")
+    own = members[ids.index(node_id)]
+    document: dict[str, Any] = {name: dict(table or {}) for name, table in tables.items()}
+    listen = document.setdefault("listen", {})
+    addresses = _addresses(own)
+    if not embedded or "client" in listen:
+        addresses["client"] = own.client_address
+    for name, address in addresses.items():
+        if (rule := address_rule(address)) is not None:
+            raise ConfigFileError(source, f"{name}_address of member {node_id}", address, rule)
+        host, _, port = address.rpartition(":")
+        listen.setdefault(name, f"tcp:{port}:interface={quoteStringArgument(host.strip('[]'))}")
+    document["advertise"] = addresses
+    document["node"] = {"id": node_id, "data_dir": os.fspath(directory), "transport": transport}
+    document["cluster"] = {"members": [{"id": each.node_id, "name": each.name} | _addresses(each) for each in members]}
+    if join:
+        document["cluster"]["join"] = list(join)
+        document["node"]["name"] = own.name
+    settings = parse_config(document, Sources(source), clients_optional=embedded)
+    return attrs.evolve(settings, consensus=config or settings.consensus)
+
+
+def _addresses(member: InitialMember) -> dict[str, str]:
+    return {"peer": member.peer_address} | ({"client": member.client_address} if member.client_address else {})

@@ -1,0 +1,112 @@
+"""The daemon's log observer: lines of text or of JSON, filtered by level.
+
+twistd's own observer has no levels, and logs every factory that Twisted starts. This one is installed as the
+application's observer, as Twisted documents for services. ``--logger`` and ``--syslog`` override it.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import sys
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from twisted.logger import (
+    FileLogObserver,
+    FilteringLogObserver,
+    ILogObserver,
+    LogEvent,
+    LogLevel,
+    LogLevelFilterPredicate,
+    formatEvent,
+    formatEventAsClassicLogText,
+)
+from twisted.python.failure import Failure
+from twisted.python.logfile import LogFile
+from twisted.python.reflect import safe_str
+
+from .._config._tables import LogConfig
+from ._log_writer import BackgroundWriter
+
+_LEGACY: Final = frozenset({"format", "isError", "message", "system", "time", "why"})
+"""What ``twisted.python.log`` adds to its events. It repeats the text and the other fields."""
+
+# At "info", Twisted logs sockets and factories, which only help when debugging.
+_VERBOSE_NAMESPACES = ("twisted", "log_legacy")
+
+
+def level_filter(level: str) -> LogLevelFilterPredicate:
+    """Return a filter for events of ``level`` and above. At "info", Twisted's own events need "warn"."""
+    least = LogLevel.levelWithName(level)
+    predicate = LogLevelFilterPredicate(defaultLogLevel=least)
+    if least is LogLevel.info:
+        for namespace in _VERBOSE_NAMESPACES:
+            predicate.setLogLevelForNamespace(namespace, LogLevel.warn)
+    return predicate
+
+
+def as_json(event: LogEvent) -> str:
+    """Return an event as one line with a JSON object.
+
+    Its fields are those of the event that are numbers, booleans or null, and all others as text.
+    """
+    level, failure = event.get("log_level"), event.get("log_failure")
+    value = {
+        "time": datetime.fromtimestamp(event["log_time"], UTC).isoformat(timespec="milliseconds"),
+        "level": "info" if level is None else level.name,
+        "namespace": event.get("log_namespace"),
+        "message": formatEvent(event),
+        "fields": {
+            name: _plain(field) for name, field in event.items() if not name.startswith("log_") and name not in _LEGACY
+        },
+    }
+    if isinstance(failure, Failure):
+        value["traceback"] = failure.getTraceback()
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")) + "\n"
+
+
+def _plain(value: object) -> object:
+    known = value is None or isinstance(value, bool | int) or (isinstance(value, float) and math.isfinite(value))
+    return value if known else safe_str(value)
+
+
+def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: Any) -> ILogObserver | None:
+    """Return the observer for twistd's options, or None if the options choose another.
+
+    :param twistd: the options of ``twistd`` itself, or None if twistd does not run the service.
+    :param reactor: its shutdown waits briefly for the last lines, because a signal then terminates the process.
+    """
+    if twistd is None or twistd.get("logger") or twistd.get("syslog"):
+        return None
+    name = twistd.get("logfile")
+    file: Any
+    if _to_stdout(twistd):
+        file = sys.stdout
+    elif name == "-":
+        # twistd reports this error itself.
+        return None
+    else:
+        file = LogFile.fromFullPath(name or "twistd.log")
+    show = as_json if config.format == "json" else formatEventAsClassicLogText
+    writer: Any = BackgroundWriter(file, show)
+    reactor.addSystemEventTrigger("after", "shutdown", writer.drain)
+    observer: ILogObserver = FilteringLogObserver(FileLogObserver(writer, show), [level_filter(config.level)])
+    return observer
+
+
+def shows_on_stderr(twistd: Mapping[str, Any] | None) -> bool:
+    """Return whether log and standard error go to the same place, so that a line need not be written to both."""
+    if twistd is None or not _to_stdout(twistd):
+        return False
+    try:
+        return os.path.sameopenfile(1, 2)
+    except OSError:
+        # Standard output or standard error is closed.
+        return False
+
+
+def _to_stdout(twistd: Mapping[str, Any]) -> bool:
+    return bool(twistd.get("nodaemon")) and twistd.get("logfile") in (None, "", "-")

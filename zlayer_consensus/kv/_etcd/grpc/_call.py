@@ -1,0 +1,314 @@
+"""One gRPC call: its messages in both directions, its deadlines, its memory and its status."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
+
+from ...._http import Head, Route
+from ...._util.admission import WITHOUT_SLOT, Kind
+from ... import Client
+from .._errors import Code
+from ._connection import Http2Connection
+
+_PREFIX_BYTES: Final = 5
+"""A message starts with a flag for compression, and four bytes of length."""
+_CALL_MEMORY: Final = 8 << 10
+_HEADER_MEMORY: Final = 256
+_ORDINARY_MEMORY: Final = 16 << 10
+"""A call of up to this size is not charged for itself if it has a slot. Otherwise watches would be the first to be
+ended when memory runs out."""
+_TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
+_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_DEADLINE_EXCEEDED: Final = "context deadline exceeded"
+_AS_HTTP: Final[dict[int, int]] = {
+    Code.OK: 200,
+    Code.NOT_FOUND: 404,
+    Code.DEADLINE_EXCEEDED: 504,
+    Code.INTERNAL: 500,
+    Code.UNAVAILABLE: 503,
+}
+"""For the outcome in the metrics. Other codes count as refusals."""
+
+
+class GrpcError(Exception):
+    """Ends a call with a status."""
+
+    def __init__(self, code: int, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+        self.message = message
+
+
+class Method(NamedTuple):
+    """What serves one path.
+
+    :param serve: returns the last message, or None. It is cancelled if the call ends early.
+    :param like: the path below ``/v3/`` whose right, slot, label and size limit apply.
+    :param endless: whether calls last as long as the client likes. They take the slot of a watch, may be silent for
+        any time, and are ended when the node sends its clients away.
+    """
+
+    serve: Callable[[Call], Coroutine[Any, Any, bytes | None]]
+    like: str
+    endless: bool = False
+
+
+class Principal(Protocol):
+    """The client behind a call."""
+
+    client: Client
+    is_revoked: bool
+    """Whether its token was revoked. The call is about to be ended."""
+
+    def log_forbidden(self, failure: Failure) -> Failure:
+        """Log an error if it says that the client lacks a right, and return it."""
+
+
+class Call:
+    """An admitted call. It owns the slot that was taken for it, until :meth:`release`.
+
+    Its coroutines raise ``CancelledError`` once it has ended.
+
+    :param route: its slot, its label, and the size limit for each request message.
+    """
+
+    def __init__(
+        self, connection: Http2Connection, stream_id: int, head: Head, principal: Principal, route: Route
+    ) -> None:
+        self.head = head
+        self.principal = principal
+        self.client = principal.client
+        self.endless = route.kind is Kind.WATCH
+        self.has_slot = route.kind not in WITHOUT_SLOT
+        self.task: Deferred[Any] | None = None
+        """The running method."""
+        self.ended = False
+        self.on_send_away: Callable[[], Coroutine[Any, Any, None]] | None = None
+        """Sends the last messages of an endless call, before the node ends it."""
+        self._connection = connection
+        self._stream_id = stream_id
+        self._route = route
+        self._site = connection.site
+        self._admission = self._site.admission
+        self._clock = self._site.reactor
+        self._started_at = self._clock.seconds()
+        self._input = bytearray()
+        self._input_closed = False
+        self._needs_message = not self.endless
+        self._receiver: Deferred[None] | None = None
+        self._unsent = 0
+        memory = _CALL_MEMORY + _HEADER_MEMORY * sum(map(len, head.headers.values()))
+        self._memory = 0 if self.has_slot and memory <= _ORDINARY_MEMORY else memory
+        self._watches = 0
+        self._deadline: IDelayedCall | None = None
+        self._arrival: IDelayedCall | None = None
+        """Limits the time for an incomplete message."""
+
+    def start(self) -> None:
+        """Start the timers."""
+        if (text := self.head.header(b"grpc-timeout")) is not None:
+            if (found := _TIMEOUT.fullmatch(text)) is None:
+                self.finish(Code.INTERNAL, "malformed grpc-timeout: it is up to 8 digits and a unit")
+                return
+            seconds = int(found[1]) * _UNITS[found[2]]
+            self._deadline = self._after(seconds, partial(self.finish, Code.DEADLINE_EXCEEDED, _DEADLINE_EXCEEDED))
+        self._check_input()
+
+    @property
+    def timeout(self) -> float | None:
+        """The seconds until the client's deadline, at least a millisecond; None if it has set none."""
+        return None if self._deadline is None else max(0.001, self._deadline.getTime() - self._clock.seconds())
+
+    # Receiving
+
+    async def request(self) -> bytes:
+        """Return the message of a call that has only one."""
+        message = await self.receive()
+        if message is None:
+            raise GrpcError(Code.INTERNAL, "the call has no request message")
+        return message
+
+    async def receive(self) -> bytes | None:
+        """Return the next message when the event loop has time for it, or None if the client sends no more."""
+        while not (self._message_end() or self._input_closed or self.ended):
+            self._receiver = Deferred()
+            await self._receiver
+        await self._take_turn()
+        if not (end := self._message_end()):
+            if self._input:
+                raise GrpcError(Code.INTERNAL, "the request ends within a message")
+            return None
+        message = bytes(self._input[_PREFIX_BYTES:end])
+        del self._input[:end]
+        self._needs_message = False
+        self._check_input()
+        await self._take_turn(now=True)
+        return message
+
+    def data_received(self, data: bytes, is_last: bool) -> None:
+        """Take a part of the request."""
+        if self.ended:
+            return
+        self._input += data
+        self._input_closed = is_last
+        self._check_input()
+        if self._receiver is not None and (is_last or self._message_end()):
+            receiver, self._receiver = self._receiver, None
+            if not receiver.called:  # else it was cancelled
+                receiver.callback(None)
+
+    def _message_end(self) -> int:
+        """Return where the first message ends in the input, or 0 if it is incomplete."""
+        end = _PREFIX_BYTES + int.from_bytes(self._input[1:_PREFIX_BYTES])
+        return end if end <= len(self._input) else 0
+
+    def _check_input(self) -> None:
+        """Check the first message as far as it has arrived. Let the client send more only if it is incomplete."""
+        length, limit = int.from_bytes(self._input[1:_PREFIX_BYTES]), self._route.body_limit
+        if self._input and self._input[0]:
+            self.finish(Code.UNIMPLEMENTED, "grpc: compressed messages are not supported")
+        elif length > limit and len(self._input) >= _PREFIX_BYTES:
+            self.finish(Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({length} vs. {limit})")
+        elif self._message_end():
+            _cancel(self._arrival)
+            self._arrival = None
+        elif not self._input_closed:
+            self._connection.open_window(self._stream_id)
+            if self._arrival is None and (self._input or self._needs_message):
+                self._arrival = self._limit_transfer(limit, "the request took too long to arrive")
+        self._account()
+
+    # Sending
+
+    async def send(self, message: bytes, length: int | None = None) -> None:
+        """Send a message, and return when the transport has it. Only one coroutine may send at a time.
+
+        In an endless call, this also waits until the client accepts more. So a watch whose client does not read stops
+        before it takes further events.
+
+        :param length: the length of the whole message, if this is only its start. :meth:`write` sends the rest.
+        """
+        await self.write(b"\0%b%b" % ((len(message) if length is None else length).to_bytes(4), message))
+
+    async def write(self, chunk: bytes) -> None:
+        """Send more of the message that :meth:`send` has started."""
+        self._unsent, timer = len(chunk), None
+        try:
+            await self._take_turn(now=self.endless)  # a watch has waited for its turn, and must not fall behind
+            rest = self._connection.send_data(self._stream_id, memoryview(chunk))
+            if rest:
+                self._account()
+                if not self.endless:
+                    timer = self._limit_transfer(len(rest), "the client reads the response too slowly")
+            while rest:
+                await self._wait_for_room()
+                rest = self._connection.send_data(self._stream_id, rest)
+        finally:
+            _cancel(timer)
+            self._unsent = 0
+            self._account()
+        del chunk, rest
+        if self.endless:
+            await self._wait_for_room()
+
+    async def _wait_for_room(self) -> None:
+        if not self.ended:
+            await self._connection.wait_for_room(self._stream_id)
+        await self._take_turn()
+
+    # Time, memory and slots
+
+    async def _take_turn(self, now: bool = False) -> None:
+        """Wait for a later turn if this one is used up, unless ``now``. Then check that the call may go on."""
+        if not now and self._admission.budget.over:
+            self._account()
+            await self._admission.budget.wait(self._connection.network)
+        if self.principal.is_revoked:
+            self.revoke()
+        if self._connection.closed:
+            self.cancel()
+        if self.ended:
+            raise CancelledError
+
+    def _limit_transfer(self, size: int, reason: str) -> IDelayedCall:
+        limits = self._site.limits
+        seconds = limits.body_timeout + size / limits.body_rate
+        return self._after(seconds, partial(self._refuse, Code.DEADLINE_EXCEEDED, reason))
+
+    def _after(self, seconds: float, work: Callable[[], None]) -> IDelayedCall:
+        """Start a timer whose work waits for a turn, since a client can let thousands of them end at once."""
+        timer: IDelayedCall = self._clock.callLater(
+            seconds, self._admission.budget.later, work, caller=self._connection.network
+        )
+        return timer
+
+    def _account(self) -> None:
+        self._admission.keep(self, 0 if self.ended else self._memory + len(self._input) + self._unsent)
+
+    def forfeit(self) -> None:
+        """Free the memory, because others need it."""
+        self._refuse(Code.UNAVAILABLE, "there is no memory for the call now")
+
+    def add_watch(self) -> bool:
+        """Take a slot for a watch beyond the call's first, and return whether there was one."""
+        entered = not self.ended and self._admission.enter(Kind.WATCH)
+        self._watches += entered
+        return entered
+
+    def remove_watch(self) -> None:
+        """Return a slot that :meth:`add_watch` has taken."""
+        if self._watches:
+            self._watches -= 1
+            self._admission.leave(Kind.WATCH)
+
+    def release(self) -> None:
+        """Return all slots. A call keeps them until its method has ended, even if the client has reset it."""
+        self.task = self.on_send_away = None
+        self._admission.leave(self._route.kind)
+        while self._watches:
+            self.remove_watch()
+
+    # Ending
+
+    def revoke(self) -> None:
+        """End the call, because its token is revoked."""
+        self.finish(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
+
+    def _refuse(self, code: int, reason: str) -> None:
+        if not self.ended:
+            self._site.refusals.log("Ended a gRPC call of {client}: {reason}", client=self.head.caller, reason=reason)
+            self.finish(code, reason)
+
+    def finish(self, code: int, message: str = "") -> None:
+        """End the call with a status, unless it has ended."""
+        if not self.ended:
+            seconds = self._clock.seconds() - self._started_at
+            self._site.count_request(self._route.label, _AS_HTTP.get(code, 400), seconds)
+            self.cancel()
+            self._connection.end_call(self._stream_id, code, message)
+
+    def cancel(self) -> None:
+        """End the call without a status, unless it has ended."""
+        if self.ended:
+            return
+        self.ended = True
+        self._input.clear()
+        self._account()
+        _cancel(self._deadline)
+        _cancel(self._arrival)
+        self._deadline = self._arrival = None  # they refer to this call
+        if self.task is not None:
+            # Later, because a coroutine cannot be cancelled while it runs, and thousands may end at once.
+            self._admission.budget.later(self.task.cancel, caller=self._connection.network)
+
+
+def _cancel(timer: IDelayedCall | None) -> None:
+    if timer is not None and timer.active():
+        timer.cancel()

@@ -1,0 +1,191 @@
+"""The methods of etcd's services. Each translates to a call of the key-value service."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any, Final, get_type_hints
+
+import attrs
+from msgspec import Struct
+
+from ...._util.admission import TimeBudget
+from ... import KeyValueService, Range, RangeResult
+from .. import requests, responses
+from .._errors import Code
+from ._call import Call, GrpcError, Method
+from ._protobuf import decode, encode
+from ._streams import KeepAliveStream, WatchStream
+
+_MAX_TIMEOUT: Final = 600.0
+_RAISE_ALARM: Final = 1
+_STATUS: Final = "maintenance/status"
+_UNIMPLEMENTED: Final = {
+    "etcdserverpb.Cluster": {
+        "MemberAdd": "use zconsensus member add",
+        "MemberRemove": "use zconsensus member remove",
+        "MemberUpdate": "use zconsensus member move",
+        "MemberPromote": "use zconsensus member promote",
+    },
+    "etcdserverpb.Maintenance": {
+        "Hash HashKV": "the members compare their states by themselves; use zconsensus doctor",
+        "Snapshot": "use zconsensus backup",
+        "MoveLeader": "use zconsensus transfer",
+    },
+    "etcdserverpb.Auth": {
+        "AuthEnable AuthDisable AuthStatus UserAdd UserGet UserList UserDelete UserChangePassword UserGrantRole "
+        "UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission RoleRevokePermission": (
+            "clients and their rights are set in the configuration file of each node"
+        ),
+    },
+    "v3lockpb.Lock": {"Lock Unlock": "use zconsensus lock, or etcdctl lock"},
+    "v3electionpb.Election": {"Campaign Proclaim Leader Observe Resign": "use etcdctl elect"},
+}
+"""What to do instead of the methods that are not served, by service."""
+
+
+class AlarmRequest(Struct):
+    """List, raise or clear alarms. There never is one to list or to clear."""
+
+    action: int = 0
+
+
+@attrs.frozen
+class Services:
+    """Serves etcd's services for one node.
+
+    :param check_password: takes the principal of a call, a name and a password. It raises if they do not match.
+    """
+
+    _store: KeyValueService
+    _responder: responses.Responder
+    _budget: TimeBudget
+    _check_password: Callable[[Any, str, str], None]
+
+    def methods(self) -> dict[bytes, Method]:
+        """Return the methods by their paths."""
+        served = {
+            "KV/Range": Method(self._range, "kv/range"),
+            "KV/Put": self._command("kv/put", requests.PutRequest, responses.of_put),
+            "KV/DeleteRange": self._command("kv/deleterange", requests.DeleteRangeRequest, responses.of_delete),
+            "KV/Txn": self._command("kv/txn", requests.TxnRequest, responses.of_txn),
+            "KV/Compact": self._command("kv/compaction", requests.CompactionRequest, responses.header_only),
+            "Watch/Watch": self._stream("watch", WatchStream),
+            "Lease/LeaseGrant": self._command("lease/grant", requests.LeaseGrantRequest, responses.of_lease),
+            "Lease/LeaseRevoke": self._command("lease/revoke", requests.LeaseRevokeRequest, responses.header_only),
+            "Lease/LeaseKeepAlive": self._stream("lease/keepalive", KeepAliveStream),
+            "Lease/LeaseTimeToLive": self._command(
+                "lease/timetolive", requests.LeaseTimeToLiveRequest, responses.of_time_to_live
+            ),
+            "Lease/LeaseLeases": Method(self._leases, "lease/leases"),
+            "Cluster/MemberList": Method(self._members, _STATUS),
+            "Maintenance/Status": Method(self._status, _STATUS),
+            "Maintenance/Alarm": Method(self._alarm, _STATUS),
+            "Maintenance/Defragment": Method(self._defragment, _STATUS),
+            "Auth/Authenticate": Method(self._authenticate, "auth/authenticate"),
+        }
+        methods = {f"/etcdserverpb.{path}".encode(): method for path, method in served.items()}
+        for service, hints in _UNIMPLEMENTED.items():
+            for names, hint in hints.items():
+                for name in names.split():
+                    methods[f"/{service}/{name}".encode()] = Method(partial(_refuse, name, hint), "auth/authenticate")
+        return methods
+
+    def _command(
+        self,
+        like: str,
+        kind: type[requests.CommandRequest],
+        response_of: Callable[[responses.Header, Any], Mapping[str, object]],
+    ) -> Method:
+        """Return a method whose request is one command."""
+        response_kind = get_type_hints(response_of)["return"]
+
+        async def serve(call: Call) -> bytes:
+            command = decode(kind, await call.request()).translate()
+            result = (await self._store.execute(call.client, command, timeout=_timeout(call))).result
+            return encode(response_kind, response_of(self._responder.header(result.revision), result))
+
+        return Method(serve, like)
+
+    def _stream(self, like: str, kind: type[WatchStream | KeepAliveStream]) -> Method:
+        return Method(lambda call: kind(call, self._store, self._responder, self._budget).serve(), like, endless=True)
+
+    async def _range(self, call: Call) -> bytes | None:
+        """Serve ``Range``. A message starts with its length, so a large range is read twice: first only to measure."""
+        message = decode(requests.RangeRequest, await call.request())
+        request, stale = message.translate(), message.serializable
+        if stale:
+            await self._store.catch_up(_timeout(call))
+        header = self._responder.header(stale=True)  # before the read, so that the term is not newer than the data
+        keys = length = 0
+
+        def measure(part: RangeResult) -> None:
+            nonlocal keys, length
+            keys += len(part.kvs)
+            length += len(_encode_keys(part))
+
+        read = self._store.range(call.client, request, stale=stale, timeout=_timeout(call), paged=True, on_part=measure)
+        result = (await read).result
+        header = {**(header if stale else self._responder.header()), "revision": result.revision}
+        if not keys:
+            return encode(responses.RangeResponse, responses.of_range(header, result))
+        measure(result)
+        result = attrs.evolve(result, kvs=())
+        start = encode(responses.RangeResponse, responses.of_range(header, result))
+        await call.send(start, len(start) + length)
+        await self._write_keys(call, attrs.evolve(request, limit=keys, revision=request.revision or result.revision))
+        return None
+
+    async def _write_keys(self, call: Call, request: Range) -> None:
+        def write(part: RangeResult) -> Awaitable[None]:
+            return call.write(_encode_keys(part))
+
+        await write((await self._store.range(call.client, request, stale=True, on_part=write)).result)
+
+    async def _leases(self, call: Call) -> bytes:
+        await call.request()
+        revision, ids = await self._store.leases(timeout=_timeout(call))
+        parts = []
+        for part in responses.of_leases(self._responder.header(revision), ids):
+            parts.append(encode(responses.LeaseLeasesResponse, part))
+            await self._budget.wait(call.client.name)
+        return b"".join(parts)
+
+    async def _members(self, call: Call) -> bytes:
+        await call.request()
+        return encode(responses.MemberListResponse, self._responder.members())
+
+    async def _status(self, call: Call) -> bytes:
+        await call.request()
+        return encode(responses.StatusResponse, await self._responder.status(_timeout(call)))
+
+    async def _alarm(self, call: Call) -> bytes:
+        if decode(AlarmRequest, await call.request()).action == _RAISE_ALARM:
+            await _refuse("Raising an alarm", "alarms start and end by themselves; use zconsensus status", call)
+        return await self._header_only()
+
+    async def _defragment(self, call: Call) -> bytes:
+        """Do nothing: the store has no file that could be fragmented."""
+        await call.request()
+        return await self._header_only()
+
+    async def _header_only(self) -> bytes:
+        return encode(responses.Response, {"header": self._responder.header(await self._responder.revision())})
+
+    async def _authenticate(self, call: Call) -> bytes:
+        request = decode(requests.AuthenticateRequest, await call.request())
+        self._check_password(call.principal, request.name, request.password)
+        return encode(responses.AuthenticateResponse, self._responder.authenticated(request.password))
+
+
+async def _refuse(name: str, hint: str, _call: Call) -> None:
+    raise GrpcError(Code.UNIMPLEMENTED, f"{name} is not implemented: {hint}")
+
+
+def _timeout(call: Call) -> float | None:
+    """Return the time that the client is willing to wait. The node holds a call so long during an election."""
+    return call.timeout and min(call.timeout, _MAX_TIMEOUT)
+
+
+def _encode_keys(part: RangeResult) -> bytes:
+    return encode(responses.RangeResponse, {"kvs": responses.of_range({}, part)["kvs"]})

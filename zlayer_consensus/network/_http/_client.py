@@ -1,0 +1,412 @@
+"""The client side of the HTTP transport: kept-alive HTTP/1.1 connections, separate for each kind of traffic."""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from treq.client import HTTPClient
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.error import ConnectError, ConnectionAborted, ConnectionClosed
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+from twisted.web.client import URI, Agent, HTTPConnectionPool, ResponseDone
+from twisted.web.http_headers import Headers
+from twisted.web.iweb import IAgent, IResponse
+from zope.interface import implementer
+
+from ..._http import (
+    NO_COOKIES,
+    BytesProducer,
+    Endpoints,
+    base_url,
+    cause_of,
+    make_client,
+    make_pool,
+    ready_url,
+    reason_of,
+)
+from ..._util.clock import monotonic
+from ...errors import ConsensusError, PeerUnreachable
+from .._codec import PROTOCOL_VERSION, SUPPORTED_VERSIONS, decode_response, encode_request
+from .._endpoints import ENDPOINTS, Endpoint
+from .._errors import MAX_ERROR_BYTES
+from .._interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
+from .._stream._frames import Traffic
+from ._headers import CBOR, PROTOCOL_HEADER, STREAM, identity_headers, parse_versions
+
+if TYPE_CHECKING:
+    from ...tls import PeerTls
+
+
+_LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32, "probe": 0}
+"""The traffic classes (lanes), which never share connections, and the idle connections that each keeps per peer."""
+
+_MAX_PEERS = 1024
+_SMALL_BYTES = 64 << 10
+"""A larger request can still be in transit on a slow link for seconds after the socket has accepted its last byte."""
+
+
+class _Peer:
+    """Cached state for one address: URLs, headers and the protocol version."""
+
+    def __init__(self, address: str, scheme: str) -> None:
+        base = base_url(address, scheme)
+        self.urls = {name: ready_url(base.child("raft", name)) for name in (*ENDPOINTS, STREAM)}
+        self.uri = URI.fromBytes(self.urls[STREAM].to_text().encode("ascii"))
+        """Where the peer accepts streams."""
+        self.version = PROTOCOL_VERSION
+        self._headers: tuple[Envelope, int, Headers] | None = None
+
+    def headers(self, envelope: Envelope) -> Headers:
+        """Return the headers of a request; they are built again when an identity or the version changes."""
+        cached = self._headers
+        if cached is None or cached[0] != envelope or cached[1] != self.version:
+            headers = Headers({b"Content-Type": [CBOR], PROTOCOL_HEADER: [b"%d" % self.version]})
+            for name, value in identity_headers(envelope):
+                headers.setRawHeaders(name, [value])
+            cached = self._headers = (envelope, self.version, headers)
+        return cached[2]
+
+    def refused_version(self, supported: bytes | None) -> None:
+        """Use the newest version that both sides support, after the peer has refused ours."""
+        both = [version for version in parse_versions(supported or b"") if version in SUPPORTED_VERSIONS]
+        if both:
+            self.version = max(both)
+
+
+@implementer(INetwork)
+class HttpNetwork:
+    """Calls peers over HTTP.
+
+    An address is ``host:port``, or a URL with a path such as ``http://host:port/prefix``, if the peer has mounted its
+    resource as the child ``raft`` of ``prefix``. Small requests such as votes and heartbeats,
+    appends, snapshots, and forwarded proposals each have connections of their own. The client does not follow
+    redirects, keeps no cookies, and stops reading a reply that exceeds its limit.
+
+    :param reactor: for connections and their idle timeouts.
+    :param clock: for the timeouts of calls; by default the reactor.
+    :param connect_timeout: seconds for making a connection, without its TLS handshake. A call that waits longer than
+        its own timeout for a connection fails; a handshake then goes on, and the next call gets the connection. Once
+        the request is sent, the call's timeout restarts.
+    :param idle_timeout: seconds after which an unused connection is closed. It must be shorter than the idle timeout of
+        the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes first.
+    :param tls: enables TLS for all calls, with this node's certificate. A call then reaches the intended member or
+        fails. With None, calls are neither encrypted nor authenticated.
+    :param wan: for long links, together with ``profile = "wan"``; see :doc:`/regions`. Connections ask for BBR as their
+        congestion control. If the system refuses, that is logged once, and they use its default.
+    :param agent_factory: returns the agent for a kind of traffic (``control``, ``append``, ``snapshot``, ``forward``,
+        ``probe``),
+        instead of the default with a connection pool.
+    """
+
+    def __init__(
+        self,
+        reactor: Any,
+        *,
+        clock: IReactorTime | None = None,
+        connect_timeout: float = 5.0,
+        idle_timeout: float = 50.0,
+        tls: PeerTls | None = None,
+        wan: bool = False,
+        agent_factory: Callable[[str], IAgent] | None = None,
+    ) -> None:
+        self._reactor = reactor
+        self._clock: IReactorTime = monotonic(IReactorTime(reactor) if clock is None else clock)
+        self._pools: list[HTTPConnectionPool] = []
+        self._clients: dict[tuple[str, str], HTTPClient] = {}
+        """Keyed by lane and by the name of the expected member. Two members never share a connection, even if one has
+        taken over the other's address."""
+        self._peers: dict[str, _Peer] = {}
+        self._calls: dict[_Call, None] = {}
+        self._last_rpc = 0
+        self._stopped = False
+        self._stop_waiters: list[Deferred[None]] | None = None
+        self._tls = tls
+        self._wan = wan
+        self._idle_timeout = idle_timeout
+        self._connect_timeout = connect_timeout
+        self._agent_factory = agent_factory
+        self._endpoints = Endpoints(reactor, connect_timeout, tls, bbr=wan)
+        self.traffic = Traffic()
+
+    def call(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
+        """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
+        if self._stopped:
+            return fail(PeerUnreachable(address, "this network was stopped", sent=False))
+        try:
+            peer = self._peer(address)
+        except ValueError as error:
+            return fail(PeerUnreachable(address, f"invalid address: {error}", sent=False))
+        self._last_rpc += 1
+        name, body = encode_request(envelope, request, self._last_rpc, peer.version)
+        call = _Call(
+            self._calls, peer, address, ENDPOINTS[name], envelope, self._last_rpc, body, self.traffic, progress
+        )
+        # Start the timeout first, because sending may fail immediately.
+        call.start(self._clock, timeout, self._suspect)
+        call.send(self._client(call.endpoint.lane, envelope.target_name if self._tls else ""), self._reactor)
+        return call.result
+
+    def transport(self, address: str) -> str:
+        """Return ``http``."""
+        return "http"
+
+    def _suspect(self, address: str, silent_since: float) -> None:
+        """React to a dead connection. A NAT or firewall that has dropped one has usually dropped them all."""
+        for call in self._calls:
+            if call.address == address:
+                call.suspect(silent_since)
+
+    def _peer(self, address: str) -> _Peer:
+        peer = self._peers.get(address)
+        if peer is None:
+            peer = _Peer(address, "http" if self._tls is None else "https")
+            if len(self._peers) >= _MAX_PEERS:
+                self._peers.clear()
+            self._peers[address] = peer
+        return peer
+
+    def _client(self, lane: str, member: str) -> HTTPClient:
+        client = self._clients.get((lane, member))
+        if client is None:
+            if self._agent_factory is not None:
+                agent = self._agent_factory(lane)
+            else:
+                pool = make_pool(self._reactor, _LANES[lane], self._idle_timeout)
+                self._pools.append(pool)
+                agent = Agent.usingEndpointFactory(self._reactor, self._endpoints.towards(member), pool)
+            client = self._clients[lane, member] = make_client(agent)
+        return client
+
+    def stop(self) -> Deferred[None]:
+        """End all calls and close the connections; see :class:`~zlayer_consensus.network.INetwork`."""
+        done: Deferred[None] = Deferred()
+        if self._stop_waiters is not None:
+            self._stop_waiters.append(done)
+            return done
+        self._stopped, self._stop_waiters = True, [done]
+        for call in list(self._calls):
+            call.abandon("this network was stopped")
+        _ = Deferred.fromCoroutine(self._close()).addBoth(self._closed)
+        return done
+
+    async def _close(self) -> None:
+        self._endpoints.abort()
+        # Aborted connections are closed one turn of the reactor later.
+        await deferLater(self._reactor, 0)
+        for pool in self._pools:
+            await pool.closeCachedConnections()
+
+    def _closed(self, result: Failure | None) -> None:
+        waiters, self._stop_waiters = self._stop_waiters or [], None
+        for waiter in waiters:
+            waiter.callback(result)
+
+
+class _Call:
+    """One call, from the request to the last byte of the reply."""
+
+    def __init__(
+        self,
+        calls: dict[_Call, None],
+        peer: _Peer,
+        address: str,
+        endpoint: Endpoint,
+        envelope: Envelope,
+        rpc: int,
+        body: bytes,
+        traffic: Traffic,
+        progress: Progress | None,
+    ) -> None:
+        self.endpoint = endpoint
+        self.result: Deferred[RpcReply] = Deferred(self._cancelled)
+        self._calls = calls
+        self._peer = peer
+        self.address = address
+        self._envelope = envelope
+        self._rpc = rpc
+        self._version = peer.version
+        self._body = BytesProducer(body, self._uploaded)
+        self._progress = progress
+        self._traffic = traffic
+        self._worked_at, self._ends_at = -math.inf, math.inf
+        self._progressed_at: float | None = None
+        """When more of the request was last sent, or more of the reply arrived; None until connected."""
+        self._deadline: IDelayedCall | None = None
+        self._exchange: Deferred[Any] | None = None
+        self._reader: _Reader | None = None
+
+    def start(self, clock: IReactorTime, timeout: float, died: Callable[[str, float], object]) -> None:
+        """Start the timeout.
+
+        :param died: called with the address and the start of the silence, if the call times out after connecting.
+        """
+        self._calls[self] = None
+        self._clock, self._timeout, self._died = clock, timeout, died
+        self._deadline = clock.callLater(timeout, self._timed_out)
+
+    def progressed(self, *, confirmed: bool = True) -> None:
+        """Restart the timeout.
+
+        :param confirmed: whether this shows that the connection works.
+        """
+        if self._deadline is not None and self._deadline.active():
+            self._progressed_at = self._clock.seconds()
+            self._ends_at = self._progressed_at + self._timeout
+            self._deadline.reset(self._timeout)
+            if confirmed:
+                self._worked_at = self._progressed_at
+
+    def suspect(self, silent_since: float) -> None:
+        """Shorten the timeout to the duration of a dead connection's silence, unless this call has progressed since.
+
+        HTTP has no ping, so calls that can legitimately be silent for long keep their timeout: one late heartbeat must
+        not abort them.
+        """
+        if self._body.length > _SMALL_BYTES or self.endpoint.name == "operate":
+            return
+        deadline, now = self._deadline, self._clock.seconds()
+        if (
+            self._progressed_at is not None
+            and self._worked_at < silent_since
+            and deadline is not None
+            and deadline.active()
+        ):
+            self._ends_at = min(self._ends_at, 2 * now - silent_since)
+            deadline.reset(max(0.0, self._ends_at - now))
+
+    def _uploaded(self, size: int) -> None:
+        self.progressed(confirmed=size > 0)
+        if size and self._progress is not None:
+            self._progress(size)
+
+    def _timed_out(self) -> None:
+        if self._progressed_at is None:
+            self.abandon(f"no connection within {self._timeout:g} s; the host is down, or round trips take longer")
+        else:
+            self._died(self.address, self._progressed_at)  # first, because the errback may start a new call
+            self.abandon(f"no reply within {round(self._ends_at - self._progressed_at, 3):g} s")
+
+    def send(self, client: HTTPClient, reactor: Any) -> None:
+        """Send the request."""
+        exchange: Deferred[Any] = client.request(
+            "POST",
+            self._peer.urls[self.endpoint.name],
+            headers=self._peer.headers(self._envelope),
+            data=self._body,
+            cookies=NO_COOKIES,
+            allow_redirects=False,
+            unbuffered=True,
+            reactor=reactor,
+        )
+        self._exchange = exchange
+        _ = exchange.addCallbacks(self._respond, self._fail)
+
+    def abandon(self, reason: str, *, refused: bool = False) -> None:
+        """Fail the call, and close its connection."""
+        self._finish(Failure(PeerUnreachable(self.address, reason, self._body.is_written, refused)))
+        self._disconnect()
+
+    def complete(self, status: int, headers: Headers, body: bytes) -> None:
+        """Decode a complete response, and finish the call."""
+        self._traffic.received[self._envelope.target_id] += len(body)
+        if status == 426:
+            self._peer.refused_version(headers.getRawHeaders(PROTOCOL_HEADER, [None])[0])
+        try:
+            reply = decode_response(
+                self.endpoint.name,
+                status,
+                body,
+                address=self.address,
+                envelope=self._envelope,
+                rpc=self._rpc,
+                version=self._version,
+            )
+        except ConsensusError:
+            self._finish(Failure())
+        else:
+            self._finish(reply)
+
+    def _respond(self, response: IResponse) -> None:
+        limit = self.endpoint.reply_limit if response.code == 200 else MAX_ERROR_BYTES
+        self._exchange, self._reader = None, _Reader(self, response, limit)
+        response.deliverBody(self._reader)
+
+    def _fail(self, failure: Failure) -> None:
+        self._exchange = None
+        if self._progressed_at is None:
+            # The peer is down. It may come back with another version.
+            self._peer.version = PROTOCOL_VERSION
+        self.abandon(reason_of(failure), refused=_is_refusal(cause_of(failure)))
+
+    def _finish(self, result: RpcReply | Failure) -> None:
+        if self in self._calls:
+            self._end()
+            self.result.callback(result)
+
+    def _cancelled(self, _result: Deferred[RpcReply]) -> None:
+        self._end()
+        self._disconnect()
+
+    def _end(self) -> None:
+        self._calls.pop(self, None)
+        if self._deadline is not None and self._deadline.active():
+            self._deadline.cancel()
+        if self._body.is_written:
+            self._traffic.sent[self._envelope.target_id] += self._body.length
+
+    def _disconnect(self) -> None:
+        """Close the connection if the call still uses it."""
+        exchange, self._exchange = self._exchange, None
+        if exchange is not None:
+            exchange.cancel()
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            reader.disconnect()
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Return whether the peer's machine has refused or closed the connection."""
+    if isinstance(error, ConnectError):
+        return error.osError in (errno.ECONNREFUSED, errno.ECONNRESET)
+    return isinstance(error, ConnectionClosed) and not isinstance(error, ConnectionAborted)
+
+
+class _Reader(Protocol):
+    """Reads the body of a reply up to a limit."""
+
+    def __init__(self, call: _Call, response: IResponse, limit: int) -> None:
+        self._call = call
+        self._response = response
+        self._left = limit
+        self._parts: list[bytes] = []
+
+    def dataReceived(self, data: bytes) -> None:
+        """Add data to the body."""
+        self._left -= len(data)
+        if self._left < 0:
+            self._call.abandon("the reply is larger than its limit")
+        else:
+            self._parts.append(data)
+            # The replies of these lanes are small, and some come from unknown servers.
+            if self._call.endpoint.lane not in ("control", "probe"):
+                self._call.progressed()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Pass a complete body on, or fail the call."""
+        if reason.check(ResponseDone):
+            self._call.complete(self._response.code, self._response.headers, b"".join(self._parts))
+        else:
+            self._call.abandon(f"the reply was cut off: {reason_of(reason)}")
+
+    def disconnect(self) -> None:
+        """Stop reading and close the connection."""
+        if self.transport is not None:
+            self.transport.loseConnection()

@@ -1,0 +1,79 @@
+"""The client side of the default transport: streams, with single requests as the fallback."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.internet.protocol import Factory
+from zope.interface import implementer
+
+from .._interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
+from .._stream._client import ClientStream
+from .._stream._pool import MakeStream, StreamPool
+from ._client import HttpNetwork
+from ._upgrade import ClientUpgrade
+
+
+@implementer(INetwork)
+class StreamNetwork(HttpNetwork):
+    """Calls peers over streams: one connection for each kind of traffic to a peer, which carries all its calls.
+
+    This needs a fraction of the CPU time of one HTTP request per call. A stream is opened by an HTTP upgrade request to
+    the peer's :func:`~zlayer_consensus.raft_service_resource`. Calls never wait for that: until the stream is open,
+    they are sent as single requests, as in :class:`~zlayer_consensus.HttpNetwork`. If the peer or a proxy in front of
+    it refuses the upgrade, single requests stay in use, and the upgrade is retried at increasing intervals of up to a
+    minute.
+
+    With ``wan``, no election or write waits for a new connection. A node with that profile identifies itself to each
+    member every 20 seconds. Each reply opens the streams for votes, appends and forwarded proposals, or keeps them
+    open.
+
+    The parameters are those of :class:`~zlayer_consensus.HttpNetwork`.
+    """
+
+    def __init__(self, reactor: Any, **settings: Any) -> None:
+        super().__init__(reactor, **settings)
+        self._pool = StreamPool(
+            self._clock,
+            call_single=super().call,
+            connect=self._connect,
+            died=self._died,
+            connect_timeout=self._connect_timeout,
+            idle_timeout=self._idle_timeout,
+            traffic=self.traffic,
+            keep_open=self._wan,
+        )
+
+    def call(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
+        """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
+        return self._pool.call(address, envelope, request, timeout, progress)
+
+    def transport(self, address: str) -> str:
+        """Return ``stream`` while streams to the peer are in use, or else ``http``."""
+        return "stream" if self._pool.is_used(address) else super().transport(address)
+
+    def stop(self) -> Deferred[None]:
+        """End all calls and close the connections; see :class:`~zlayer_consensus.network.INetwork`."""
+        self._stopped = True
+        self._pool.stop()
+        return super().stop()
+
+    async def _connect(self, address: str, envelope: Envelope, make_stream: MakeStream) -> ClientStream:
+        peer = self._peer(address)
+        stream = make_stream(peer.version)
+        upgrade = ClientUpgrade(peer.uri, envelope, peer.version, stream)
+        endpoints = self._endpoints.towards(envelope.target_name if self._tls else "")
+        await endpoints.endpointForURI(peer.uri).connect(Factory.forProtocol(lambda: upgrade))
+        await upgrade.accepted
+        return stream
+
+    def _died(self, address: str, silent_since: float) -> None:
+        self._endpoints.close_idle(self._peer(address).uri)  # the HTTP pools only notice their own connections
+        self._suspect(address, silent_since)
+
+    def _suspect(self, address: str, silent_since: float) -> None:
+        super()._suspect(address, silent_since)
+        self._pool.suspect(address, silent_since)

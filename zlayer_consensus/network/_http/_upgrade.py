@@ -1,0 +1,102 @@
+"""How an HTTP connection becomes a stream: a GET request with the header ``Upgrade``, and a 101 response.
+
+Both sides are here. The rest of the connection belongs to :mod:`zlayer_consensus.network._stream`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import ITCPTransport
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.python.failure import Failure
+from twisted.web.client import URI
+
+from ..._http import Channel, Head
+from .._interfaces import Envelope
+from .._stream._client import ClientStream
+from .._stream._server import ServerStream
+from ._headers import PROTOCOL_HEADER, identity_headers
+
+_TOKEN: Final = b"zlayer-raft"
+_MAX_HEAD: Final = 16 << 10
+
+
+def asks_for_stream(head: Head) -> bool:
+    """Return whether a request asks for a stream. One with a body does not."""
+    options = b",".join(head.values(b"Connection")).lower().split(b",")
+    asks = b"upgrade" in map(bytes.strip, options) and list(head.values(b"Upgrade")) == [_TOKEN]
+    return asks and not head.values(b"Transfer-Encoding")
+
+
+def switch_to_stream(channel: Channel, version: int, stream: ServerStream) -> None:
+    """Respond to a request with 101, and give its connection to a stream."""
+    stream.report_memory = channel.connection.hold
+    headers = b"Connection: Upgrade\r\nUpgrade: %b\r\n%b: %d\r\n" % (_TOKEN, PROTOCOL_HEADER, version)
+    channel.connection.upgrade(headers, stream)
+
+
+class ClientUpgrade(Protocol):
+    """Asks a peer to upgrade a new connection to a stream.
+
+    ``accepted`` fires when the stream is open, or fails with the reason. Cancelling it closes the connection.
+
+    :param uri: where the peer accepts streams.
+    :param envelope, version: those of the stream.
+    """
+
+    def __init__(self, uri: URI, envelope: Envelope, version: int, stream: ClientStream) -> None:
+        lines = [
+            b"GET %b HTTP/1.1" % uri.originForm,
+            b"Host: %b" % uri.netloc,
+            b"Connection: Upgrade",
+            b"Upgrade: %b" % _TOKEN,
+            b"%b: %d" % (PROTOCOL_HEADER, version),
+            *(b"%b: %b" % header for header in identity_headers(envelope)),
+        ]
+        self.accepted: Deferred[None] = Deferred(self._abort)
+        self._request = b"\r\n".join([*lines, b"", b""])
+        self._stream = stream
+        self._response = b""
+
+    def connectionMade(self) -> None:
+        """Send the request."""
+        assert self.transport is not None
+        if ITCPTransport.providedBy(self.transport):
+            # Otherwise a small frame waits until the previous one is acknowledged. The server sets this too.
+            self.transport.setTcpNoDelay(True)
+        self.transport.write(self._request)
+
+    def dataReceived(self, data: bytes) -> None:
+        """Read the head of the response. What follows it belongs to the stream."""
+        self._response += data
+        head, end, rest = self._response.partition(b"\r\n\r\n")
+        if not end and len(head) <= _MAX_HEAD:
+            return
+        status, *headers = head.split(b"\r\n")
+        if status.split(b" ")[1:2] != [b"101"] or b"upgrade: " + _TOKEN not in map(bytes.lower, headers):
+            self._abort()
+            self._fail(Exception(f"it responded with {status[:50].decode('latin-1')!r}"))
+            return
+        stream: Any = self._stream
+        # From now on, the transport calls the stream directly.
+        self.dataReceived = stream.dataReceived  # type: ignore[method-assign]
+        self.connectionLost = stream.connectionLost  # type: ignore[method-assign]
+        stream.makeConnection(self.transport)
+        self.accepted.callback(None)
+        if rest:
+            stream.dataReceived(rest)
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Fail, unless the reason is known already."""
+        assert reason.value is not None
+        self._fail(reason.value)
+
+    def _fail(self, reason: BaseException) -> None:
+        if not self.accepted.called:
+            self.accepted.errback(reason)
+
+    def _abort(self, _accepted: object = None) -> None:
+        transport: Any = self.transport
+        transport.abortConnection()

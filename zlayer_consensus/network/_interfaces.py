@@ -1,0 +1,168 @@
+"""The contract of a transport: how a node calls its peers, and how peers call a node.
+
+A transport carries a request and its *envelope* (sender, target and cluster) to the peer's service, and returns the
+reply or the error. It only checks that messages are well-formed. The node validates the envelope, so all transports
+refuse the same requests. ``docs/transports.rst`` shows how to write one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from twisted.internet.defer import Deferred
+from zope.interface import Interface
+
+from .._encoding.validation import size_or_empty
+from ..raft import NO_RUN_ID, ClusterId, Incarnation, NodeId, OptionalId, Reply, Request, RunId
+from ._messages import (
+    DigestReply,
+    DigestRequest,
+    IdentifyReply,
+    IdentifyRequest,
+    OperateReply,
+    OperateRequest,
+    ProbeReply,
+    ProbeRequest,
+    ProposeReply,
+    ProposeRequest,
+    SnapshotChunk,
+    SnapshotChunkReply,
+    StatusReply,
+    StatusRequest,
+)
+
+__all__ = ["Envelope", "INetwork", "IRaftService", "Progress", "RpcReply", "RpcRequest"]
+
+RpcRequest = (
+    Request
+    | SnapshotChunk
+    | ProposeRequest
+    | OperateRequest
+    | IdentifyRequest
+    | DigestRequest
+    | StatusRequest
+    | ProbeRequest
+)
+"""Any request between nodes. Requests and replies are immutable."""
+RpcReply = (
+    Reply | SnapshotChunkReply | ProposeReply | OperateReply | IdentifyReply | DigestReply | StatusReply | ProbeReply
+)
+"""The reply to an :data:`RpcRequest`: each type of request has one type of reply."""
+Progress = Callable[[int], object]
+"""Called while a large request is being sent, with the number of bytes that have arrived so far."""
+
+
+@dataclass(frozen=True, slots=True)
+class Envelope:
+    """The sender, the target and the cluster of a request.
+
+    The cluster id and the target's incarnation may be empty, and the target id 0, only with an
+    :class:`IdentifyRequest`, whose purpose is to discover them.
+
+    :param cluster_id: 16 bytes.
+    :param sender_id, sender_incarnation: the caller: a positive integer, and 16 bytes.
+    :param target_id, target_incarnation: the node that the caller wants to reach.
+    :param sender_run_id: the caller's current run, that is, the latest start of its data directory.
+    :param target_run_id: the latest run of the target that the caller knows of.
+    :param target_name: the target's name in the configuration, if known. Set by the caller and not transmitted. A
+        transport that checks certificates sends the request only to a peer with this name.
+    :param sender_name: the name in the caller's certificate, set by the receiving transport; None if the transport does
+        not check certificates. See :func:`zlayer_consensus.tls.certified_name`.
+    """
+
+    cluster_id: ClusterId
+    sender_id: NodeId
+    sender_incarnation: Incarnation
+    target_id: OptionalId
+    target_incarnation: Annotated[bytes, size_or_empty(16)]
+    sender_run_id: RunId
+    target_run_id: RunId = NO_RUN_ID
+    target_name: str = field(default="", compare=False)
+    sender_name: str | None = field(default=None, compare=False)
+
+
+class IRaftService(Interface):
+    """The server side of a node: a transport hands every request that arrives to it.
+
+    :class:`~zlayer_consensus.ConsensusNode` provides it.
+    """
+
+    def admit(envelope: Envelope, kind: type[RpcRequest]) -> None:
+        """Check the sender and the target. A transport that knows them early calls this before decoding the request.
+
+        :param envelope: the envelope; its run ids may be missing.
+        :param kind: the class of the request.
+        :raises ConsensusError: the error with which :meth:`handle` would refuse any such request.
+        """
+
+    def handle(envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        """Handle one request; the Deferred fires with the reply, which may be immediate or take minutes.
+
+        Call it in the reactor thread, once for each incoming request, in any order and with any concurrency. Do not
+        cancel the Deferred when the caller disconnects: the work may be shared or partly done.
+
+        :raises PeerRefused: if the envelope does not match this node, or the request breaks a rule. Nothing has
+            changed.
+        :raises NodeRemoved: if the committed configuration says that the *sender* was removed.
+        :raises NodeStopped: if this node has stopped or has not started yet.
+        :raises Overloaded: if too many requests are in progress.
+        """
+
+    def disconnected(envelope: Envelope) -> None:
+        """Note that the last connection from a caller has closed.
+
+        If the caller is the leader, the node sends it a :class:`ProbeRequest`. If that fails with a ``PeerUnreachable``
+        whose ``refused`` is true, an election starts at once. A transport need not call this; a dead leader is then
+        noticed by the election timeout.
+
+        :param envelope: that of any request from this caller.
+        """
+
+
+class INetwork(Interface):
+    """The client side of a node: how it calls its peers. All methods are called in the reactor's thread.
+
+    :class:`~zlayer_consensus.testing.NetworkContract` tests what is promised here.
+    """
+
+    def call(
+        address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
+        """Send one request to a peer; the Deferred fires with the reply or an error.
+
+        The method never raises, and returns before any service handles the request. Envelope and request arrive
+        unchanged, at most once for each call: a transport does not send a request again.
+
+        Calls are independent of each other. Requests and replies may arrive in any order. An unresponsive peer does not
+        delay calls to other peers. Votes, heartbeats and other small requests do not wait for appends, and appends do
+        not wait for snapshots or forwarded proposals. The caller limits the number of concurrent calls.
+
+        Cancelling the Deferred ends the call with :exc:`~twisted.internet.defer.CancelledError`. After that, as after a
+        timeout, the peer may still execute the request.
+
+        :param address: the peer's address from the configuration: at most 255 printable characters. Only the transport
+            interprets it.
+        :param timeout: seconds without progress after which the call fails. Progress means that the request was sent on
+            a new connection, or that more bytes arrived of the request, its reply, or a message queued ahead of them. A
+            transport that cannot detect progress applies the timeout to the whole call.
+        :param progress: a callback that the transport may ignore. Without it, a leader may mistake a slow link for a
+            broken one.
+        :raises PeerUnreachable: if no usable reply arrived in time: the address is invalid, nobody listens there, the
+            connection broke, the timeout expired, :meth:`stop` was called, or the service failed with an error that is
+            not meant for callers. ``sent`` is False only if the peer certainly never gets the request: the node then
+            reports a definite failure to its client instead of an unknown outcome.
+        :raises PeerRefused: if the peer refused the request, or :exc:`~zlayer_consensus.errors.InvalidMessage` if it
+            breaks the schema.
+        :raises ConsensusError: any other error that :meth:`IRaftService.handle` raises, with its class and attributes.
+        """
+
+    def transport(address: str) -> str:
+        """Return one word for the status that says how a peer is currently reached, such as ``stream`` or ``http``."""
+
+    def stop() -> Deferred[None]:
+        """Fail all pending calls with ``PeerUnreachable``, and close the connections; fires when they are closed.
+
+        Later calls fail with ``sent`` False. May be called more than once.
+        """

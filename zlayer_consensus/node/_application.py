@@ -1,0 +1,208 @@
+"""``Application``, the description of what a cluster replicates."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
+
+from typing_extensions import TypeForm
+
+from .._encoding.raft_types import RaftTypes, Request, Response, State, declare_raft_types
+from ..raft import name_rule
+from ..storage import ApplyContext, FunctionStateMachine, IStateMachine, as_state_machine
+
+if TYPE_CHECKING:
+    from twisted.web.resource import IResource
+
+    from . import ConsensusNode, Leadership
+
+    _LeaderWork: TypeAlias = Callable[
+        [ConsensusNode[Request, Response, State], Leadership[Request, Response]], Awaitable[object]
+    ]
+
+__all__ = ["Application"]
+
+
+class Application(Generic[Request, Response, State]):
+    """What a cluster replicates: a state machine, with its types, its web resource and its background work.
+
+    An application holds no state. Each node creates its own from it, so one ``Application`` serves any number of nodes.
+    Pass it to :func:`~zlayer_consensus.run` or :func:`~zlayer_consensus.node_service`, or name it as ``application``
+    in a node's configuration file.
+
+    :param state: the initial state that ``apply`` changes. Without ``apply``: a class that implements
+        :class:`~zlayer_consensus.storage.IStateMachine`, or a function without arguments that returns a new instance.
+    :param apply: ``apply(state, command)`` or ``apply(state, command, context)``, with an
+        :class:`~zlayer_consensus.storage.ApplyContext`.
+    :param name: the name that operators see: 1 to 80 letters, digits and ``. _ -``. The log records it, so it cannot
+        change later. By default the state machine's attribute ``application_name``, or else ``app``.
+    :param types: the types of commands and results, from :func:`~zlayer_consensus.declare_raft_types`; by default plain
+        values.
+    :param query: ``query(state, query)`` returns the result of a :class:`~zlayer_consensus.Query`, and must not change
+        the state. If the state is a class, the function gets the instance, and may return a Deferred, which is
+        cancelled at the caller's timeout.
+    :param check_client: ``check_client(client, command)`` is called with a client's name and its command, at the node
+        that receives it. To keep the command from being proposed, it raises a ``DomainError``, which the client gets
+        as ``CommandRefused``. Otherwise it must return None.
+    :param frees_space: ``frees_space(command)`` returns whether a client's command makes the state smaller. Such a
+        command of up to 16 KiB is accepted even while disks are full.
+    :param state_type: the initial state's type for conversion, for example ``dict[str, Job]``.
+    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception is then
+        returned to the proposer, and does not stop the node. See :doc:`/applications`.
+    :param next_timer: ``next_timer(state)`` returns the cluster time in ms at which ``on_timer`` is to be called, or
+        None. A class implements :class:`~zlayer_consensus.storage.IStateTimers` instead. See :doc:`/reacting`.
+    :param on_timer: ``on_timer(state, context)`` executes the timers that are due.
+    :param version: the version of the application, starting at 1. Increase it whenever you change the declared types or
+        what ``apply`` does. See :doc:`/upgrades`.
+    :param command_version: ``command_version(command)`` returns the first version that knows a command, or raises an
+        exception if this one does not. A command is refused until the cluster works at that version. Only needed for
+        what the declared types do not show. It is called for every command, so it should take microseconds.
+    :param resource: a function that is called with the node, and returns the web resource to serve under ``/app``. If
+        the resource raises a :class:`~zlayer_consensus.ConsensusError`, the client gets the same response as from the
+        node's own interface.
+    :param main: the program's own work: a coroutine function that is called with the node, once the node is ready for
+        the first time. Before the node stops, it is cancelled, and has five seconds to end. If it raises an
+        exception, the node stops, too.
+    :param while_leader: a coroutine function ``work(node, leadership)`` that runs only while the node leads; see
+        :meth:`ConsensusNode.while_leader <zlayer_consensus.node.ConsensusNode.while_leader>`.
+    :raises TypeError: if an argument has the wrong type.
+    :raises ValueError: if the version is not positive, or the name is invalid.
+    """
+
+    @overload
+    def __init__(
+        self,
+        state: State,
+        apply: Callable[[State, Request], Response] | Callable[[State, Request, ApplyContext], Response],
+        *,
+        name: str | None = None,
+        types: RaftTypes[Request, Response] | None = None,
+        query: Callable[[State, Any], object] | None = None,
+        check_client: Callable[[str, Request], None] | None = None,
+        frees_space: Callable[[Request], bool] | None = None,
+        state_type: TypeForm[State] | None = None,
+        exceptions_are_results: bool = False,
+        next_timer: Callable[[State], int | None] | None = None,
+        on_timer: Callable[[State, ApplyContext], object] | None = None,
+        version: int = 1,
+        command_version: Callable[[Request], int] | None = None,
+        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
+        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+        while_leader: _LeaderWork[Request, Response, State] | None = None,
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self,
+        state: Callable[[], State],
+        *,
+        name: str | None = None,
+        types: RaftTypes[Request, Response] | None = None,
+        query: Callable[[State, Any], object] | None = None,
+        check_client: Callable[[str, Request], None] | None = None,
+        frees_space: Callable[[Request], bool] | None = None,
+        version: int = 1,
+        command_version: Callable[[Request], int] | None = None,
+        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
+        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+        while_leader: _LeaderWork[Request, Response, State] | None = None,
+    ) -> None: ...
+
+    def __init__(
+        self,
+        state: Any,
+        apply: Callable[..., Response] | None = None,
+        *,
+        name: str | None = None,
+        types: RaftTypes[Request, Response] | None = None,
+        query: Callable[[State, Any], object] | None = None,
+        check_client: Callable[[str, Request], None] | None = None,
+        frees_space: Callable[[Request], bool] | None = None,
+        state_type: TypeForm[State] | None = None,
+        exceptions_are_results: bool = False,
+        next_timer: Callable[[State], int | None] | None = None,
+        on_timer: Callable[[State, ApplyContext], object] | None = None,
+        version: int = 1,
+        command_version: Callable[[Request], int] | None = None,
+        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
+        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+        while_leader: _LeaderWork[Request, Response, State] | None = None,
+    ) -> None:
+        if types is not None and not isinstance(types, RaftTypes):
+            raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
+        if name is not None and (rule := name_rule(name)):
+            raise ValueError(f"name {rule}, not {name!r}")
+        if type(version) is not int or version < 1:
+            raise ValueError(f"version must be an integer from 1 on, not {version!r}")
+        if command_version is not None and not callable(command_version):
+            raise TypeError(f"command_version must be a function of a command, not {command_version!r}")
+        for what, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
+            if function is not None and not callable(function):
+                raise TypeError(f"{what} must be a function of the node, not {function!r}")
+        functions: dict[str, object] = {"query": query, "check_client": check_client, "frees_space": frees_space}
+        for what, given in functions.items():
+            if given is not None and (not callable(given) or inspect.iscoroutinefunction(given)):
+                raise TypeError(f"{what} must be a function, and not a coroutine function, but is {given!r}")
+        if query is None and types is not None and types.client_queries is not None:
+            raise TypeError("the types have client_queries, so the application needs a query function")
+        if IStateMachine.providedBy(state):
+            raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
+        self._make: Callable[[], object]
+        if apply is not None:
+            first = FunctionStateMachine(
+                state,
+                apply,
+                state_type=state_type,
+                exceptions_are_results=exceptions_are_results,
+                next_timer=next_timer,
+                on_timer=on_timer,
+            )
+            self._make = first.fresh
+        elif not callable(state):
+            raise TypeError("an initial state needs an apply function")
+        elif state_type is not None or exceptions_are_results:
+            raise TypeError("state_type and exceptions_are_results belong to an initial state and an apply function")
+        elif next_timer is not None or on_timer is not None:
+            raise TypeError("next_timer and on_timer belong to an initial state; a class implements IStateTimers")
+        else:
+            self._make = state
+        self.types: RaftTypes[Request, Response] = types or declare_raft_types()
+        self.query = query
+        self.check_client = check_client
+        self.frees_space = frees_space
+        self.name = name
+        self.version = version
+        self.command_version = command_version
+        self.resource = resource
+        self.main = main
+        self.while_leader = while_leader
+
+    def make_machine(self) -> IStateMachine:
+        """Return a new state machine in the initial state.
+
+        :raises TypeError: if the application's class does not provide ``IStateMachine``.
+        """
+        return as_state_machine(self._make())
+
+    def make_node(self, **arguments: Any) -> ConsensusNode[Request, Response, State]:
+        """Return a node, not yet started, with this application's name, types, version, queries and ``while_leader``.
+
+        Running ``main`` and serving ``resource`` is up to the caller.
+
+        :param arguments: all other arguments of :class:`~zlayer_consensus.node.ConsensusNode`. The ``state_machine``
+            must be a store for a machine from :meth:`make_machine`.
+        """
+        from . import ConsensusNode  # a program that only inspects an application does not load a node
+
+        node: ConsensusNode[Request, Response, State] = ConsensusNode(
+            application_name=self.name,
+            types=self.types,
+            version=self.version,
+            command_version=self.command_version,
+            query=self.query,
+            **arguments,
+        )
+        if self.while_leader is not None:
+            node.while_leader(self.while_leader)
+        return node

@@ -1,0 +1,233 @@
+"""Linearizable reads. All reads of one reactor turn share one read index (dissertation §6.4)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import deepcopy
+from functools import partial
+from typing import Any, TypeVar
+
+from twisted.internet.defer import Deferred, execute
+from twisted.python.failure import Failure
+
+from ...errors import ConsensusError, DeadlineExceeded, NodeStopped, NotLeader, Overloaded
+from ...raft import RaftCore, Role
+from ...storage import FunctionStateMachine
+from .._clock import Timer
+from .._context import NodeContext, Part
+from .._deadlines import Deadlines
+from .._driver import Driver
+from .._members._address_book import AddressBook
+from .._slow_functions import SlowFunctions
+from .._state._applied import AppliedState
+from .._state._space import Space
+from ._applier import Applier
+
+T = TypeVar("T")
+
+_AGAIN_SECONDS = 0.05
+"""How long a read waits before it tries again to find a leader."""
+
+
+class Read(Deferred[Any]):
+    """A read whose result a caller waits for. Cancelling it ends the wait."""
+
+    action: Callable[[Any], Any] | None
+    forward: bool
+    deadline: float
+    timeout: float
+    no_leader: NotLeader | None = None
+    """The error with which the last attempt has ended, while the read waits for a leader."""
+
+    def expire(self) -> None:
+        """Fail, because the deadline has passed."""
+        self.errback(self.no_leader or DeadlineExceeded("read", self.timeout))
+
+
+class Reads(Part):
+    """Gathers reads, asks the core for a read index, and executes them once that index is applied."""
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        state: AppliedState,
+        deadlines: Deadlines,
+        book: AddressBook,
+        space: Space,
+        applier: Applier,
+    ) -> None:
+        super().__init__(node)
+        self._budget = node.budget
+        self._core = core
+        self._driver = driver
+        self._state = state
+        self._deadlines = deadlines
+        self._book = book
+        self._space = space
+        self._applier = applier
+        self._slow = SlowFunctions(node)
+        self._gathered: list[Read] = []
+        self._waiting: dict[Deferred[int], list[Read]] = {}
+        self.count = 0
+        """The number of reads that have not ended."""
+        self._again: list[Read] = []
+        """Reads that wait for the next attempt."""
+        self._timer = Timer(node.clock, self._try_again)
+
+    def submit(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool) -> Read:
+        """Add a read. The caller has checked the timeout.
+
+        :param action: called with the state machine; returns the result. None returns the read index.
+        :raises ConsensusError: if the read is refused at once.
+        """
+        read = self._begin(action, timeout, forward)
+        if not self._gathered:
+            self._clock.callLater(0, self._flush)
+        self._gathered.append(read)
+        return read
+
+    def submit_stale(self, action: Callable[[Any], Any], timeout: float | None) -> Deferred[Any]:
+        """Read this node's state without a read index: at once, unless the state is being replaced or checked.
+
+        :raises ConsensusError: if the read is refused at once.
+        """
+        if self._state.readable:
+            return execute(self.call, action)
+        read = self._begin(action, timeout, forward=False)
+        token: Deferred[int] = Deferred()
+        self._waiting[token] = [read]
+        self._await(0, token)
+        return read
+
+    def _begin(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool) -> Read:
+        config = self._config
+        if self.count >= config.max_pending_reads:
+            raise Overloaded("reads", config.max_pending_reads)
+        self.count += 1
+        read = Read()
+        read.action = action
+        read.forward = forward
+        read.timeout = config.effective_proposal_timeout if timeout is None else timeout
+        read.deadline = self._clock.seconds() + read.timeout
+        self._deadlines.add(read, timeout is None)
+        return read
+
+    def _flush(self) -> None:
+        """Ask for a read index for all gathered reads. :meth:`stop` must find each read at any time."""
+        if not self._gathered:
+            return
+        batch, self._gathered = self._gathered, []
+        local: list[Read] = []
+        if self._core.role is not Role.LEADER:
+            local = [read for read in batch if not read.forward]
+            batch = [read for read in batch if read.forward]
+        token: Deferred[int] = Deferred()
+        if batch:
+            self._waiting[token] = batch
+            _ = token.addCallback(self._await, token)
+            _ = token.addErrback(self._failed, token)
+        if local:
+            self._refuse(local, self._book.not_leader())
+        if batch:
+            self._driver.read(token)
+
+    def _await(self, index: int, token: Deferred[int]) -> None:
+        """Wait until the read index is applied."""
+        if self._space.full and self._core.last.index < index and token in self._waiting:
+            # With a full disk, this node may not get the missing entries until somebody makes room (S-10).
+            self._refuse(self._waiting.pop(token), self._book.not_leader())
+            return
+        waiting = self._applier.when_applied(index)
+        _ = waiting.addCallbacks(self._ready, self._failed, callbackArgs=(token,), errbackArgs=(token,))
+
+    def _ready(self, index: int, token: Deferred[int]) -> None:
+        if self._state.replacing and token in self._waiting:
+            self._await(index, token)
+            return
+        batch = self._waiting.pop(token, None)
+        if batch is not None:
+            self._execute(batch, index)
+
+    def _execute(self, batch: list[Read], index: int) -> None:
+        for done, read in enumerate(batch):
+            if self._budget.over:
+                # Still linearizable: the state can only be newer when the rest is read.
+                rest: Deferred[int] = Deferred()
+                self._waiting[rest] = batch[done:]
+                self._budget.later(partial(self._ready, index, rest))
+                return
+            self.count -= 1
+            if read.called:
+                continue
+            try:
+                value = index if read.action is None else self.call(read.action)
+            except BaseException:
+                read.errback(Failure())  # the caller's own function, and so the caller's own exception
+            else:
+                read.callback(value)
+
+    def call(self, read: Callable[[Any], T]) -> T:
+        """Call ``read`` with the present state, and return the result. See ``ConsensusNode.read_state``.
+
+        Raises any exception of ``read``, and a ``TypeError`` if the result cannot be copied.
+        """
+        machine, seconds = self._state.machine, self._clock.seconds
+        started, returned = seconds(), None
+        try:
+            if not isinstance(machine, FunctionStateMachine):
+                return read(machine)
+            value = read(machine.state)
+            returned = seconds()
+            return _copy(value)
+        finally:
+            if (now := seconds()) - started > self._slow.limit:
+                self._slow.read(read, now - started, 0.0 if returned is None else now - returned)
+
+    def _failed(self, failure: Failure, token: Deferred[int]) -> None:
+        batch = self._waiting.pop(token, None)
+        if batch is None:
+            return
+        error = failure.value
+        if isinstance(error, NotLeader):
+            # A read has no effect, so it can be tried again. Often there is a new leader a moment later.
+            for read in batch:
+                read.no_leader = error
+            self._again += [read for read in batch if read.forward]
+            batch = [read for read in batch if not read.forward]
+            if self._again:
+                self._timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
+        self._refuse(batch, error if isinstance(error, ConsensusError) else NodeStopped(error))
+
+    def _try_again(self) -> None:
+        batch, self._again = self._again, []
+        waiting = [read for read in batch if not read.called]
+        if self._core.leader_id is not None:
+            for read in waiting:
+                read.no_leader = None
+        self.count -= len(batch) - len(waiting)
+        self._gathered = waiting + self._gathered
+        self._flush()
+
+    def _refuse(self, batch: list[Read], error: ConsensusError) -> None:
+        for read in batch:
+            self.count -= 1
+            if not read.called:
+                read.errback(error)
+
+    def stop(self) -> None:
+        """Fail every read with ``NodeStopped``."""
+        waiting, self._waiting = self._waiting, {}
+        gathered, self._gathered = self._gathered, []
+        again, self._again = self._again, []
+        for batch in (gathered, again, *waiting.values()):
+            self._refuse(batch, NodeStopped(self._lifecycle.cause))
+
+
+def _copy(value: T) -> T:
+    try:
+        return deepcopy(value)
+    except Exception as error:
+        rule = "results of reads are copied: return a list, a dict or the like"
+        raise TypeError(f"{type(value).__qualname__} cannot be copied; {rule}") from error

@@ -1,0 +1,124 @@
+"""Decides whether this node is ready: so up to date that another member can be stopped safely."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from twisted.internet.defer import Deferred
+
+from ...raft import RaftCore, Role
+from .._context import NodeContext, Part
+from .._driver import Driver
+from .._members._address_book import AddressBook
+from .._snapshot_transfer import SnapshotReceiver
+from .._state._applied import AppliedState
+from ._event_log import EventLog
+
+_FASTER = 4
+"""Barriers start this many times as often while the node is not ready."""
+
+
+class Readiness(Part):
+    """Repeats a linearizable barrier, which shows whether this node has everything that the cluster has committed.
+
+    A barrier is complete when all entries that were committed before it started are applied and durable here. It uses
+    the leader's regular heartbeats, so it costs an idle follower one small message a second.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        state: AppliedState,
+        receiver: SnapshotReceiver,
+        book: AddressBook,
+        event_log: EventLog,
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._state = state
+        self._receiver = receiver
+        self._book = book
+        self._event_log = event_log
+        longest = node.config.election_timeout_max
+        self._valid = 2 * longest
+        self._interval = min(node.config.barrier_interval_ms / 1000, longest / 3)
+        self._asking = False
+        self._open: deque[tuple[float, int]] = deque()
+        """The barriers that are not complete: when each started, and its read index."""
+        self._complete = float("-inf")
+        """When the newest complete barrier started."""
+
+    def start(self) -> None:
+        """Start a barrier, and repeat that regularly."""
+        if not self._interval:
+            return
+        pause = self._interval / _FASTER if self.why_not() else self._interval
+        self._clock.callLater(pause, self.start)
+        if not self._asking:
+            self._ask()
+        self._event_log.check_quorum(self._valid)
+
+    def _ask(self) -> None:
+        self._asking = True
+        token: Deferred[int] = Deferred()
+        started = self._clock.seconds()
+        _ = token.addCallbacks(self._asked, lambda _: None, callbackArgs=(started,)).addBoth(self._ask_ended)
+        self._driver.read(token, lazy=True)
+
+    def _asked(self, index: int, started: float) -> None:
+        self._open.append((started, index))
+        self._event_log.confirmed()
+
+    def _ask_ended(self, _: None) -> None:
+        self._asking = False
+
+    def why_not(self) -> str:
+        """Return why this node is not ready, as text for people, or an empty string if it is ready."""
+        if not self._lifecycle.running:
+            return self._lifecycle.why_not_running
+        if self._lifecycle.leaving:
+            return "the node is stopping"
+        core, me = self._core, self._me.node_id
+        if (expected := self._state.unchecked) is not None:
+            return f"it replays its log, and has yet to check its state after entry {expected.entry}"
+        lag = self._lag()
+        if lag and self._receiver.waits_for_room():
+            return "it has no disk space for the snapshot that it needs"
+        if lag and (arriving := self._receiver.under_way()):
+            return arriving
+        if me not in core.membership.members:
+            return self._me.outside or "the node is not a member of a cluster yet"
+        if core.distrusted:
+            return "its log lacks entries that it had acknowledged, so it does not count towards a quorum"
+        if self._state.replacing:
+            return "a snapshot from the leader is replacing its state"
+        becomes_voter = core.membership.auto_promote | core.membership.voters - core.committed_membership.all_voters
+        return lag or self._event_log.commit_problem() or ("it is being made a voter" if me in becomes_voter else "")
+
+    def has_passed_barrier(self) -> bool:
+        """Return whether any barrier was completed since the start."""
+        _ = self._lag()  # notes the barriers that have become complete
+        return self._complete > float("-inf") and self._state.unchecked is None
+
+    def _lag(self) -> str:
+        """Return why no recent barrier is complete, or an empty string if one is."""
+        now, reached = self._clock.seconds(), min(self._state.index, self._core.durable)
+        while self._open and (self._open[0][1] <= reached or now - self._open[0][0] > self._valid):
+            started, index = self._open.popleft()
+            if index <= reached:
+                self._complete = started
+        if now - self._complete <= self._valid:
+            return ""
+        if not self._interval:
+            return "barrier_interval_ms is 0, so that the node never checks whether it is up to date"
+        if self._open:
+            return f"it has not applied the last {self._open[-1][1] - reached} entries that the cluster has committed"
+        if self._core.leader_id is None:
+            # Without the addresses: anybody may read this.
+            return "its cluster looks for it at another address" if self._book.sought_at() else "no leader is known"
+        if self._core.role is Role.LEADER:
+            return "no majority has confirmed yet that it leads"
+        return f"node {self._core.leader_id}, the last known leader, has not yet said what is committed"

@@ -1,0 +1,145 @@
+"""Tracks the run ids of the members, so that no two processes act as the same member (H-29).
+
+Each start of a node gives its data directory a new run id, and every message has the run ids of sender and receiver. If
+a directory was copied, or restored from a backup, the peers know a different or later run id for it. A node on such a
+directory has forgotten votes and entries, so it stops.
+
+Only a member can make this node stop. A non-member's message with an unknown run id for this node is refused, and
+changes nothing. A member's new run id is accepted only after the member has responded at its address, because a copy of
+its directory may run elsewhere and send a message first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from ...errors import DirectoryOutdated, InvalidMessage
+from ...network import Envelope
+from ...raft import NO_RUN_ID, NONCE_BYTES, Membership, RunId
+from ...storage import ILogStore
+from .._context import NodeContext, Part
+
+_LEAP = 1 << 32
+"""A start count that grows by more than this comes from a faulty message, which must not shut a member out."""
+
+_MOST_FORMER = 16
+"""How many run ids of former members are kept. A removal that is not committed yet may still be undone."""
+
+
+class RunIds(Part):
+    """Keeps the newest run id of each member, and refuses messages with any other.
+
+    :param log_store: stores the known run ids durably.
+    """
+
+    def __init__(self, node: NodeContext, log_store: ILogStore) -> None:
+        super().__init__(node)
+        self._log_store = log_store
+        self._mine = NO_RUN_ID
+        self.newest: Mapping[bytes, RunId] = {}
+        """The newest run id of each member, by incarnation. Each change replaces the mapping. This node's own is in
+        it only if the peers know one that its directory does not."""
+        self._members = frozenset[bytes]()
+
+    def load(self) -> None:
+        """Load the known run ids from the log store.
+
+        :raises DirectoryOutdated: if this node's directory was found to be outdated before.
+        """
+        store = self._log_store
+        self._mine = store.run_id
+        self.newest = dict(store.known_run_ids)
+        known = self.newest.get(store.identity.incarnation)
+        if known is not None:
+            raise _outdated(store.identity.node_id, self._mine, known)
+
+    def members_changed(self, membership: Membership) -> None:
+        """Trust only the members of a new configuration."""
+        self._members = frozenset(member.incarnation for member in membership.members.values())
+
+    @property
+    def mine(self) -> RunId:
+        """The current run id of this node's data directory."""
+        return self._mine
+
+    def for_envelope(self, incarnation: bytes) -> tuple[RunId, RunId]:
+        """Return the run ids for the envelope of a message: this node's, and the receiver's newest known one."""
+        return self._mine, self.newest.get(incarnation, NO_RUN_ID)
+
+    def check(self, envelope: Envelope) -> bool:
+        """Refuse a message from an outdated directory, and stop the node if a member knows that its own is outdated.
+
+        :returns: whether the sender may be served now. If not, it is a member that has restarted, or a copy of one.
+        :raises DirectoryOutdated: if one of the two directories is outdated.
+        :raises InvalidMessage: if the message names a run id that cannot exist.
+        """
+        sender, run_id = envelope.sender_incarnation, envelope.sender_run_id
+        if envelope.target_run_id != self._mine:
+            self.known_as(envelope.target_run_id, believed=sender in self._members)
+        known = self.newest.get(sender, NO_RUN_ID)
+        if run_id == known:
+            return True
+        if not run_id.continues(known):
+            raise _outdated(envelope.sender_id, run_id, known)
+        _check_leap(envelope.sender_id, run_id, known)
+        return sender not in self._members  # a non-member has no known address to call
+
+    def confirm(self, envelope: Envelope, run_id: RunId) -> None:
+        """Record ``run_id``, which the sender of ``envelope`` has reported when it was called at its address.
+
+        :raises DirectoryOutdated: if the envelope has another run id.
+        """
+        known = self.newest.get(envelope.sender_incarnation, NO_RUN_ID)
+        if run_id == known or not run_id.continues(known):
+            run_id = known
+        else:
+            self._keep(envelope.sender_incarnation, run_id)
+        if envelope.sender_run_id != run_id:
+            raise _outdated(envelope.sender_id, envelope.sender_run_id, run_id)
+
+    def known_as(self, run_id: RunId, *, believed: bool = True) -> None:
+        """Stop the node if a peer knows a run id for it that its directory does not have.
+
+        :param believed: whether the peer is a member. Otherwise the node only refuses the message.
+        :raises DirectoryOutdated: if that is the case.
+        :raises InvalidMessage: if such a run id cannot exist.
+        """
+        mine = self._me.identity
+        if self._mine.continues(run_id):
+            return
+        _check_leap(mine.node_id, run_id, self._mine)
+        error = _outdated(mine.node_id, self._mine, run_id)
+        if not believed:
+            raise error
+        # Without this record, peers that know nothing of the other run would accept this node after its next start.
+        self._keep(mine.incarnation, run_id)
+        self._lifecycle.fail(error)
+        raise error
+
+    def refused(self, error: DirectoryOutdated) -> None:
+        """Stop the node if a peer refuses its directory, unless the refusal was meant for an earlier run."""
+        if (error.count, error.nonce) == _count_and_nonce(self._mine):
+            with suppress(DirectoryOutdated, InvalidMessage):  # the node stops, or the peer is wrong
+                self.known_as(RunId(error.known_count, bytes.fromhex(error.known_id)))
+
+    def _keep(self, incarnation: bytes, run_id: RunId) -> None:
+        others = {each: known for each, known in self.newest.items() if each != incarnation}
+        known = {*self._members, self._me.identity.incarnation}
+        for former in [each for each in others if each not in known][:-_MOST_FORMER]:
+            del others[former]
+        self.newest = {**others, incarnation: run_id}  # newest last: if there are too many, the store drops the first
+        _ = self._log_store.save_run_ids(self.newest).addErrback(self._lifecycle.fail_with)
+
+
+def _count_and_nonce(run_id: RunId) -> tuple[int, str]:
+    return run_id.count, run_id.ids[:NONCE_BYTES].hex()
+
+
+def _outdated(node_id: int, run_id: RunId, known: RunId) -> DirectoryOutdated:
+    return DirectoryOutdated(node_id, *_count_and_nonce(run_id), *_count_and_nonce(known))
+
+
+def _check_leap(node_id: int, run_id: RunId, known: RunId) -> None:
+    if run_id.count - known.count > _LEAP:
+        raise InvalidMessage(f"node {node_id} cannot have the run id {run_id} after {known}")

@@ -1,0 +1,41 @@
+"""Recovers the newest snapshot and the log after it when a node starts."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from ...raft import HardState, LogId, LogWrite, RecoveredState, SnapshotPoint
+from ...storage import ILogStore, IStateMachineStore, check_node, check_owner, log_needs_reset
+
+
+async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore, name: str = "") -> RecoveredState:
+    """Open both stores, and check that they belong together. The application's state is not loaded yet.
+
+    :param node_id: the configured id.
+    :param name: the configured name, or an empty string.
+    :raises StorageError: if a store cannot be opened or belongs to another node, or the two do not fit together.
+    """
+    start = await log_store.open()
+    check_node(log_store.identity, node_id, name)
+    manifest = await store.open()
+    must_yield = log_needs_reset(start, manifest)
+    check_owner(log_store.identity, manifest)
+    if manifest is not None:
+        point = manifest.point
+        if must_yield:
+            start = await _reset(start, point, log_store)
+        start = dataclasses.replace(start, snapshot=point, last_applied=point.last.index)
+    last = start.last.index
+    if not start.tail and last > start.last_applied:  # the cluster time continues from the last entry
+        start = dataclasses.replace(start, tail=tuple(await log_store.read(last, last, 1)))
+    return start
+
+
+async def _reset(start: RecoveredState, point: SnapshotPoint, log_store: ILogStore) -> RecoveredState:
+    last: LogId = point.last
+    old = start.hard_state
+    # This node cannot have voted in a term that was not durable.
+    voted_for = old.voted_for if old.term >= last.term else 0
+    hard_state = HardState(max(old.term, last.term), voted_for, last.index)
+    await log_store.write(LogWrite(reset=last, hard_state=hard_state))
+    return dataclasses.replace(start, hard_state=hard_state, purged=last, last=last, terms=(), configs=(), tail=())

@@ -1,0 +1,375 @@
+"""Snapshots of the local state: when they are due, and how they are built while entries are applied."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import TimeoutError as TimedOut
+from twisted.python.failure import Failure
+
+from ...errors import (
+    ConsensusError,
+    ConversionError,
+    InvariantBroken,
+    NodeStopped,
+    SnapshotFailed,
+    StorageError,
+    StorageFull,
+)
+from ...raft import RaftCore, SnapshotPoint
+from ...storage import FunctionStateMachine, ISnapshotWriter, IStateMachineStore
+from .._context import NodeContext, Part
+from .._driver import Driver
+from .._lifecycle import end_all
+from .._problems import SNAPSHOT_FAILED, Found
+from .._replies import describe
+from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
+from ._pauses import Pauses
+from ._space import Space
+
+_DEFAULT_ENTRIES = 10_000
+"""The least number of entries between two snapshots, unless ``snapshot_logs_since_last`` is set."""
+_LARGE_BYTES = 16 << 20
+"""From this size on, the next snapshot waits until it is worth its cost."""
+_REST_FACTOR = 20
+"""After a snapshot has paused applying, the next one waits so many times as long."""
+_SHUTDOWN_SECONDS = 5.0
+"""The snapshot at a shutdown is given up after this time."""
+_CHECK_POLL_SECONDS = 0.1
+
+
+class SnapshotBuilder(Part):
+    """Builds one snapshot at a time, by policy or on request.
+
+    The session table comes first, then the application's chunks (H-82). A snapshot is published only when the log is
+    durable up to the snapshot's position, because a crash could otherwise leave a log that ends before it (S-17). If
+    the disk is full, or the application cannot produce its state, the snapshot fails and the node continues. Otherwise
+    all members would stop at the same entry.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        store: IStateMachineStore,
+        applied: AppliedState,
+        space: Space,
+        pauses: Pauses,
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._store = store
+        self._applied = applied
+        self._space = space
+        self._pauses = pauses
+        self._rest_until = 0.0
+        self._write_seconds = 0.0
+        """How long the last snapshot took. It is not known after a start, so the first one does not wait."""
+        self.count_anew()
+        self._task: Deferred[int | None] | None = None
+        self._waiters: list[Deferred[None]] = []
+        self._aborting: Deferred[None] | None = None
+        self._publishing = False
+        """Whether the snapshot is being published. It cannot be cancelled then; even a closing store finishes it."""
+        self._back_off = 1
+        """The policy's limits are multiplied by this, so that a failing snapshot is tried ever more rarely."""
+
+    def count_anew(self) -> None:
+        """Count towards the next snapshot from the present applied index on."""
+        self._started_at, self._started_at_bytes = self._applied.index, self._applied.bytes
+        self._started_at_seconds = self._applied.seconds
+
+    def consider(self) -> None:
+        """Start a snapshot if the policy says so."""
+        if self._config.snapshot_policy != "never" and self._may_start and not self._applied.upgrading and self._due():
+            self._back_off *= 2  # until one succeeds; requested snapshots do not count
+            self._start()
+
+    def _due(self) -> bool:
+        applied = self._applied
+        entries, log_bytes = applied.index - self._started_at, applied.bytes - self._started_at_bytes
+        if log_bytes >= self._back_off * self._space.log_due:  # this limit always holds, because it protects the disk
+            return True
+        if limit := self._config.snapshot_logs_since_last:
+            return entries >= self._back_off * limit
+        if entries < self._back_off * _DEFAULT_ENTRIES or self._clock.seconds() < self._rest_until:
+            return False
+        newest = self._store.newest()
+        size = 0 if newest is None else newest.size
+        # The share keeps the cost of an entry from growing with the state (dissertation §5.1.2). The time keeps the
+        # replay at a start short if commands are small but slow.
+        return (
+            size < _LARGE_BYTES
+            or log_bytes >= size // 2
+            or applied.seconds - self._started_at_seconds >= self._write_seconds
+        )
+
+    @property
+    def busy(self) -> bool:
+        """Whether a snapshot is under way."""
+        return self._task is not None
+
+    @property
+    def _may_start(self) -> bool:
+        return self._task is None and not self._lifecycle.over and self._applied.unchecked is None
+
+    def start(self) -> None:
+        """Start a snapshot, unless one is under way, or nothing was applied since the newest."""
+        if self._may_start:
+            self._start()
+
+    async def request(self) -> None:
+        """Take a snapshot; return once one is published that has at least all entries applied before the call."""
+        while self._applied.unchecked is not None:
+            await self._lifecycle.sleep(_CHECK_POLL_SECONDS)
+        wanted = self._applied.index
+        while self._published() < wanted:
+            if not self._lifecycle.running:
+                raise NodeStopped(self._lifecycle.cause)
+            if self._applied.upgrading:
+                await self._lifecycle.sleep(self._config.heartbeat_interval)
+                continue
+            waiter: Deferred[None] = Deferred()
+            self._waiters.append(waiter)  # first, because the snapshot may end at once
+            if self._task is None:
+                self._start()
+            if self._task is None and not waiter.called:
+                self._waiters.remove(waiter)
+            else:  # the one under way may be older; then another one follows
+                await waiter
+
+    async def take_at_shutdown(self, members_differ: bool) -> None:
+        """Save the state, so that the next release does not apply old commands again. Give up after a few seconds.
+
+        A state that may be wrong is not saved, because the log can still correct it.
+        """
+        if self._config.snapshot_policy == "never" or self._applied.changed_at <= self._published():
+            return
+        if members_differ:
+            reason = "the members' states differ"
+        elif self._applied.unchecked is not None:
+            reason = "it has not checked its state yet"
+        elif self._applied.upgrading:
+            reason = "it is preparing its state for a new version"
+        else:
+            try:
+                await self._lifecycle.task(self.request()).addTimeout(_SHUTDOWN_SECONDS, self._clock)
+            except TimedOut:
+                reason = f"it would take more than {_SHUTDOWN_SECONDS:g} s"
+            except (StorageFull, SnapshotFailed) as error:
+                reason = str(error)
+            except ConsensusError:  # the node has failed, and has logged why
+                return
+            else:
+                return
+        self._log.warn(
+            "node {node} stops without a new snapshot: {reason}. Its next start replays the log after entry {index}",
+            node=self._me.node_id,
+            reason=reason,
+            index=self._published(),
+        )
+
+    def _published(self) -> int:
+        newest = self._store.newest()
+        return newest.point.last.index if newest is not None else 0
+
+    def _start(self) -> None:
+        applied = self._applied
+        if applied.index <= self._published() or applied.upgrading:
+            return
+        point = SnapshotPoint(
+            applied.last, self._core.membership_at(applied.index), applied.time_ms, applied.elapsed_ms
+        )
+        self.count_anew()
+        # The state is captured here: in one step, or while nothing is applied. It is read later, in slices.
+        machine, sessions = applied.machine, applied.sessions.snapshot(self._node.chunk_sizes.session_bytes)
+        try:
+            with _saving(applied.index):
+                chunks = _Joined(sessions, self._capture(machine), applied.index)
+        except ConsensusError:
+            self._ended(Failure())
+            return
+        task = self._task = Deferred.fromCoroutine(self._build(point, chunks))
+        _ = task.addBoth(self._ended)
+
+    def _capture(self, machine: Any) -> Iterator[Any]:
+        """Return the chunks of the present state, as ``IStateMachine.snapshot`` does."""
+        if getattr(machine.snapshot, "__func__", None) is not FunctionStateMachine.snapshot:
+            chunks: Iterator[Any] = machine.snapshot(self._applied.version)
+            return chunks
+        return _Encoded(Deferred.fromCoroutine(self._encode(machine)))
+
+    async def _encode(self, machine: FunctionStateMachine) -> list[bytes]:
+        """Encode the state into memory, so that applying does not have to wait for the disk."""
+        chunks, seconds = await self._pauses.run("a snapshot", machine.snapshot_steps())
+        self._rest_until = self._clock.seconds() + _REST_FACTOR * seconds
+        return chunks
+
+    async def _build(self, point: SnapshotPoint, chunks: _Joined) -> int | None:
+        """Write and publish a snapshot; return how many of the applied bytes it covers; None if it was not needed."""
+        covered = self._applied.bytes
+        writer: ISnapshotWriter | None = None
+        try:
+            if self._aborting is not None:  # there is one writer at a time
+                await _end_of(self._aborting)
+                self._aborting = None
+            writer = self._store.writer(point)
+            started = self._clock.seconds()
+            await self._drain(writer, chunks)
+            self._write_seconds = self._clock.seconds() - started
+            await self._driver.until_durable(point.last.index)
+            if point.last.index <= self._published():
+                await writer.abort()  # a newer one was received from a leader
+                return None
+            self._publishing = True
+            await writer.publish()
+            writer = None
+            self._driver.snapshot_taken(point)  # only now may the log be purged
+            return covered
+        finally:
+            chunks.close()
+            if writer is not None:
+                self._aborting = writer.abort()
+                _ = self._aborting.addErrback(lambda failure: self._log.failure("A snapshot was not removed", failure))
+
+    async def _drain(self, writer: ISnapshotWriter, chunks: _Joined) -> None:
+        """Write the snapshot, as long as enough space is left for the log, without which the node would stop (S-10)."""
+        clock, space = self._clock, self._space
+        end = clock.seconds() + SLICE_SECONDS
+        kept, measurements = space.reserved_for_log(), space.measurements
+        room = space.room_for_snapshot(kept)
+        for chunk in chunks:
+            if isinstance(chunk, Deferred):
+                with chunks.saving():
+                    await chunk
+                continue
+            if measurements != space.measurements:  # the log has grown, too
+                measurements, room = space.measurements, space.room_for_snapshot(kept)
+            room -= len(chunk)
+            if room < 0:
+                await space.measure()
+                measurements, room = space.measurements, space.room_for_snapshot(kept) - len(chunk)
+                if room < 0:
+                    raise StorageFull("writing", "the snapshot", f"{kept} of {space.free} free bytes are for the log")
+            await writer.write(chunk)
+            if clock.seconds() >= end:
+                await self._lifecycle.sleep(REST_SECONDS)
+                end = clock.seconds() + SLICE_SECONDS
+
+    def _ended(self, result: Any) -> None:
+        self._task = None
+        self._publishing = False
+        waiters, self._waiters = self._waiters, []
+        covered, error = (None, result.value) if isinstance(result, Failure) else (result, None)
+        if isinstance(error, CancelledError):
+            # Cancelled because a leader's snapshot has more, or because the node stops.
+            error = NodeStopped(self._lifecycle.cause) if self._lifecycle.over else None
+        elif isinstance(error, StorageFull | SnapshotFailed):
+            # The older snapshots and the log are unchanged; the policy will try again (S-11).
+            self._postpone(error)
+        elif error is not None:
+            if self._lifecycle.running:
+                self._log.failure("A snapshot could not be taken", result)
+            if not isinstance(error, ConsensusError):
+                error = InvariantBroken(f"writing a snapshot failed: {type(error).__name__}: {error}")
+            self._lifecycle.fail(error)
+        if error is None:
+            self._back_off = 1
+            self._problems.resolve(SNAPSHOT_FAILED)
+        self._space.snapshot_ended(covered, failed=isinstance(error, StorageFull | SnapshotFailed))
+        end_all(waiters, None if error is None else Failure(error))
+
+    def _postpone(self, error: StorageFull | SnapshotFailed) -> None:
+        """Report that the snapshot failed, and try again later."""
+        remedy, failure = "", None
+        if isinstance(error, StorageFull):
+            self._back_off, remedy = 1, "make room on the disk"
+        elif not isinstance(error.__cause__, ConversionError):  # its text is enough
+            failure = Failure(error.__cause__)
+        self._problems.report(Found(SNAPSHOT_FAILED, f"has no new snapshot: {error}", remedy=remedy, failure=failure))
+
+    def abandon(self) -> None:
+        """Cancel the snapshot under way, unless it is being published already."""
+        if self._task is not None and not self._publishing:
+            self._task.cancel()
+
+
+def _end_of(removal: Deferred[None]) -> Deferred[None]:
+    """Return a Deferred that fires when the removal has ended. Cancelling it does not cancel the removal."""
+    end: Deferred[None] = Deferred()
+    _ = removal.addBoth(lambda _: end_all([end], None))
+    return end
+
+
+@contextmanager
+def _saving(index: int) -> Iterator[None]:
+    """Convert exceptions of the application while it produces its state.
+
+    :param index: the entry after which the state is taken.
+    :raises SnapshotFailed: for any exception but a storage error, a broken invariant or a cancellation, which are
+        raised as they are.
+    """
+    try:
+        yield
+    except (StorageError, InvariantBroken, CancelledError):
+        raise
+    except Exception as error:
+        raise SnapshotFailed(index, describe(error)) from error
+
+
+class _Encoded(Iterator[Any]):
+    """Yields a Deferred that fires when the state is encoded, and then the chunks of the encoded state."""
+
+    def __init__(self, encoding: Deferred[list[bytes]]) -> None:
+        self._encoding = encoding
+        self._chunks: deque[Any] = deque([encoding])
+        _ = encoding.addCallback(self._chunks.extend)
+
+    def __next__(self) -> Any:
+        if not self._chunks:
+            raise StopIteration
+        return self._chunks.popleft()
+
+    def close(self) -> None:
+        _ = self._encoding.addErrback(lambda _: None)  # the snapshot has ended, with this error or another
+        self._encoding.cancel()
+
+
+class _Joined(Iterator[Any]):
+    """The session table, followed by the application's chunks, and the Deferreds that it waits for between them.
+
+    It is not a generator, because closing one that has not started would not close the application's iterator.
+
+    :param index: the entry after which the state is taken.
+    """
+
+    def __init__(self, sessions: Iterator[bytes], chunks: Iterable[Any], index: int) -> None:
+        self._sessions = sessions
+        self._chunks = iter(chunks)
+        self._index = index
+
+    def saving(self) -> AbstractContextManager[None]:
+        """Convert exceptions of the application; see :func:`_saving`."""
+        return _saving(self._index)
+
+    def __next__(self) -> Any:
+        chunk: Any = next(self._sessions, None)
+        if chunk is None:
+            with self.saving():
+                chunk = next(self._chunks, None)
+                if chunk is not None and not isinstance(chunk, bytes | Deferred):
+                    raise TypeError(f"a chunk is of type {type(chunk).__qualname__}, not bytes")
+        if chunk is None:
+            raise StopIteration
+        return chunk
+
+    def close(self) -> None:
+        close = getattr(self._chunks, "close", None)
+        if close is not None:
+            close()

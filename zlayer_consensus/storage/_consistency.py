@@ -1,0 +1,81 @@
+"""Checks whether data directory, log and newest snapshot belong together. Pure functions, without I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+
+from ..errors import StorageCorrupt, WrongIdentity
+from ..raft import RecoveredState, is_default_name
+from ._interfaces import Identity, Manifest
+
+
+def check_node(identity: Identity, node_id: int, name: str, path: str = "the log") -> None:
+    """Check that a data directory belongs to the configured node.
+
+    Once the directory belongs to a cluster, its node id takes precedence over a configured one. But a configured name
+    must match, because people identify machines and disks by it. The exception is a default name, which is derived from
+    the id. It never conflicts with an explicit name, because a member may be named later.
+
+    :param name: the configured name; empty if there is none.
+    :raises WrongIdentity: if the directory belongs to another node.
+    """
+    known = identity.name
+    if name and known and name != known and is_default_name(name) == is_default_name(known):
+        raise WrongIdentity(path, "node", name, f"{known} (id {identity.node_id})")
+    if not identity.cluster_id and identity.node_id != node_id:
+        raise WrongIdentity(path, "node", str(node_id), str(identity.node_id))
+
+
+def log_needs_reset(start: RecoveredState, manifest: Manifest | None, log: str = "the log") -> bool:
+    """Return whether the log has to be reset to the snapshot.
+
+    This is necessary after a crash between receiving a snapshot and resetting the log.
+
+    :param start: the recovered log; only ``purged``, ``last`` and ``terms`` are used.
+    :param manifest: the newest snapshot, or None if there is none.
+    :param log: the path of the log, for errors.
+    :raises StorageCorrupt: if log and snapshot do not fit together, because data between them is lost.
+    """
+    if manifest is None:
+        if start.purged.index:
+            reason = f"it begins after {start.purged}, and there is no snapshot of what was before"
+            raise StorageCorrupt(log, 0, reason, 1, start.purged.index)
+        return False
+    last = manifest.point.last
+    if start.purged.index > last.index:
+        reason = f"it begins after {start.purged}, but the newest snapshot ends at {last}"
+        raise StorageCorrupt(log, 0, reason, last.index + 1, start.purged.index)
+    if start.last.index < last.index:
+        problem = f"it ends at {start.last}, before the node's own snapshot at {last}"
+    elif _term_at(start, last.index) != last.term:
+        problem = f"its entry {last.index} is of term {_term_at(start, last.index)}, the snapshot's is of {last.term}"
+    else:
+        return False
+    if not manifest.installed:
+        raise StorageCorrupt(log, 0, problem, start.purged.index + 1, max(start.last.index, last.index))
+    return True
+
+
+def check_owner(identity: Identity, manifest: Manifest | None) -> None:
+    """Check that a snapshot and the log belong to the same member of the same cluster.
+
+    The snapshot must list this member with its incarnation. A snapshot without the member is accepted: it may have been
+    taken before the member was added.
+
+    :param manifest: the newest snapshot, or None if there is none.
+    :raises WrongIdentity: if the snapshot lists the member with another incarnation.
+    """
+    if manifest is None:
+        return
+    member = manifest.point.membership.members.get(identity.node_id)
+    if member is not None and member.incarnation != identity.incarnation:
+        last = manifest.point.last
+        path, found = f"snap/{last.index}-{last.term}", member.incarnation.hex()
+        raise WrongIdentity(path, "incarnation", identity.incarnation.hex(), found)
+
+
+def _term_at(start: RecoveredState, index: int) -> int:
+    if index == start.purged.index:
+        return start.purged.term
+    firsts = [first for first, _ in start.terms]
+    return start.terms[bisect_right(firsts, index) - 1][1]

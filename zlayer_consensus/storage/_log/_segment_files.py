@@ -1,0 +1,199 @@
+"""Creates segment files: one is prepared ahead of time, and a reserve is used when the disk is full."""
+
+from __future__ import annotations
+
+from ...errors import StorageFull
+from .._files import DiskSpace, IFile, IFileSystem
+from .segment import Segment, SegmentHeader, encode_header, segment_name
+
+_SPARE_STEP = 512 << 10
+"""Bytes to zero and sync at a time. Writes may be waiting meanwhile."""
+_SEGMENT_SHARE, _RESERVE_SHARE = 16, 32
+"""A segment takes at most 1/16 of the file system, and the reserve at most 1/32."""
+_MIN_SIZE_LIMIT = 1 << 20
+"""Lower bound for both limits, however small the file system is."""
+_PAGE = 4096
+
+
+class SegmentFiles:
+    """Creates the files of new segments.
+
+    The reserve is a file that becomes a segment when there is no space for a new one. The log can use it without
+    allocating space, and no other program can take it. On a full disk, a purged segment becomes the next reserve, so
+    that the log keeps its space.
+
+    :param wal: the directory of the segments.
+    :param reserve: the path of the reserve, in the same directory.
+    :param segment_bytes: the usual size of a segment. It is reduced on a small file system.
+    :param reserve_bytes: the size of the reserve. It is reduced on a small file system.
+    """
+
+    def __init__(
+        self, file_system: IFileSystem, wal: str, reserve: str, segment_bytes: int, reserve_bytes: int
+    ) -> None:
+        self.full = False
+        """Whether there is too little space. :meth:`make_room` updates it."""
+        self._file_system = file_system
+        self._wal = wal
+        self._reserve = reserve
+        self.segment_bytes = segment_bytes
+        self._reserve_bytes = reserve_bytes
+        self._spare: tuple[IFile, int] | None = None
+
+    def fit(self, total: int) -> None:
+        """Limit segments and reserve to a share of the file system, which has ``total`` bytes."""
+        self.segment_bytes = min(self.segment_bytes, max(_MIN_SIZE_LIMIT, total // _SEGMENT_SHARE // _PAGE * _PAGE))
+        self._reserve_bytes = min(self._reserve_bytes, max(_MIN_SIZE_LIMIT, total // _RESERVE_SHARE // _PAGE * _PAGE))
+
+    def create(self, header: SegmentHeader, least: int) -> tuple[Segment, IFile]:
+        """Create a segment's file durably: the header, then zeros. On a full disk, the reserve is used.
+
+        :param header: the header, with the desired size.
+        :param least: the minimum size.
+        :raises StorageFull: if there is no space, and no reserve of sufficient size.
+        """
+        # A snapshot may need the remaining space, whereas only the log can use the reserve.
+        if not (self.full and self._has_reserve_of(least)):
+            try:
+                file, header = self._prepare(header)
+                return self._name(self._spare_path(header.seq), header), file
+            except StorageFull:
+                self.full = True
+                if not self._has_reserve_of(least):
+                    raise
+        self._drop_spare()
+        fs = self._file_system
+        size = fs.size(self._reserve)
+        header = header._replace(size=size)
+        file = fs.open(self._reserve)
+        # The reserve can be a purged segment, or be damaged. Anything but zeros after the records counts as damage.
+        for at in range(0, size, _SPARE_STEP):
+            chunk = fs.read(self._reserve, at, _SPARE_STEP)
+            if chunk.count(0) != len(chunk):
+                file.zero(at, len(chunk))
+        file.write(0, encode_header(header))
+        file.sync()
+        return self._name(self._reserve, header), file
+
+    def holds_reserve(self) -> bool:
+        """Return whether there is a usable reserve. On a full disk it may be a small one."""
+        return self._has_reserve_of(min(self._reserve_bytes, self.segment_bytes))
+
+    def remove(self, segment: Segment) -> None:
+        """Delete a segment's file, or turn it into the reserve if that is used up. The caller calls ``sync_dir``."""
+        if self._reserve_bytes and not self._has_reserve_of(min(self._reserve_bytes, segment.header.size)):
+            self._file_system.rename(segment.path, self._reserve)
+        else:
+            self._file_system.remove(segment.path)
+
+    def _has_reserve_of(self, size: int) -> bool:
+        """Return whether there is a reserve of at least this size."""
+        fs = self._file_system
+        return fs.exists(self._reserve) and fs.size(self._reserve) >= size
+
+    def _prepare(self, header: SegmentHeader) -> tuple[IFile, SegmentHeader]:
+        file, filled = self._spare if self._spare is not None else (self._create_spare(header.seq), 0)
+        self._spare = None
+        try:
+            if filled < header.size:
+                file.zero(filled, header.size - filled)
+            elif filled > header.size:
+                header = header._replace(size=filled)
+            file.write(0, encode_header(header))
+            file.sync()
+        except StorageFull:
+            file.close()
+            self._file_system.remove(self._spare_path(header.seq))
+            raise
+        return file, header
+
+    def _name(self, temporary: str, header: SegmentHeader) -> Segment:
+        path = f"{self._wal}/{segment_name(header.seq, header.last.index + 1)}"
+        self._file_system.rename(temporary, path)
+        self._file_system.sync_dir(self._wal)
+        return Segment(path, header)
+
+    def wants_spare(self, active: Segment) -> bool:
+        """Return whether to prepare more of the next segment. This starts when the active one is half full."""
+        past_half = active.end * 2 - active.header.size
+        filled = self._spare[1] if self._spare is not None else 0
+        return past_half > 0 and filled < min(past_half + _SPARE_STEP, self.segment_bytes) and not self.full
+
+    def extend_spare(self, seq: int) -> None:
+        """Prepare another part of the file of segment ``seq``, so that no write has to wait for all of it."""
+        file, filled = self._spare if self._spare is not None else (self._create_spare(seq), 0)
+        step = min(_SPARE_STEP, self.segment_bytes - filled)
+        try:
+            file.zero(filled, step)
+            file.sync()
+        except StorageFull:
+            # Not an error yet: when the segment is needed, there may be space again, and there is the reserve.
+            self._spare, self.full = (file, filled), True
+            self._drop_spare()
+            return
+        self._spare = file, filled + step
+
+    def make_room(self, keep: int) -> DiskSpace:
+        """Create the reserve if it is missing, and return the state of the disk space.
+
+        The disk counts as full unless it has space for the next segment in addition to ``keep``. This does not depend
+        on earlier calls, so a restart changes nothing.
+
+        :param keep: number of bytes that must stay free.
+        """
+        fs = self._file_system
+        whole = self._has_reserve_of(self._reserve_bytes)
+        free = fs.free(self._wal)
+        if not whole and free >= keep + self._reserve_bytes:
+            whole = self._fill_reserve(self._reserve_bytes)
+            free = fs.free(self._wal)
+        elif not self.holds_reserve() and free >= self.segment_bytes:
+            # Reserve the space now: it may be gone when the next segment is needed.
+            self._fill_reserve(min(self._reserve_bytes, self.segment_bytes))
+            free = fs.free(self._wal)
+        spare = self._spare[1] if self._spare is not None else 0
+        needed = keep + max(0, self.segment_bytes - spare) + (0 if whole else self._reserve_bytes)
+        self.full = not whole or free < needed
+        if self.full:
+            self._drop_spare()
+        return DiskSpace(free, needed, fs.total(self._wal))
+
+    def _drop_spare(self) -> None:
+        """Delete the prepared segment: on a full disk, the reserve comes first."""
+        if self._spare is not None:
+            file, self._spare = self._spare[0], None
+            file.close()
+            self._file_system.remove(file.path)
+
+    def _fill_reserve(self, size: int) -> bool:
+        """Create the reserve; return whether there was space."""
+        fs, temporary = self._file_system, f"{self._reserve}.tmp"
+        if fs.exists(temporary):
+            fs.remove(temporary)
+        file = fs.create(temporary)
+        try:
+            file.zero(0, size)
+            file.sync()
+        except StorageFull:
+            fs.remove(temporary)
+            return False
+        finally:
+            file.close()
+        fs.rename(temporary, self._reserve)
+        fs.sync_dir(self._wal)
+        return True
+
+    def close(self) -> None:
+        """Close the prepared segment. The next ``open`` deletes its file."""
+        if self._spare is not None:
+            file, self._spare = self._spare[0], None
+            file.close()
+
+    def _spare_path(self, seq: int) -> str:
+        return f"{self._wal}/{seq:016x}.tmp"
+
+    def _create_spare(self, seq: int) -> IFile:
+        path = self._spare_path(seq)
+        if self._file_system.exists(path):
+            self._file_system.remove(path)
+        return self._file_system.create(path)

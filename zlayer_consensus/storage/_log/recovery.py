@@ -1,0 +1,307 @@
+"""Opens a log directory: finds its segments, checks them, and makes the repairs that lose nothing.
+
+All checks come before the first change, so a refusal leaves the directory untouched.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import pairwise
+
+from ...errors import StorageCorrupt, StorageFull, WrongIdentity
+from .._file_operations import synced
+from .._files import IFileSystem
+from .._interfaces import Identity
+from .identity import IDENTITY_NAME
+from .index import LogIndex, Summary
+from .record import SEAL, BadRecord, encode_record
+from .scan import Tail, is_blank, read_seal, replay
+from .segment import (
+    SEGMENT_HEADER,
+    BadSegment,
+    NewerFormat,
+    Segment,
+    SegmentHeader,
+    decode_header,
+    encode_seal,
+    parse_name,
+    segment_name,
+)
+
+
+class Layout:
+    """The paths in a log directory."""
+
+    def __init__(self, directory: str) -> None:
+        self.directory = directory
+        self.wal = f"{directory}/wal"
+        self.quarantine = f"{directory}/quarantine"
+        self.reserve = f"{self.wal}/reserve"
+        self.lock = f"{directory}/LOCK"
+
+
+def encode_seal_record(segment: Segment, summary: Summary) -> bytes:
+    """Encode the SEAL record for a segment, as of its end."""
+    payload = encode_seal(segment.seal(summary.last))
+    last = summary.last.index
+    return encode_record(SEAL, payload, 0, last + 1, last, segment.end, segment.header.salt, segment.chain)[0]
+
+
+def recover(file_system: IFileSystem, layout: Layout, identity: Identity) -> tuple[LogIndex, bool, list[str]]:
+    """Open an existing log.
+
+    :return: the index, whether the last record proves that all entries before it are durable, and warnings to log.
+    :raises StorageCorrupt: if the log is damaged. Nothing was changed.
+    :raises WrongIdentity: if a segment belongs to another node or cluster.
+    """
+    return _Recovery(file_system, layout, identity).run()
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """The state of a log directory as ``open`` finds it, before any change.
+
+    :param index: the state with which the opened log would continue.
+    :param tail: the end of the newest segment.
+    :param unsealed: the second newest segment and its end, if it still needs its seal; otherwise None.
+    :param leftovers: files that opening the log would delete.
+    """
+
+    index: LogIndex
+    tail: Tail
+    unsealed: tuple[Segment, Tail] | None
+    leftovers: tuple[str, ...]
+
+
+def examine(file_system: IFileSystem, layout: Layout, identity: Identity) -> Findings:
+    """Check a log with the code of :func:`recover`, but change nothing. The log's node may be running.
+
+    :raises StorageCorrupt: if the log is damaged.
+    :raises WrongIdentity: if a segment belongs to another node or cluster.
+    """
+    return _Recovery(file_system, layout, identity, grows=True).examine()
+
+
+def leftover_segments(file_system: IFileSystem, layout: Layout) -> list[str]:
+    """Return the segment files of a directory without identity: leftovers of a crash while the log was created.
+
+    :raises StorageCorrupt: if one of them has records, which means that the identity was lost.
+    """
+    wal = layout.wal
+    found = [f"{wal}/{name}" for name in file_system.list(wal) if parse_name(name) or name.endswith(".tmp")]
+    for path in found:
+        if not is_blank(file_system, path, file_system.size(path)):
+            missing = f"{layout.directory}/{IDENTITY_NAME}"
+            raise StorageCorrupt(missing, 0, f"the identity is missing, but {path} has records", 1)
+    return found
+
+
+class _Recovery:
+    def __init__(self, file_system: IFileSystem, layout: Layout, identity: Identity, *, grows: bool = False) -> None:
+        self._file_system = file_system
+        self._grows = grows
+        self._layout = layout
+        self._identity = identity
+        self._warnings: list[str] = []
+        self._obsolete: list[str] = []
+        self._unsealed: tuple[Segment, Summary, Tail] | None = None
+
+    def run(self) -> tuple[LogIndex, bool, list[str]]:
+        found = self.examine()
+        self._repair(found.index, found.index.active, found.tail)
+        return found.index, found.tail.closed, self._warnings
+
+    # Checks
+
+    def examine(self) -> Findings:
+        segments = self._segments()
+        index = LogIndex(summary_of(segments[0].header))
+        index.needed = segments[0].header.last.index
+        for segment, following in pairwise(segments):
+            self._load_sealed(index, segment, following, following is segments[-1])
+            index.load(summary_of(following.header))
+        active = segments[-1]
+        index.segments.append(active)
+        tail = replay(self._file_system, active, index, grows=self._grows)
+        self._check(index, active)
+        unsealed = None if self._unsealed is None else (self._unsealed[0], self._unsealed[2])
+        return Findings(index, tail, unsealed, tuple(self._obsolete))
+
+    def _segments(self) -> list[Segment]:
+        """Return the segments of the log, oldest first: the contiguous run that ends with the newest."""
+        found: dict[int, str] = {}
+        exists = self._file_system.exists(self._layout.wal)
+        for name in self._file_system.list(self._layout.wal) if exists else ():
+            path = f"{self._layout.wal}/{name}"
+            parsed = parse_name(name)
+            if parsed is None:
+                # A preallocated segment that was never used. Any other unknown file is left alone.
+                if name.endswith(".tmp"):
+                    self._obsolete.append(path)
+                continue
+            if parsed[0] in found:
+                raise StorageCorrupt(path, 0, f"there is another segment {parsed[0]}", parsed[1])
+            found[parsed[0]] = path
+        if not found:
+            raise StorageCorrupt(self._layout.wal, 0, "all segments of the log are missing", 1)
+        segments: list[Segment] = []
+        seq = max(found)
+        while seq in found:
+            segments.insert(0, self._open(seq, found.pop(seq)))
+            seq -= 1
+        # Older segments before a gap are left from an interrupted purge. `_check` refuses if the gap was not purged.
+        self._obsolete.extend(path for _, path in sorted(found.items()))
+        return segments
+
+    def _open(self, seq: int, path: str) -> Segment:
+        try:
+            header = decode_header(self._file_system.read(path, 0, SEGMENT_HEADER))
+        except NewerFormat as error:
+            raise WrongIdentity(path, "format version", "1", str(error.version)) from None
+        except BadSegment as error:
+            raise StorageCorrupt(path, 0, str(error), (parse_name(path.rpartition("/")[2]) or (0, 0))[1]) from None
+        first = header.last.index + 1
+        mine = self._identity
+        # The first segment is created before the node belongs to a cluster, which may give the node another id.
+        if header.incarnation != mine.incarnation:
+            if header.node_id != mine.node_id:
+                raise WrongIdentity(path, "node", str(mine.node_id), str(header.node_id))
+            raise WrongIdentity(path, "incarnation", mine.incarnation.hex(), header.incarnation.hex())
+        if header.cluster_id != mine.cluster_id and not (seq == 1 and not header.cluster_id):
+            raise WrongIdentity(path, "cluster", mine.cluster_id.hex(), header.cluster_id.hex())
+        if path.rpartition("/")[2] != segment_name(header.seq, first):
+            raise StorageCorrupt(
+                path, 0, f"the name is wrong: this is segment {header.seq}, from entry {first} on", first
+            )
+        size = self._file_system.size(path)
+        if size != header.size:
+            raise StorageCorrupt(path, min(size, header.size), f"it has {size} bytes instead of {header.size}", first)
+        return Segment(path, header)
+
+    def _load_sealed(self, index: LogIndex, segment: Segment, following: Segment, newest: bool) -> None:
+        """Add a segment that has a successor. Only its seal is read, if there is one."""
+        base, last = segment.header.last.index + 1, following.header.last.index
+        end, chain = following.header.previous_end, following.header.chain
+        try:
+            seal, size = read_seal(self._file_system, segment.path, end, segment.header.salt, chain)
+        except (BadRecord, BadSegment) as error:
+            if newest and self._never_sealed(index, segment, following):
+                return
+            raise StorageCorrupt(segment.path, end, str(error), base, last) from None
+        ends = last if seal.first <= seal.last else seal.last
+        if (seal.next_seq, seal.last, seal.last_term) != (following.header.seq, ends, following.header.last.term):
+            raise StorageCorrupt(segment.path, end, "the seal does not match the next segment", base, last)
+        segment.apply_seal(seal)
+        segment.end, segment.chain, segment.seal_bytes = end, chain, size
+        index.add_sealed(segment)
+
+    def _never_sealed(self, index: LogIndex, segment: Segment, following: Segment) -> bool:
+        """Replay a segment without a seal, if a crash prevented the seal. Its successor is still empty then."""
+        if not is_blank(self._file_system, following.path, following.header.size):
+            return False
+        index.segments.append(segment)
+        tail = replay(self._file_system, segment, index)
+        if (segment.end, segment.chain) != (following.header.previous_end, following.header.chain) or segment.sealed:
+            reason = f"its records end at {segment.end}; the next segment says {following.header.previous_end}"
+            first = index.last.index + 1
+            raise StorageCorrupt(segment.path, segment.end, reason, first, following.header.last.index)
+        if index.summary != summary_of(following.header):
+            raise StorageCorrupt(following.path, 0, "the header does not match the previous segment", index.last.index)
+        self._unsealed = segment, index.summary, tail
+        return True
+
+    def _check(self, index: LogIndex, active: Segment) -> None:
+        """Check for missing segments."""
+        if active.sealed and not (self._grows and self._has_successor(active)):
+            reason = f"the segment is sealed, but segment {active.header.seq + 1}, which must follow, is missing"
+            raise StorageCorrupt(active.path, active.end, reason, index.last.index + 1)
+        if index.purged.index < index.needed:
+            oldest = index.segments[0]
+            reason = f"segment {oldest.header.seq - 1}, which must come before, is missing"
+            raise StorageCorrupt(oldest.path, 0, reason, index.purged.index + 1, index.needed)
+
+    def _has_successor(self, segment: Segment) -> bool:
+        """Return whether a running node has started a later segment since the directory was listed."""
+        names = map(parse_name, self._file_system.list(self._layout.wal))
+        return any(name is not None and name[0] > segment.header.seq for name in names)
+
+    # Repairs
+
+    def _repair(self, index: LogIndex, active: Segment, tail: Tail) -> None:
+        """Make the log durable as it was found, and delete leftovers of a crash. Each step may be interrupted."""
+        self._file_system.sync_dir(self._layout.directory)
+        self._file_system.sync_dir(self._layout.wal)
+        if self._unsealed is not None:
+            self._finish_seal(*self._unsealed)
+        elif len(index.segments) > 1 and tail.last_record is None:
+            before = index.segments[-2]
+            self._rewrite(before.path, before.end, before.seal_bytes)
+        if tail.torn_end:
+            copied = self._set_aside(active, tail.torn_end)
+            self._warnings.append(
+                f"{active.path}: dropped an unfinished record at offset {active.end}, {tail.torn_end - active.end} "
+                f"bytes, after entry {index.last.index}; it was never acknowledged, "
+                + ("a copy is in quarantine" if copied else "and there is no space for a copy")
+            )
+        if tail.last_record is not None:
+            self._rewrite(active.path, *tail.last_record)
+        for path in self._obsolete:
+            self._file_system.remove(path)
+        if self._obsolete:
+            self._file_system.sync_dir(self._layout.wal)
+
+    def _rewrite(self, path: str, offset: int, size: int) -> None:
+        """Write a record again, as it is, and sync it.
+
+        The record may exist only in the page cache, if the process was killed before the sync, or the sync failed.
+        Another sync alone would not help, because a failed sync marks the pages as clean.
+        """
+        self._write(path, offset, self._file_system.read(path, offset, size))
+
+    def _write(self, path: str, offset: int, data: bytes) -> None:
+        with synced(self._file_system.open(path)) as file:
+            file.write(offset, data)
+
+    def _finish_seal(self, segment: Segment, summary: Summary, tail: Tail) -> None:
+        if tail.last_record is not None:
+            self._rewrite(segment.path, *tail.last_record)
+        if tail.torn_end:
+            self._write(segment.path, segment.end, bytes(tail.torn_end - segment.end))
+        self._write(segment.path, segment.end, encode_seal_record(segment, summary))
+        segment.sealed = True
+
+    def _set_aside(self, segment: Segment, end: int) -> bool:
+        """Overwrite an unfinished record with zeros. Return whether there was space to copy it to the quarantine first.
+
+        The copy is only for later analysis, so a full disk must not prevent the start because of it.
+        """
+        data = self._file_system.read(segment.path, segment.end, end - segment.end)
+        copied = True
+        try:
+            self._copy(segment, data)
+        except StorageFull:
+            copied = False
+        self._write(segment.path, segment.end, bytes(len(data)))
+        return copied
+
+    def _copy(self, segment: Segment, data: bytes) -> None:
+        self._file_system.mkdir(self._layout.quarantine)
+        self._file_system.sync_dir(self._layout.directory)
+        prefix = f"{segment.path.rpartition('/')[2]}-at-{segment.end}-"
+        taken = set(self._file_system.list(self._layout.quarantine))
+        number = 1
+        while prefix + str(number) in taken:
+            number += 1
+        file = self._file_system.create(f"{self._layout.quarantine}/{prefix}{number}")
+        try:
+            with synced(file):
+                file.write(0, data)
+        except StorageFull:
+            self._file_system.remove(file.path)
+            raise
+        self._file_system.sync_dir(self._layout.quarantine)
+
+
+def summary_of(header: SegmentHeader) -> Summary:
+    """Return the log's state as of a segment's start."""
+    return Summary(header.last, header.purged, header.state, header.committed)

@@ -1,0 +1,135 @@
+"""The state machine store with snapshots in files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar, overload
+
+from zope.interface import implementer
+
+from ...errors import ConfigError
+from .._executor import IExecutor, ThreadExecutor
+from .._files import IFileSystem, RealFileSystem
+from .._function_machine import as_state_machine
+from .._interfaces import ApplyContext, IStateMachine, IStateMachineStore, IStateThreads
+from ._store import SnapshotStore
+from .files import SnapshotDirectory
+from .format import PART_BYTES
+from .parts import BLOCK_BYTES
+
+_S = TypeVar("_S")
+
+
+@implementer(IStateMachineStore)
+class FileStateMachine(SnapshotStore):
+    """A snapshot store, despite its name: it wraps the application's state machine, and keeps its snapshots in files.
+
+    Each snapshot is a directory ``<directory>/snap/<index>-<term>/``. The application is given in one of two forms::
+
+        FileStateMachine(directory, machine, reactor=reactor)
+        FileStateMachine(directory, initial_state, apply, reactor=reactor)
+
+    If the newest snapshot is damaged, the store refuses to open, and never falls back to an older one: it cannot know
+    whether the log still reaches back to that one. An operator can move the damaged directory away to let the node try.
+    The node refuses to start if the log has a gap.
+
+    Only snapshots are written to disk, so applying a command costs no disk access here. After a restart, the state is
+    rebuilt from the newest snapshot and the log after it.
+
+    A machine that provides :class:`IWorkingDirectory` gets ``<directory>/work/``, whose contents are deleted when the
+    store is opened and closed. If ``file_system`` is given, it gets a temporary directory instead.
+
+    :param directory: the directory. It is created if it is missing, but its parent must exist. It can be the same as
+        the log's directory.
+    :param machine: an object that provides :class:`IStateMachine`.
+    :param initial_state: the initial state of every replica; see :class:`FunctionStateMachine`.
+    :param apply: ``apply(state, command)`` or ``apply(state, command, context)``; changes ``state`` in place.
+    :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
+    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises; see
+        :class:`FunctionStateMachine`.
+    :param next_timer: ``next_timer(state)``, for an application with timers; see :class:`FunctionStateMachine`.
+    :param on_timer: ``on_timer(state, context)``, together with ``next_timer``.
+    :param reactor: provides a thread for the store, unless ``executor`` is given, and the threads of a machine that
+        provides :class:`IStateThreads`.
+    :param executor: runs the blocking calls, strictly in order. The caller has to stop it.
+    :param file_system: the file system to use; by default, the real one.
+    :param keep: number of snapshots to keep. Snapshots with open readers are kept in addition.
+    :param part_bytes: maximum size of a part.
+    :param buffer_bytes: size of the buffer for writing, and of the chunks for reading.
+    :param reserve: whether to reserve disk space for the next snapshot, so that no other program can take it.
+    :raises TypeError: if the arguments match neither form.
+    :raises ConfigError: if a setting is invalid.
+    """
+
+    @overload
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        machine: IStateMachine,
+        *,
+        reactor: Any = ...,
+        executor: IExecutor | None = ...,
+        file_system: IFileSystem | None = ...,
+        keep: int = ...,
+        part_bytes: int = ...,
+        buffer_bytes: int = ...,
+        reserve: bool = ...,
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        initial_state: _S,
+        apply: Callable[[_S, Any], Any] | Callable[[_S, Any, ApplyContext], Any],
+        *,
+        state_type: Any = ...,
+        exceptions_are_results: bool = ...,
+        next_timer: Callable[[_S], int | None] | None = ...,
+        on_timer: Callable[[_S, ApplyContext], object] | None = ...,
+        reactor: Any = ...,
+        executor: IExecutor | None = ...,
+        file_system: IFileSystem | None = ...,
+        keep: int = ...,
+        part_bytes: int = ...,
+        buffer_bytes: int = ...,
+        reserve: bool = ...,
+    ) -> None: ...
+
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        *application: Any,
+        reactor: Any = None,
+        executor: IExecutor | None = None,
+        file_system: IFileSystem | None = None,
+        keep: int = 2,
+        part_bytes: int = PART_BYTES,
+        buffer_bytes: int = BLOCK_BYTES,
+        reserve: bool = True,
+        **named: Any,
+    ) -> None:
+        machine = as_state_machine(*application, **named)
+        if not 1 <= part_bytes <= PART_BYTES:
+            raise ConfigError("part_bytes", part_bytes, f"must be between 1 and {PART_BYTES}")
+        if buffer_bytes < 1:
+            raise ConfigError("buffer_bytes", buffer_bytes, "must be a positive integer")
+        if executor is None and reactor is None:
+            raise ConfigError("executor", None, "is needed if there is no reactor")
+        if reactor is not None and IStateThreads.providedBy(machine):
+            machine.use_threads(partial(ThreadExecutor, reactor))
+        path = os.fspath(directory).rstrip("/") or "/"
+        files = RealFileSystem(lambda: self._state != "closed")
+        self.syncs = files.syncs
+        """How long the syncs of the real file system take."""
+        super().__init__(
+            machine,
+            SnapshotDirectory(file_system or files, path, part_bytes, buffer_bytes),
+            executor or ThreadExecutor(reactor, "snapshots"),
+            keep,
+            stop_executor=executor is None,
+            reserve=reserve,
+            working_directory=os.path.join(path, "work") if file_system is None else None,
+        )

@@ -1,0 +1,268 @@
+"""The snapshot store. ``FileStateMachine`` runs it on a disk, and ``MemStateMachine`` in memory."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred, succeed
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from ...errors import ConfigError, StorageError
+from ...raft import LogId, SnapshotPoint
+from .._executor import IExecutor
+from .._interfaces import (
+    ISnapshotReader,
+    ISnapshotReceiver,
+    ISnapshotWriter,
+    IStateMachine,
+    IWorkingDirectory,
+    Manifest,
+)
+from ._streams import Reader, Receiver, Writer, uncancelled
+from ._working_directory import WorkingDirectory
+from .files import PartsReceiver, PartsWriter, SnapshotDirectory
+from .format import check_point
+from .parts import PartsReader
+
+
+class SnapshotStore:
+    """Keeps the snapshots of a state machine in a directory; see :class:`IStateMachineStore`.
+
+    :param machine: the application.
+    :param executor: runs the blocking calls.
+    :param keep: number of snapshots to keep.
+    :param stop_executor: whether ``close`` stops the executor.
+    :param reserve: whether to reserve disk space for the next snapshot.
+    :param working_directory: the directory for a machine that needs one; None for a temporary directory.
+    """
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        machine: IStateMachine,
+        directory: SnapshotDirectory,
+        executor: IExecutor,
+        keep: int,
+        *,
+        stop_executor: bool = False,
+        reserve: bool = False,
+        working_directory: str | None = None,
+    ) -> None:
+        if keep < 1:
+            raise ConfigError("keep", keep, "must be a positive integer")
+        self.machine = machine
+        self._directory = directory
+        self._working_directory = WorkingDirectory(working_directory)
+        self._machine_is_open = False
+        self._opening = DeferredLock()
+        """Held during ``open``. A ``close`` waits for it, so that it does not miss a machine that is being opened."""
+        self._executor = executor
+        self._stop_executor = stop_executor
+        self._keep = keep
+        self._reserve = reserve
+        self._state = "new"
+        self._newest: Manifest | None = None
+        self._positions: list[LogId] = []
+        self._readers: Counter[LogId] = Counter()
+        self._writer: Writer | None = None
+        self._receiver: Receiver | None = None
+        self._reservation_failure_logged = False
+        """The warning that no space can be reserved is logged only once."""
+
+    def open(self) -> Deferred[Manifest | None]:
+        """See :meth:`IStateMachineStore.open`."""
+        return uncancelled(self._open())
+
+    async def _open(self) -> Manifest | None:
+        if self._state != "new":
+            raise RuntimeError(f"the state machine store is already {self._state}")
+        self._state = "opening"
+        try:
+            async with self._opening:
+                self._newest, positions = await self._executor.run(self._directory.open, self._keep)
+                await self._open_machine()
+        except Exception:
+            if self._state == "opening":
+                self._state = "new"
+            raise
+        self._positions = list(positions)
+        if self._state == "opening":
+            self._state = "open"
+        return self._newest
+
+    async def _open_machine(self) -> None:
+        """Open a machine that needs a working directory. The store's lock keeps other processes out of it."""
+        machine: Any = self.machine
+        if not IWorkingDirectory.providedBy(machine) or self._state == "closed":
+            return
+        try:
+            await maybeDeferred(machine.open, await self._executor.run(self._working_directory.create))
+        except Exception:
+            await self._executor.run(self._directory.release)
+            raise
+        self._machine_is_open = True
+
+    def newest(self) -> Manifest | None:
+        """See :meth:`IStateMachineStore.newest`."""
+        return self._newest
+
+    def reader(self) -> ISnapshotReader:
+        """See :meth:`IStateMachineStore.reader`."""
+        self._check_open()
+        if self._newest is None:
+            raise LookupError("there is no snapshot")
+        manifest = self._newest
+        position = manifest.point.last
+        self._readers[position] += 1
+
+        def closed() -> None:
+            self._readers[position] -= 1
+            if self._state == "open" and not self._readers[position]:
+                self._in_background(uncancelled(self._prune()))
+
+        directory = self._directory
+        parts = PartsReader(directory.files, directory.path_of(position), manifest, directory.block_bytes)
+        return Reader(self._executor, parts, manifest, closed)
+
+    def writer(self, point: SnapshotPoint) -> ISnapshotWriter:
+        """See :meth:`IStateMachineStore.writer`.
+
+        :raises ValueError: if there is a newer snapshot.
+        :raises RuntimeError: if another snapshot is being written.
+        """
+        self._check_open()
+        self._check_newer(point)
+        if self._writer is not None:
+            raise RuntimeError("another snapshot is being written")
+
+        def ended() -> None:
+            self._writer = None
+
+        parts = PartsWriter(self._directory, point.last)
+        self._writer = Writer(self._executor, parts, point, self._publish, ended, self._directory.block_bytes)
+        return self._writer
+
+    def receiver(self, manifest: Manifest) -> ISnapshotReceiver:
+        """See :meth:`IStateMachineStore.receiver`. A transfer of another snapshot is aborted.
+
+        :raises ValueError: if there is a newer snapshot, or one with the same index and another term.
+        """
+        self._check_open()
+        self._check_newer(manifest.point)
+        former = self._receiver
+        if former is not None:
+            if former.manifest == manifest and not former.failed:
+                return former
+            self._in_background(former.abort())
+
+        def ended() -> None:
+            if self._receiver is receiver:
+                self._receiver = None
+
+        receiver = Receiver(self._executor, PartsReceiver(self._directory, manifest), manifest, self._publish, ended)
+        self._receiver = receiver
+        return receiver
+
+    def close(self) -> Deferred[None]:
+        """See :meth:`IStateMachineStore.close`. Deletes unpublished snapshots."""
+        if self._state == "closed":
+            return succeed(None)
+        opened, self._state = self._state != "new", "closed"
+        return uncancelled(self._close(opened))
+
+    async def _close(self, opened: bool) -> None:
+        async with self._opening:
+            steps = self._closing_steps(opened)
+        failure: Exception | None = None
+        for step in steps:
+            try:
+                await step()
+            except Exception as error:  # in any case, the remaining resources must be released
+                failure = failure or error
+        if failure is not None:
+            raise failure
+
+    def _closing_steps(self, opened: bool) -> list[Callable[[], Deferred[None]]]:
+        steps: list[Callable[[], Deferred[None]]] = []
+        if self._writer is not None:
+            steps.append(self._writer.abort)
+        if self._receiver is not None:
+            steps.append(self._receiver.abort)
+        if self._machine_is_open:
+            machine: Any = self.machine
+            steps.append(lambda: maybeDeferred(machine.close))
+            steps.append(lambda: self._executor.run(self._working_directory.remove))
+        if opened:
+            steps.append(lambda: self._executor.run(self._directory.release))
+        if self._stop_executor:
+            steps.append(self._executor.stop)
+        return steps
+
+    def _check_open(self) -> None:
+        if self._state != "open":
+            raise RuntimeError(f"the state machine store is not open: it is {self._state}")
+
+    def _check_newer(self, point: SnapshotPoint) -> None:
+        check_point(point)
+        if self._newest is None:
+            return
+        newest = self._newest.point.last
+        if point.last.index < newest.index or (point.last.index == newest.index and point.last != newest):
+            raise ValueError(f"a snapshot at {point.last} cannot follow the one at {newest}")
+
+    async def _publish(self, point: SnapshotPoint, durable: Callable[[], Deferred[Manifest]]) -> Manifest:
+        self._check_newer(point)
+        manifest = await durable()
+        if manifest.point.last not in self._positions:
+            self._positions.append(manifest.point.last)
+            self._positions.sort(key=lambda position: position.index)
+        if self._newest is None or manifest.point.last.index >= self._newest.point.last.index:
+            self._newest = manifest
+        await self._prune()
+        return manifest
+
+    def reclaim(self) -> Deferred[None]:
+        """See :meth:`IStateMachineStore.reclaim`."""
+        self._check_open()
+        return uncancelled(self._prune(1))
+
+    @property
+    def reserved_bytes(self) -> int:
+        """See :attr:`IStateMachineStore.reserved_bytes`."""
+        return self._directory.reserve.size
+
+    def reserve_space(self, size: int, keep: int) -> Deferred[None]:
+        """See :meth:`IStateMachineStore.reserve_space`."""
+        if not self._reserve:
+            return succeed(None)
+        self._check_open()
+        return self._executor.run(self._directory.reserve.hold, size, keep).addErrback(self._reservation_failed)
+
+    def _reservation_failed(self, failure: Failure) -> None:
+        """Log that no space could be reserved. The store works without it."""
+        failure.trap(StorageError)
+        if not self._reservation_failure_logged:
+            self._reservation_failure_logged = True
+            self._log.warn("Disk space for the next snapshot could not be reserved: {error}", error=failure.value)
+
+    async def _prune(self, keep: int = 0) -> None:
+        """Delete snapshots beyond the number to keep. If this fails, the store keeps working, and retries later."""
+        try:
+            for position in self._positions[: -(keep or self._keep)]:
+                if self._readers[position]:
+                    continue
+                await self._executor.run(self._directory.remove, position)
+                if position in self._positions:
+                    self._positions.remove(position)
+        except StorageError as error:
+            self._log.warn("An old snapshot could not be deleted, and will be retried later: {error}", error=error)
+
+    def _in_background(self, work: Deferred[None]) -> None:
+        def report(failure: Failure) -> None:
+            self._log.failure("Leftovers of snapshots could not be deleted", failure)
+
+        work.addErrback(report)  # type: ignore[unused-awaitable]
