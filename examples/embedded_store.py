@@ -17,7 +17,7 @@ async def main(node):
         await client.txn([lock.guard], [kv.Put(b"last", b"node %d" % node.node_id)])
 
 
-store = zc.Application(kv.KeyValueMachine, types=kv.TYPES, main=main)
+store = kv.APPLICATION.replace(main=main)
 
 if __name__ == "__main__":
     zc.run(int(sys.argv[1]), MEMBERS, f"store{sys.argv[1]}", store)

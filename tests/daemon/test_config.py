@@ -25,7 +25,7 @@ from zlayer_consensus.daemon._config._effective import effective_config
 from zlayer_consensus.daemon._config._model import ConfigFileError, NodeConfig, Sources
 from zlayer_consensus.daemon._config._parser import load_config, parse_config
 from zlayer_consensus.daemon._config._sample import sample_config
-from zlayer_consensus.daemon._config._tables import StorageConfig
+from zlayer_consensus.daemon._config._tables import NOT_IN_RAFT, StorageConfig
 from zlayer_consensus.node import InitialMember
 from zlayer_consensus.tls import CertificateAuthority
 
@@ -69,7 +69,7 @@ class ValidConfigurationTests(SynchronousTestCase):
 
     def test_every_raft_setting_can_be_set_in_the_raft_table(self) -> None:
         for field in attrs.fields(ConsensusConfig):
-            if field.name == "cluster_name":
+            if field.name in NOT_IN_RAFT:
                 continue
             changed = {"profile": "wan", "snapshot_policy": "never"}.get(field.name)
             value: Any = changed or (not field.default if isinstance(field.default, bool) else field.default)
@@ -657,7 +657,7 @@ class DocumentationTests(SynchronousTestCase):
         for field in attrs.fields(ConsensusConfig):
             if field.alias != field.name:
                 self.assertNotIn(field.name, text + sample_config(), "internal settings are not documented")
-            elif field.name != "cluster_name":
+            elif field.name not in NOT_IN_RAFT:
                 row = f"   * - ``{field.name}``\n     - ``{json.dumps(field.default)}``\n"
                 self.assertIn(row, text, f"{field.name} or its default differs from the code")
 

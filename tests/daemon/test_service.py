@@ -42,7 +42,7 @@ from zlayer_consensus.node._application import Application
 from zlayer_consensus.node._background import BackgroundTasks
 from zlayer_consensus.node._upgrades import ApplicationVersion
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Member, Membership
-from zlayer_consensus.storage import FileLogStore, InlineExecutor
+from zlayer_consensus.storage import FileLogStore, InlineExecutor, verify_machine
 
 CONFIG = """
 [node]
@@ -138,7 +138,7 @@ class OptionsTests(SynchronousTestCase):
         )
         path = self.write(application=f"{module}:same")
         same = application_named(f"{module}:same", path)
-        release = ApplicationVersion(same.name, same.version, None, same.types, same.make_machine())
+        release = ApplicationVersion(same, verify_machine(same.make_machine()))
         recorded = Membership.initial([Member(1, bytes(16), "127.0.0.1:7001")], release.levels, release.schema)
         log = FileLogStore(load_config(path).data_dir, node_id=1, executor=InlineExecutor(), segment_bytes=1 << 20)
         self.successResultOf(log.open())

@@ -11,7 +11,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import Application, ConsensusConfig, kv
+from zlayer_consensus import ConsensusConfig, kv
 from zlayer_consensus.errors import DomainError, RequestRefused
 from zlayer_consensus.kv import Comparison, KeyValue, Target
 from zlayer_consensus.storage import ApplyContext
@@ -293,7 +293,7 @@ class ServiceTestCase(SynchronousTestCase):
     def start(self, size: int = 1, history_changes: int = 10_000, **config: Any) -> None:
         """Start a cluster, whose leader becomes :attr:`service`."""
         make = partial(kv.KeyValueMachine, history_changes=history_changes)
-        application = Application(make, types=kv.TYPES)
+        application = kv.APPLICATION.replace(state=make)
         self.cluster: Cluster[Any, Any, Any] = Cluster(application, size, config=ConsensusConfig(**config))
         self.addCleanup(self.cluster.close)
         self._services: dict[object, kv.KeyValueService] = {}

@@ -18,7 +18,7 @@ from zlayer_consensus._encoding import cbor
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus.errors import ConsensusError, DomainError
 from zlayer_consensus.network import Envelope
-from zlayer_consensus.node import ConsensusNode, InitialMember
+from zlayer_consensus.node import Application, ConsensusNode, InitialMember
 from zlayer_consensus.node._parts import Parts
 from zlayer_consensus.storage import (
     ApplyContext,
@@ -131,7 +131,7 @@ class NodeCluster:
         self.make_machine: Callable[[], Any] = lambda: MemStateMachine({}, apply)
         self.make_log: Callable[..., Any] = MemLogStore
         self.types = declare_raft_types()
-        self.application_name: str | None = None
+        self.application_name = "app"
         self.version = 1
         self.command_version: Callable[[Any], int] | None = None
         test.addCleanup(self.close)
@@ -152,6 +152,7 @@ class NodeCluster:
         if log is None and node_id in self.logs:
             log = self.logs[node_id].reopened()
         log = self.logs[node_id] = log or self.make_log(node_id, random_bytes=self.random.randbytes)
+        store = machine or self.make_machine()
         node = ConsensusNode(
             node_id=node_id,
             address=self.address(node_id),
@@ -159,14 +160,17 @@ class NodeCluster:
             name=self.names.get(node_id),
             config=ConsensusConfig(**{**self.settings, **settings}),
             log_store=log,
-            state_machine=machine or self.make_machine(),
+            state_machine=store,
             network=self.network.endpoint(self.address(node_id)),
             clock=self.clock,
-            types=self.types,
-            application_name=self.application_name,
-            version=self.version,
-            command_version=self.command_version,
-            check_command=lambda command: self.check_command(node_id, command),
+            application=Application(
+                lambda: store.machine,
+                name=self.application_name,
+                types=self.types,
+                version=self.version,
+                command_version=self.command_version,
+                check_command=lambda _state, command, _quota: self.check_command(node_id, command),
+            ),
             wall_clock=lambda: START_OF_TIME + self.clock.seconds() + self.wall_error,
             random=self.random,
         )

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.kv_model import Replica, ServiceTestCase
 from tests.kits.node_cluster import parts
-from zlayer_consensus import Application, kv
+from zlayer_consensus import kv
 from zlayer_consensus.errors import ConsensusError, DomainError, QuotaExceeded
-from zlayer_consensus.kv import Delete, Grant, KeepAlive, Put, Range, Revoke, TimeToLive, Txn, _machine
+from zlayer_consensus.kv import APPLICATION, Delete, Grant, KeepAlive, Put, Range, Revoke, TimeToLive, Txn, _machine
 
 
 class LeaseStateMachineTests(SynchronousTestCase):
@@ -146,16 +144,8 @@ class LeaseClusterTests(ServiceTestCase):
         self.assertEqual((alive[:3], self.keys()), ([1, 1, 1], []))
 
     def test_leases_can_be_renewed_revoked_and_expired_while_the_store_is_over_its_quota(self) -> None:
-        make_node = Application.make_node
-
-        def with_quota(application: Any, **arguments: Any) -> Any:
-            node: Any = make_node(
-                application, check_command=lambda data: node.machine.check_quota(data, quota), **arguments
-            )
-            return node
-
-        self.patch(Application, "make_node", with_quota)
         quota = 1 << 20
+        self.patch(APPLICATION, "check_command", lambda machine, data, _quota: machine.check_quota(data, quota))
         self.start()
         for lease in (1, 2):
             self.grant_with_key(2, lease)

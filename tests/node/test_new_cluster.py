@@ -5,14 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
 
 from tests.kits.disasters import back_up, restore, restore_survivors
 from tests.kits.node_cluster import ChunkedMachine, DiskCluster
 from zlayer_consensus import ApplyContext, ApplyFailed, ConsensusNode, MemStateMachine, SnapshotRestored
 from zlayer_consensus.errors import VersionTooOld
 from zlayer_consensus.node import _upgrades
+from zlayer_consensus.storage import INewCluster
 
 
+@implementer(INewCluster)
 class Notified(ChunkedMachine):
     """Keeps the time of each new cluster in its state."""
 
@@ -85,6 +88,7 @@ class NewClusterTests(SynchronousTestCase):
         self.flushLoggedErrors(VersionTooOld)
 
     def test_exception_in_on_new_cluster_stops_node(self) -> None:
+        @implementer(INewCluster)
         class Broken(ChunkedMachine):
             def on_new_cluster(self, context: ApplyContext) -> None:
                 raise KeyError("a bug")
@@ -97,8 +101,9 @@ class NewClusterTests(SynchronousTestCase):
         self.flushLoggedErrors(KeyError, ApplyFailed)
 
     def test_on_new_cluster_with_wrong_signature_is_refused_when_state_machine_is_created(self) -> None:
+        @implementer(INewCluster)
         class Wrong(ChunkedMachine):
-            def on_new_cluster(self) -> None:
+            def on_new_cluster(self) -> None:  # type: ignore[override]  # the mistake
                 pass
 
         self.assertIn("on_new_cluster(context)", str(self.assertRaises(TypeError, MemStateMachine, Wrong())))

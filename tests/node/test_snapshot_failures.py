@@ -10,9 +10,9 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import SnapshotFailed, StorageFailed
-from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
+from zlayer_consensus.storage import MemStateMachine
 
-from ..kits.node_cluster import NodeCluster, apply, problems_of
+from ..kits.node_cluster import ChunkedMachine, NodeCluster, apply, problems_of
 
 EVERY = 50
 
@@ -113,13 +113,13 @@ class SnapshotMethodErrorTests(SynchronousTestCase):
     def failure(self, snapshot: Any) -> Any:
         """Return the error of a snapshot of a single node, and whether it has stopped."""
 
-        class Broken(FunctionStateMachine):
+        class Broken(ChunkedMachine):
             def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 chunks: Iterator[bytes] = snapshot()
                 return chunks
 
         cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine(Broken({}, apply))
+        cluster.make_machine = lambda: MemStateMachine(Broken())
         node = cluster.bootstrap(1)
         cluster.result(node.propose(["set", "a", 1]))
         error = cluster.error(node.trigger("snapshot"))

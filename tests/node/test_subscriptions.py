@@ -6,6 +6,7 @@ import sys
 from typing import Any
 
 from twisted.internet.defer import Deferred
+from zope.interface import implementer
 
 from zlayer_consensus import (
     Change,
@@ -17,6 +18,7 @@ from zlayer_consensus import (
     NodeStopped,
     SnapshotRestored,
 )
+from zlayer_consensus.storage import IRestoresInPlace
 
 from ..kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, failing_tasks, parts
 
@@ -194,9 +196,8 @@ class WaitUntilTests(ReactingTestCase):
     def test_condition_never_sees_partly_restored_state(self) -> None:
         gate: Deferred[None] = Deferred()
 
+        @implementer(IRestoresInPlace)
         class InPlace(ChunkedMachine):
-            restores_in_place = True
-
             async def restore(self, chunks: Any) -> None:
                 self.state = {"n": "incomplete"}
                 await gate

@@ -16,6 +16,7 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 import zlayer_consensus as zc
+from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.sqlite import Database, SqliteApplication
 from zlayer_consensus.testing import Cluster, MemoryNetwork
 from zlayer_consensus.testing.simulation import simulate
@@ -216,7 +217,8 @@ class ThreadTests(TestCase):
         from twisted.internet import reactor
 
         self.reactor: Any = reactor
-        node = application.make_node(
+        node = ConsensusNode(
+            application=application,
             node_id=1,
             address="one:1",
             log_store=zc.FileLogStore(directory, 1, reactor=reactor),

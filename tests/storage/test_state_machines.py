@@ -22,8 +22,10 @@ from zlayer_consensus.storage import (
     ApplyContext,
     FileStateMachine,
     FunctionStateMachine,
+    INewCluster,
     InlineExecutor,
     IStateMachine,
+    IStateVersions,
     MemStateMachine,
 )
 from zlayer_consensus.testing import SimulatedFileSystem
@@ -215,11 +217,8 @@ class StoreArgumentTests(SynchronousTestCase):
         for make in self.makers:
             self.assertIs(make(machine).machine, machine)
             self.assertIs(make(machine=machine).machine, machine)
-            for store in (make({"a": 1}, put), make(initial_state={"a": 1}, apply=put), make({"a": 1}, apply=put)):
+            for store in (make({"a": 1}, put), make({"a": 1}, apply=put)):
                 self.assertEqual(store.machine.state, {"a": 1})
-            typed = make({}, put, state_type=dict[str, Job])
-            typed.machine.state["x"] = 1
-            self.assertRaises(ConversionError, typed.machine.snapshot)
 
     def test_invalid_machine_arguments_are_refused_with_an_explanation(self) -> None:
         for make in self.makers:
@@ -228,14 +227,44 @@ class StoreArgumentTests(SynchronousTestCase):
                 ((Counter,), {}, "an instance of Counter"),
                 ((Incomplete(),), {}, "Incomplete does not implement IStateMachine"),
                 ((Counter(), put), {}, "Counter is a state machine"),
-                ((Counter(),), {"state_type": dict}, "state_type"),
-                ((), {"initial_state": {}}, "apply"),
-                ((Counter(),), {"initial_state": {}, "apply": put}, "not both"),
-                ((), {}, "does not provide IStateMachine"),
                 (({},), {}, "does not provide IStateMachine"),
             ):
                 error = self.assertRaises(TypeError, make, *arguments, **named)
                 self.assertIn(text, str(error))
+
+    def test_misspelt_method_of_a_declared_contract_is_refused(self) -> None:
+        for contract, method in ((IStateVersions, "on_version"), (INewCluster, "on_new_cluster")):
+            misspelt = implementer(contract)(type("Misspelt", (Counter,), {f"{method}s": lambda self, context: None}))
+            error = self.assertRaises(TypeError, MemStateMachine, misspelt())
+            self.assertRegex(str(error), rf"Misspelt does not implement {contract.__name__}.*{method}\(context\)")
+
+    def test_methods_of_a_contract_that_is_not_declared_are_refused(self) -> None:
+        for contract, members in (
+            ("IStateVersions", {"on_version": lambda self, context: None}),
+            ("INewCluster", {"on_new_cluster": lambda self, context: None}),
+            ("IStateDigest", {"state_digest": lambda self: b"1", "digest_kind": "one"}),
+            ("IStateThreads", {"use_threads": lambda self, make_executor: None}),
+            ("IWorkingDirectory", {"open": lambda self, directory: None, "close": lambda self: None}),
+            ("IRestoresInPlace", {"restores_in_place": True}),
+            ("IExceptionsAreResults", {"exceptions_are_results": True}),
+            ("IStopsIfDiverged", {"stops_if_diverged": True}),
+        ):
+            error = self.assertRaises(TypeError, MemStateMachine, type("Silent", (Counter,), members)())
+            self.assertIn(f"add {contract} to @implementer", str(error))
+
+    def test_methods_that_only_share_the_names_of_a_contract_are_accepted(self) -> None:
+        bank = type("Bank", (Counter,), {"open": lambda self, account: None, "close": lambda self, account: None})()
+        self.assertIs(MemStateMachine(bank).machine, bank)
+
+    def test_coroutine_function_as_apply_of_a_class_is_refused(self) -> None:
+        async def apply(self: object, command: object, context: object) -> None:
+            pass
+
+        error = self.assertRaises(TypeError, MemStateMachine, type("Waiting", (Counter,), {"apply": apply})())
+        self.assertIn("apply must not be a coroutine function", str(error))
+
+    def test_subclass_of_function_machine_cannot_override_snapshot_which_no_node_would_call(self) -> None:
+        self.assertRaises(TypeError, type, "Own", (FunctionStateMachine,), {"snapshot": lambda self, version: iter(())})
 
     def test_state_machine_store_refuses_invalid_settings(self) -> None:
         self.assertRaises(ConfigError, MemStateMachine, Counter(), keep=0)

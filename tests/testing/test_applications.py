@@ -15,13 +15,14 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
 from tests.testing._totals import RandomTotals, Totals, add, everything
 from zlayer_consensus import Application
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Delete, Put, encode
-from zlayer_consensus.storage import ApplyContext, IStateMachine
+from zlayer_consensus.storage import ApplyContext, IExceptionsAreResults, IStateMachine
 from zlayer_consensus.testing.simulation import Propose, Query, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation import _store as store
 from zlayer_consensus.testing.simulation._checker import Checker, Violation
@@ -33,10 +34,9 @@ from zlayer_consensus.testing.simulation._replica import Replica
 from .. import ROOT
 
 
+@implementer(IExceptionsAreResults)
 class RaisingTotals(Totals):
     """Raises an exception other than DomainError, and declares that the state is unchanged when it does."""
-
-    exceptions_are_results = True
 
     def apply(self, command: list[Any], context: ApplyContext) -> Any:
         if command[1] % 17 == 0:

@@ -20,7 +20,7 @@ from ..client._waiting import Ending
 from ..daemon import NodeService, node_service
 from ..errors import DomainError, NodeNotStarted, NodeStopped
 from ..node import Application, Change, CommandApplied, ConsensusNode, InitialMember, Leadership, SnapshotRestored
-from ..storage import FunctionStateMachine
+from ..storage import IPlainState
 from .methods import Attribute
 from .reactor import private_reactor
 
@@ -130,7 +130,7 @@ class BaseNode(Generic[Request, Response, State]):
     def _read_state(self, read: Callable[[State], _T], timeout: float | None, **options: Any) -> Deferred[_T]:
         """Read a copy. The Twisted node leaves that to ``read`` if the state machine is a class."""
         reading = self._target.read_state(read, timeout, **options)
-        return reading if isinstance(self._target.machine, FunctionStateMachine) else reading.addCallback(deepcopy)
+        return reading if IPlainState.providedBy(self._target.machine) else reading.addCallback(deepcopy)
 
     def _subscribe(self, subscribe: Callable[[], Callable[[], None]]) -> Callable[[], None]:
         """Subscribe without waiting, but before all later calls; return a function that unsubscribes likewise."""

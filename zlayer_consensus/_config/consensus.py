@@ -10,10 +10,9 @@ from msgspec import Meta
 from .._encoding.checked import InvalidValue, convert
 from ..errors import ConfigError
 
-__all__ = ["ConsensusConfig"]
-
 _WAN_FACTOR = 4
 _GIB = 1 << 30
+DEFAULT_QUOTA = _GIB
 
 
 @attrs.frozen(kw_only=True)
@@ -60,6 +59,7 @@ class ConsensusConfig:
         and the next log segment. Set it to at least twice ``max_pending_bytes``: proposals that were accepted before
         are still written. It is capped at an eighth of the file system, as ``snapshot_bytes_since_last`` is;
         ``max_pending_bytes`` is capped at a sixteenth.
+    :param quota_bytes: the limit that the application's ``check_command`` is given; see :ref:`quota`.
     :param digest_interval: seconds after which the leader compares the members' states again; 0 turns it off.
     """
 
@@ -88,6 +88,7 @@ class ConsensusConfig:
     max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
     low_space_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = 128 << 20
     digest_interval: Annotated[float, Meta(ge=0, le=86_400)] = 10.0
+    quota_bytes: Annotated[int, Meta(ge=1, le=1 << 50)] = DEFAULT_QUOTA
 
     # The remaining settings are internal, and may change or go at any time. Tests set them by their name with a leading
     # underscore, as an argument and in the table [raft] of a configuration file.

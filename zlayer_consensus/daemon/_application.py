@@ -11,7 +11,7 @@ from twisted.logger import Logger
 from twisted.web.resource import IResource
 
 from ..node import Application, ApplicationVersion, digest_kind_of
-from ..storage import RealFileSystem, newest_membership
+from ..storage import RealFileSystem, newest_membership, verify_machine
 from ._config._model import ConfigFileError, NodeConfig
 
 if TYPE_CHECKING:
@@ -32,15 +32,9 @@ def check_application(application: Application, config: NodeConfig) -> None:
     :raises WrongApplication, VersionTooOld, TypesChanged: if it does not fit what the cluster has recorded.
     :raises StorageFailed: if the data directory cannot be read.
     """
-    release = _release(application, application.make_machine())
+    release = ApplicationVersion(application, verify_machine(application.make_machine()))
     release.check_config(config.consensus)
     release.check_cluster(newest_membership(RealFileSystem(), config.data_dir))
-
-
-def _release(application: Application, machine: object) -> ApplicationVersion:
-    return ApplicationVersion(
-        application.name, application.version, application.command_version, application.types, machine
-    )
 
 
 def application_named(name: str, source: str) -> Application:
@@ -71,12 +65,12 @@ def application_named(name: str, source: str) -> Application:
     if not isinstance(found, Application):
         raise refuse(f"must be a zlayer_consensus.Application, not a {type(found).__qualname__}")
     try:
-        machine = found.make_machine()
+        machine = verify_machine(found.make_machine())
     except Exception as error:
         raise refuse(f"cannot create its state machine ({_one_line(error)})") from error
     try:
         digest_kind_of(machine)
-        _release(found, machine)
+        ApplicationVersion(found, machine)
     except (TypeError, ValueError) as error:
         raise refuse(str(error)) from error
     return found

@@ -10,7 +10,6 @@ from twisted.web.resource import Resource
 
 from .._http import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from .._util.admission import Kind, TimeBudget
-from ..kv import KeyValueMachine
 from ..network import INetwork
 from ..node import Application, ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
@@ -55,10 +54,8 @@ def build_node(
 
     :param budget: divides the time of the event loop among everything that clients cause.
     """
-    machine, check = stores[1].machine, None
-    if isinstance(machine, KeyValueMachine):
-        check = partial(machine.check_quota, limit=config.storage.quota_bytes)
-    return application.make_node(
+    return ConsensusNode(
+        application=application,
         node_id=config.node_id,
         address=config.peer_address,
         client_address=config.client_address,
@@ -69,7 +66,6 @@ def build_node(
         network=network,
         clock=reactor,
         budget=budget,
-        check_command=check,
     )
 
 

@@ -184,7 +184,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             traffic=self._transport.traffic,
             backups=self._backups,
             store=self.store,
-            quota_bytes=config.storage.quota_bytes,
+            quota_bytes=config.consensus.quota_bytes,
         )
         self.node.add_check(partial(find_problems, self.node.machine, self._components))
 

@@ -14,7 +14,7 @@ from zope.interface import implementer
 from .._encoding.raft_types import declare_raft_types
 from ..errors import DomainError, QuotaExceeded
 from ..node import Application
-from ..storage import ApplyContext, IStateDigest, IStateMachine, IStateTimers
+from ..storage import ApplyContext, INewCluster, IRestoresInPlace, IStateMachine, IStateTimers, IStopsIfDiverged
 from ._commands import (
     APPLICATION_NAME,
     COMPACT,
@@ -97,7 +97,7 @@ TYPES = declare_raft_types(request=bytes, response=Any)
 """The types for a node that runs a :class:`KeyValueMachine`."""
 
 
-@implementer(IStateMachine, IStateDigest, IStateTimers)
+@implementer(IStateMachine, IStateTimers, IStopsIfDiverged, IRestoresInPlace, INewCluster)
 class KeyValueMachine:
     """A replicated, ordered, versioned map of bytes to bytes.
 
@@ -109,14 +109,8 @@ class KeyValueMachine:
         the same on all members. A snapshot has its own, and :class:`~zlayer_consensus.kv.ResizeHistory` changes them.
     """
 
-    application_name = APPLICATION_NAME
-    """See ``name`` in :class:`~zlayer_consensus.Application`."""
     digest_kind = "zlayer kv 1"
     """See :class:`~zlayer_consensus.storage.IStateDigest`."""
-    stops_if_diverged = True
-    """See :class:`~zlayer_consensus.storage.IStateDigest`."""
-    restores_in_place = True
-    """See :class:`~zlayer_consensus.storage.IStateMachine`."""
     block_items = BLOCK_ITEMS
     """Maximum number of keys, or of changes, in one block of a snapshot."""
 
@@ -167,7 +161,7 @@ class KeyValueMachine:
         Up to 1 % above the limit, it allows what a job needs to clean up: new leases, puts with a lease and a value of
         at most 1 KiB, such as those of locks, and puts that do not lengthen the value of an existing key.
 
-        This is for the ``check_command`` of a :class:`~zlayer_consensus.ConsensusNode`. :meth:`apply` ignores the
+        This is the ``check_command`` of the store's :class:`~zlayer_consensus.Application`. :meth:`apply` ignores the
         quota, because the replicas' settings may differ.
 
         :raises QuotaExceeded: if the command is refused.
@@ -494,5 +488,7 @@ def _holds(compare: Compare, record: bytes | None) -> bool:
     return record is not None and holds(record[RECORD_HEAD.size : RECORD_HEAD.size + len(operand) + 1], operand)
 
 
-APPLICATION = Application(KeyValueMachine, types=TYPES)
+APPLICATION = Application(
+    KeyValueMachine, name=APPLICATION_NAME, types=TYPES, check_command=KeyValueMachine.check_quota
+)
 """The key-value store as an application."""

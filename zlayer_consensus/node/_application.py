@@ -10,7 +10,7 @@ from typing_extensions import TypeForm
 
 from .._encoding.raft_types import RaftTypes, Request, Response, State, declare_raft_types
 from ..raft import name_rule
-from ..storage import ApplyContext, FunctionStateMachine, IStateMachine, as_state_machine
+from ..storage import ApplyContext, FunctionStateMachine, IStateMachine, verify_machine
 
 if TYPE_CHECKING:
     from twisted.web.resource import IResource
@@ -36,12 +36,16 @@ class Application(Generic[Request, Response, State]):
     :param apply: ``apply(state, command)`` or ``apply(state, command, context)``, with an
         :class:`~zlayer_consensus.storage.ApplyContext`.
     :param name: the name that operators see: 1 to 80 letters, digits and ``. _ -``. The log records it, so it cannot
-        change later. By default the state machine's attribute ``application_name``, or else ``app``.
+        change later.
     :param types: the types of commands and results, from :func:`~zlayer_consensus.declare_raft_types`; by default plain
         values.
     :param query: ``query(state, query)`` returns the result of a :class:`~zlayer_consensus.Query`, and must not change
         the state. If the state is a class, the function gets the instance, and may return a Deferred, which is
         cancelled at the caller's timeout.
+    :param check_command: ``check_command(state, command, quota_bytes)`` is called at the leader, before it appends a
+        command to the log. To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, which the caller
+        gets as ``CommandRefused``. Otherwise it must return None. Unlike ``apply``, it may depend on the settings of
+        its node, such as ``quota_bytes``. The state does not include commands in progress, so limits are approximate.
     :param check_client: ``check_client(client, command)`` is called with a client's name and its command, at the node
         that receives it. To keep the command from being proposed, it raises a ``DomainError``, which the client gets
         as ``CommandRefused``. Otherwise it must return None.
@@ -76,9 +80,10 @@ class Application(Generic[Request, Response, State]):
         state: State,
         apply: Callable[[State, Request], Response] | Callable[[State, Request, ApplyContext], Response],
         *,
-        name: str | None = None,
+        name: str = "app",
         types: RaftTypes[Request, Response] | None = None,
         query: Callable[[State, Any], object] | None = None,
+        check_command: Callable[[State, Request, int], None] | None = None,
         check_client: Callable[[str, Request], None] | None = None,
         frees_space: Callable[[Request], bool] | None = None,
         state_type: TypeForm[State] | None = None,
@@ -97,9 +102,10 @@ class Application(Generic[Request, Response, State]):
         self,
         state: Callable[[], State],
         *,
-        name: str | None = None,
+        name: str = "app",
         types: RaftTypes[Request, Response] | None = None,
         query: Callable[[State, Any], object] | None = None,
+        check_command: Callable[[State, Request, int], None] | None = None,
         check_client: Callable[[str, Request], None] | None = None,
         frees_space: Callable[[Request], bool] | None = None,
         version: int = 1,
@@ -114,9 +120,10 @@ class Application(Generic[Request, Response, State]):
         state: Any,
         apply: Callable[..., Response] | None = None,
         *,
-        name: str | None = None,
+        name: str = "app",
         types: RaftTypes[Request, Response] | None = None,
         query: Callable[[State, Any], object] | None = None,
+        check_command: Callable[[State, Request, int], None] | None = None,
         check_client: Callable[[str, Request], None] | None = None,
         frees_space: Callable[[Request], bool] | None = None,
         state_type: TypeForm[State] | None = None,
@@ -131,16 +138,21 @@ class Application(Generic[Request, Response, State]):
     ) -> None:
         if types is not None and not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
-        if name is not None and (rule := name_rule(name)):
+        if rule := name_rule(name):
             raise ValueError(f"name {rule}, not {name!r}")
-        if type(version) is not int or version < 1:
-            raise ValueError(f"version must be an integer from 1 on, not {version!r}")
+        if type(version) is not int or not 0 < version < 1 << 31:
+            raise ValueError(f"version must be an integer from 1 to 2^31 - 1, not {version!r}")
         if command_version is not None and not callable(command_version):
             raise TypeError(f"command_version must be a function of a command, not {command_version!r}")
         for what, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
             if function is not None and not callable(function):
                 raise TypeError(f"{what} must be a function of the node, not {function!r}")
-        functions: dict[str, object] = {"query": query, "check_client": check_client, "frees_space": frees_space}
+        functions: dict[str, object] = {
+            "query": query,
+            "check_command": check_command,
+            "check_client": check_client,
+            "frees_space": frees_space,
+        }
         for what, given in functions.items():
             if given is not None and (not callable(given) or inspect.iscoroutinefunction(given)):
                 raise TypeError(f"{what} must be a function, and not a coroutine function, but is {given!r}")
@@ -169,6 +181,7 @@ class Application(Generic[Request, Response, State]):
             self._make = state
         self.types: RaftTypes[Request, Response] = types or declare_raft_types()
         self.query = query
+        self.check_command = check_command
         self.check_client = check_client
         self.frees_space = frees_space
         self.name = name
@@ -178,31 +191,17 @@ class Application(Generic[Request, Response, State]):
         self.main = main
         self.while_leader = while_leader
 
+    def replace(self, **changes: Any) -> Application[Request, Response, State]:
+        """Return an application like this one, except for some arguments: ``kv.APPLICATION.replace(main=main)``.
+
+        :raises TypeError, ValueError: as the constructor does.
+        """
+        arguments = {name: value for name, value in vars(self).items() if not name.startswith("_")}
+        return Application(**{"state": self._make, **arguments, **changes})
+
     def make_machine(self) -> IStateMachine:
         """Return a new state machine in the initial state.
 
-        :raises TypeError: if the application's class does not provide ``IStateMachine``.
+        :raises TypeError: if it is no ``IStateMachine``, or does not implement exactly the interfaces that it declares.
         """
-        return as_state_machine(self._make())
-
-    def make_node(self, **arguments: Any) -> ConsensusNode[Request, Response, State]:
-        """Return a node, not yet started, with this application's name, types, version, queries and ``while_leader``.
-
-        Running ``main`` and serving ``resource`` is up to the caller.
-
-        :param arguments: all other arguments of :class:`~zlayer_consensus.node.ConsensusNode`. The ``state_machine``
-            must be a store for a machine from :meth:`make_machine`.
-        """
-        from . import ConsensusNode  # a program that only inspects an application does not load a node
-
-        node: ConsensusNode[Request, Response, State] = ConsensusNode(
-            application_name=self.name,
-            types=self.types,
-            version=self.version,
-            command_version=self.command_version,
-            query=self.query,
-            **arguments,
-        )
-        if self.while_leader is not None:
-            node.while_leader(self.while_leader)
-        return node
+        return verify_machine(self._make()).machine

@@ -46,7 +46,7 @@ class NodeContext:
     :param budget: divides work for clients among the turns of the event loop.
     :param wall_clock: seconds since 1970.
     :param events: keeps the latest lines of ``log``.
-    :param check_command: see :class:`ConsensusNode`.
+    :param check_command: see :class:`~zlayer_consensus.Application`.
     """
 
     me: LocalMember
@@ -59,7 +59,7 @@ class NodeContext:
     events: RecentEvents
     chunk_sizes: ChunkSizes
     release: ApplicationVersion
-    check_command: Callable[[Any], None] | None = None
+    check_command: Callable[[Any, Any, int], object] | None = None
 
 
 class Part:

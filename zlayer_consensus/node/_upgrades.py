@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from .._config.consensus import ConsensusConfig
+from .._config.consensus import DEFAULT_QUOTA, ConsensusConfig
 from .._encoding import cbor
-from .._encoding.raft_types import RaftTypes
 from .._encoding.shapes import Change, changes
 from ..errors import CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
 from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership, name_rule
-from ..storage import IStateTimers
+from ..storage import VerifiedMachine
+from ._application import Application
 from ._replies import describe
 
 _MAX_SCHEMA_BYTES = 64 << 10
@@ -22,49 +21,41 @@ _MAX_SCHEMA_BYTES = 64 << 10
 class ApplicationVersion:
     """The application that this node runs: its name, its version and its declared types.
 
-    :param name: see :class:`~zlayer_consensus.Application`.
-    :param command_version: returns the version that a command needs, beyond what its type shows.
-    :param machine: the application's state machine. If its state is declared, it has the attributes of a
-        :class:`~zlayer_consensus.storage.FunctionStateMachine`.
-    :raises ValueError: if the name or the version is invalid, or the description of the types is too large.
+    :param application: has the name, the version and the types.
+    :param machine: its state machine.
+    :raises ValueError: if the description of the types is too large.
     """
 
-    def __init__(
-        self,
-        name: str | None,
-        version: int,
-        command_version: Callable[[Any], int] | None,
-        types: RaftTypes,
-        machine: object,
-    ) -> None:
-        if type(version) is not int or not 0 < version < 1 << 31:
-            raise ValueError(f"version must be an integer from 1 to 2^31 - 1, not {version!r}")
-        self.name: str = getattr(machine, "application_name", "app") if name is None else name
-        if rule := name_rule(self.name):
-            raise ValueError(f"the application's name {rule}, not {self.name!r}")
-        self.version = version
-        self.levels = FeatureLevels(TOOLKIT_LEVEL, version)
+    def __init__(self, application: Application, machine: VerifiedMachine) -> None:
+        self.name = application.name
+        self.version = application.version
+        self.levels = FeatureLevels(TOOLKIT_LEVEL, self.version)
+        types, plain = application.types, machine.plain
         shapes = {
             "name": self.name,
             "request": types.request_codec.shape,
             "response": types.response_codec.shape,
-            "state": getattr(machine, "state_shape", None),
-            "timers": IStateTimers.providedBy(machine),
+            "state": None if plain is None else plain.state_shape,
+            "timers": machine.timers is not None,
         }
         self.schema = cbor.dumps(shapes, canonical=True)
         """The name, and the shapes of the declared types, as the log records them."""
         if len(self.schema) > _MAX_SCHEMA_BYTES:
             raise ValueError(f"describing the types takes {len(self.schema)} bytes, more than {_MAX_SCHEMA_BYTES}")
-        self.initial_state: bytes = getattr(machine, "encode_initial_state", bytes)()
+        self.initial_state = b"" if plain is None else plain.encode_initial_state()
         """Empty if the state is not declared."""
-        self._command_version = command_version
+        self._command_version = application.command_version
+        self._checks_commands = application.check_command is not None
         self._misfit = types.request_codec.find_incompatibility
 
     def check_config(self, config: ConsensusConfig) -> None:
-        """Check that the initial state fits into a log entry.
+        """Check that the initial state fits into a log entry, and that a quota would be enforced.
 
-        :raises ConfigError: if it does not.
+        :raises ConfigError: if not.
         """
+        if config.quota_bytes != DEFAULT_QUOTA and not self._checks_commands:
+            rule = f"would have no effect, because the application {self.name} has no check_command"
+            raise ConfigError("quota_bytes", config.quota_bytes, rule)
         if len(self.initial_state) > config.max_proposal_bytes:
             rule = f"must have room for the initial state of {len(self.initial_state)} bytes; load data by commands"
             raise ConfigError("max_proposal_bytes", config.max_proposal_bytes, rule)

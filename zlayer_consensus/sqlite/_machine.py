@@ -14,17 +14,19 @@ from typing import Any, NamedTuple, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
-from zope.interface import implementer
+from zope.interface import alsoProvides, implementer
 
 from ..errors import NodeStopped, Overloaded
 from ..storage import (
     ApplyContext,
+    IExceptionsAreResults,
     IExecutor,
     InlineExecutor,
     IStateDigest,
     IStateMachine,
     IStateThreads,
     IStateTimers,
+    IStateVersions,
     IWorkingDirectory,
 )
 from . import _contents
@@ -50,7 +52,7 @@ class Definition(NamedTuple):
     exceptions_are_results: bool
 
 
-@implementer(IStateMachine, IStateDigest, IStateThreads, IWorkingDirectory)
+@implementer(IStateMachine, IStateDigest, IStateThreads, IStateVersions, IWorkingDirectory)
 class SqliteMachine(Database):
     """A database in the working directory. As a :class:`Database`, which is what reads get, it cannot write."""
 
@@ -59,7 +61,8 @@ class SqliteMachine(Database):
 
     def __init__(self, definition: Definition) -> None:
         self._definition = definition
-        self.exceptions_are_results = definition.exceptions_are_results
+        if definition.exceptions_are_results:
+            alsoProvides(self, IExceptionsAreResults)
         self._numbers = count(1)
         self._jobs: dict[ThreadReader, IExecutor] = {}
         """The readers that run or wait in a thread."""

@@ -11,11 +11,14 @@ from ._files import IFile as IFile
 from ._files import IFileLock as IFileLock
 from ._files import IFileSystem as IFileSystem
 from ._files import RealFileSystem as RealFileSystem
-from ._function_machine import as_state_machine as as_state_machine
 from ._function_machine import FunctionStateMachine as FunctionStateMachine
 from ._interfaces import ApplyContext as ApplyContext
 from ._interfaces import Identity as Identity
+from ._interfaces import IExceptionsAreResults as IExceptionsAreResults
 from ._interfaces import ILogStore as ILogStore
+from ._interfaces import INewCluster as INewCluster
+from ._interfaces import IPlainState as IPlainState
+from ._interfaces import IRestoresInPlace as IRestoresInPlace
 from ._interfaces import ISnapshotReader as ISnapshotReader
 from ._interfaces import ISnapshotReceiver as ISnapshotReceiver
 from ._interfaces import ISnapshotWriter as ISnapshotWriter
@@ -24,6 +27,8 @@ from ._interfaces import IStateMachine as IStateMachine
 from ._interfaces import IStateMachineStore as IStateMachineStore
 from ._interfaces import IStateThreads as IStateThreads
 from ._interfaces import IStateTimers as IStateTimers
+from ._interfaces import IStateVersions as IStateVersions
+from ._interfaces import IStopsIfDiverged as IStopsIfDiverged
 from ._interfaces import IWorkingDirectory as IWorkingDirectory
 from ._interfaces import Manifest as Manifest
 from ._log._memory import MemLogStore as MemLogStore
@@ -78,3 +83,5 @@ from ._snapshots._file_store import FileStateMachine as FileStateMachine
 from ._snapshots._memory import MemStateMachine as MemStateMachine
 from ._snapshots.format import decode_manifest as decode_manifest
 from ._snapshots.format import encode_manifest as encode_manifest
+from ._verified import VerifiedMachine as VerifiedMachine
+from ._verified import verify_machine as verify_machine

@@ -1,4 +1,4 @@
-"""A state machine built from an initial state and a function, and validation of the machine given to a store."""
+"""A state machine built from an initial state and a function."""
 
 from __future__ import annotations
 
@@ -8,17 +8,16 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 from zope.interface import alsoProvides, implementer
-from zope.interface.exceptions import Invalid
-from zope.interface.verify import verifyObject
 
 from .._encoding.shapes import Shape
 from .._encoding.typed import StateCodec, is_class_type
-from ._interfaces import ApplyContext, IStateMachine, IStateThreads, IStateTimers, IWorkingDirectory
+from ._interfaces import ApplyContext, IExceptionsAreResults, IPlainState, IStateMachine, IStateTimers
+from ._verified import verify_machine
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 
 
-@implementer(IStateMachine)
+@implementer(IStateMachine, IPlainState)
 class FunctionStateMachine:
     """A state machine that consists of a state and a function, which changes the state in place.
 
@@ -61,19 +60,21 @@ class FunctionStateMachine:
             )
         self._takes_context = _takes_context(apply)
         self._function = apply
-        self.exceptions_are_results = exceptions_are_results
+        if exceptions_are_results:
+            alsoProvides(self, IExceptionsAreResults)
         self._arguments = (copy.deepcopy(initial_state), apply)
         self._named = {"state_type": state_type, "exceptions_are_results": exceptions_are_results}
         if next_timer is not None or on_timer is not None:
             self._add_timers(next_timer, on_timer)
         self._codec = _state_codec(initial_state, state_type)
         self.state_shape = self._codec.shape
-        """The description of the state's type, as plain data."""
         self.cluster_shape: Shape | None = None
-        """The shape that the cluster has recorded, which every snapshot must fit; None for this machine's own."""
         self._initial = b"".join(self._codec.chunks(initial_state))
         self.state: Any = copy.deepcopy(initial_state)
-        """The current state. Do not modify it. Restoring a snapshot replaces the object."""
+
+    def __init_subclass__(cls) -> None:
+        if "snapshot" in vars(cls):
+            raise TypeError(f"a node would never call {cls.__qualname__}.snapshot; implement IStateMachine instead")
 
     def _add_timers(self, next_timer: Any, on_timer: Any) -> None:
         _check_timer_function("next_timer", next_timer, "state")
@@ -94,41 +95,25 @@ class FunctionStateMachine:
         return FunctionStateMachine(*self._arguments, **self._named)
 
     def encode_initial_state(self) -> bytes:
-        """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since."""
+        """See :meth:`IPlainState.encode_initial_state`."""
         return self._initial
 
     def start_from(self, data: bytes) -> None:
-        """Replace the state with an encoded initial state, which an older version of the type may have written.
-
-        :raises ConversionError: if ``data`` is not a state of this type. The state is then unchanged.
-        """
+        """See :meth:`IPlainState.start_from`."""
         reader = self._codec.reader()
         reader.feed(data)
         self.state = reader.finish()
 
     def snapshot(self, version: int = 1) -> Iterator[bytes]:
-        """See :meth:`IStateMachine.snapshot`. The whole state is encoded before the method returns.
-
-        A node calls :meth:`snapshot_steps` instead, unless a subclass overrides this method.
-        """
+        """See :meth:`IStateMachine.snapshot`. The whole state is encoded before the method returns."""
         return iter([chunk for chunk in self.snapshot_steps() if chunk])
 
     def snapshot_steps(self) -> Iterator[bytes]:
-        """Encode the state in short steps, each of which yields a chunk of the snapshot, or empty bytes.
-
-        Nothing may be applied until the last step.
-
-        :raises ConversionError: in a step, if the state cannot be saved, or does not fit :attr:`cluster_shape`.
-        """
+        """See :meth:`IPlainState.snapshot_steps`."""
         return self._codec.chunks(self.state, self.cluster_shape)
 
     def digest_steps(self) -> Iterator[bytes]:
-        """Hash the state in short steps. The last one yields the digest, all others empty bytes.
-
-        Nothing may be applied until the last step. Fields that have their constant default do not affect the digest.
-
-        :raises ConversionError: in a step, if the state cannot be encoded.
-        """
+        """See :meth:`IPlainState.digest_steps`."""
         return self._codec.digest(self.state)
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
@@ -164,12 +149,8 @@ def _takes_context(apply: Any) -> bool:
 
 
 def _check_timer_function(name: str, function: Any, *parameters: str) -> None:
-    _check_callback("timers need", name, function, *parameters)
-
-
-def _check_callback(who_needs: str, name: str, function: Any, *parameters: str) -> None:
     """Refuse a function that would fail only when it is first called, and then stop every node."""
-    wanted = f"{who_needs} a function {name}({', '.join(parameters)})"
+    wanted = f"timers need a function {name}({', '.join(parameters)})"
     if inspect.iscoroutinefunction(function):
         raise TypeError(f"{wanted}, not a coroutine function: it runs to its end, without I/O")
     try:
@@ -180,68 +161,13 @@ def _check_callback(who_needs: str, name: str, function: Any, *parameters: str) 
         raise TypeError(f"{wanted}: {error}") from None
 
 
-def as_state_machine(
-    machine: Any = None,
-    apply: Any = None,
-    *,
-    initial_state: Any = None,
-    state_type: Any = None,
-    exceptions_are_results: bool = False,
-    next_timer: Any = None,
-    on_timer: Any = None,
-) -> IStateMachine:
-    """Return the state machine that the arguments of a store describe.
+def machine_from(machine: Any, apply: Callable[..., Any] | None) -> IStateMachine:
+    """Return the state machine for the arguments of a store: a machine, or an initial state and a function.
 
-    :param machine: an object that provides :class:`IStateMachine`, or the initial state.
-    :param apply: the function to use with an initial state.
-    :raises TypeError: if the arguments are incomplete, contradictory or unsuitable.
+    :raises TypeError: if they are neither.
     """
-    if initial_state is not None:
-        if machine is not None:
-            raise TypeError("give a state machine, or an initial state and apply, but not both")
-        machine = initial_state
-        if apply is None:
-            raise TypeError("an initial state needs an apply function")
-    if apply is not None:
-        if IStateMachine.providedBy(machine):
-            raise TypeError(f"{type(machine).__qualname__} is a state machine; it has an apply already")
-        return FunctionStateMachine(
-            machine,
-            apply,
-            state_type=state_type,
-            exceptions_are_results=exceptions_are_results,
-            next_timer=next_timer,
-            on_timer=on_timer,
-        )
-    if next_timer is not None or on_timer is not None:
-        raise TypeError("next_timer and on_timer belong to an initial state; a class implements IStateTimers instead")
-    if state_type is not None or exceptions_are_results:
-        raise TypeError("state_type and exceptions_are_results belong to an initial state and an apply function")
-    return _verified(machine)
-
-
-def _verified(machine: Any) -> IStateMachine:
-    if isinstance(machine, type):
-        raise TypeError(f"give an instance of {machine.__qualname__}, not the class")
-    if not IStateMachine.providedBy(machine):
-        raise TypeError(
-            f"{type(machine).__qualname__} does not provide IStateMachine: put @implementer(IStateMachine) on its "
-            "class, or give an initial state and an apply function"
-        )
-    for contract in (IStateMachine, IStateThreads, IWorkingDirectory):
-        try:
-            if contract.providedBy(machine):
-                verifyObject(contract, machine)
-        except Invalid as error:
-            raise TypeError(f"{type(machine).__qualname__} does not implement {contract.__name__}: {error}") from error
-    if hasattr(machine, "on_version") and not callable(machine.on_version):
-        raise TypeError("a state machine needs a function on_version(context), or no such attribute")
-    if hasattr(machine, "on_new_cluster"):
-        _check_callback("a state machine needs", "on_new_cluster", machine.on_new_cluster, "context")
-    if IStateTimers.providedBy(machine):
-        _check_timer_function("next_timer", getattr(machine, "next_timer", None))
-        _check_timer_function("on_timer", getattr(machine, "on_timer", None), "context")
-    elif hasattr(machine, "next_timer") and hasattr(machine, "on_timer"):
-        raise TypeError(f"timers of {type(machine).__qualname__} would never fire: add IStateTimers to @implementer")
-    verified: IStateMachine = machine
-    return verified
+    if apply is None:
+        return verify_machine(machine).machine
+    if IStateMachine.providedBy(machine):
+        raise TypeError(f"{type(machine).__qualname__} is a state machine; it has an apply already")
+    return FunctionStateMachine(machine, apply)

@@ -13,25 +13,10 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
+from .._encoding.shapes import Shape
 from ..raft import ClusterId, Entry, Incarnation, LogId, LogWrite, OptionalId, RecoveredState, RunId, SnapshotPoint
 from ._executor import IExecutor
 from ._files import DiskSpace
-
-__all__ = [
-    "ApplyContext",
-    "ILogStore",
-    "ISnapshotReader",
-    "ISnapshotReceiver",
-    "ISnapshotWriter",
-    "IStateDigest",
-    "IStateMachine",
-    "IStateMachineStore",
-    "IStateThreads",
-    "IStateTimers",
-    "IWorkingDirectory",
-    "Identity",
-    "Manifest",
-]
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,22 +152,11 @@ class ILogStore(Interface):
 class IStateMachine(Interface):
     """The application's state machine. It must be deterministic and do no I/O; it runs on the reactor's thread.
 
-    It may have these optional attributes, which default to False:
-
-    ``exceptions_are_results``
-        ``apply`` changes nothing when it raises. The node turns such an exception into a
-        :class:`~zlayer_consensus.errors.DomainError` instead of stopping.
-    ``restores_in_place``
-        ``restore`` drops the old state when it begins, so that memory never holds two states. Reads at this node wait
-        until ``restore`` is done.
-
-    It may also have a method ``on_new_cluster(context)``, which every replica calls at the first entry of a cluster
-    that was restored. See :ref:`new-cluster`.
-
-    It may have a method ``on_version(context)``, which every replica calls at the cluster's first entry, and at each
-    entry that raises the cluster's version. ``context.version`` is the new one. The method may change the state, under
-    the rules of ``apply``; every exception stops the node. If it returns a Deferred, or is a coroutine, the node
-    applies nothing and starts no snapshot until that has ended, while heartbeats go on. Stale reads go on, too.
+    Whatever else a machine offers, it declares with further interfaces: :class:`IStateTimers`, :class:`IStateDigest`,
+    :class:`IStopsIfDiverged`, :class:`IStateVersions`, :class:`INewCluster`, :class:`IExceptionsAreResults`,
+    :class:`IRestoresInPlace`, :class:`IStateThreads` and :class:`IWorkingDirectory`. A node verifies them when it is
+    created. It refuses a machine that lacks a method of an interface that it declares, or that has all methods of one
+    that it does not declare.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:
@@ -190,8 +164,9 @@ class IStateMachine(Interface):
 
         Called once per entry, in log order. Callers get copies of the result. A
         :class:`~zlayer_consensus.errors.DomainError` is a result, too, and must leave the same state on every replica.
-        Any other exception stops the node before ``last_applied`` advances, unless ``exceptions_are_results`` is true.
-        ``MemoryError``, ``RecursionError``, ``OSError`` and storage errors always stop the node.
+        Any other exception stops the node before ``last_applied`` advances, except with
+        :class:`IExceptionsAreResults`. ``MemoryError``, ``RecursionError``, ``OSError`` and storage errors always stop
+        the node.
         """
 
     def snapshot(version: int) -> Iterator[Any]:
@@ -209,7 +184,7 @@ class IStateMachine(Interface):
     def restore(chunks: AsyncIterator[bytes]) -> Awaitable[None]:
         """Replace the whole state by that of a snapshot. Usually a coroutine: ``async def restore(self, chunks)``.
 
-        Unless ``restores_in_place`` is true, the old state stays readable until the last chunk was read, and the new
+        Except with :class:`IRestoresInPlace`, the old state stays readable until the last chunk was read, and the new
         one then replaces it in one step. Nothing is applied meanwhile. Handling one chunk should take a few ms at most.
 
         Any exception means that the snapshot cannot be used, and stops the node. ``chunks`` itself raises if the
@@ -224,9 +199,6 @@ class IStateDigest(Interface):
 
     Nodes compare their digests of the same log index, and the leader raises an alarm if they differ. A
     :class:`FunctionStateMachine` has a built-in digest instead; see :ref:`replicas-that-differ`.
-
-    If the machine has a true attribute ``stops_if_diverged``, a node also stops if its digest differs from that of a
-    majority of the voters. Set it only if no release can change what ``apply`` does without a check of the version.
     """
 
     digest_kind: str = Attribute(
@@ -245,6 +217,88 @@ class IStateDigest(Interface):
         result. The node cancels it if it no longer needs it.
 
         If the method fails, or returns anything else, the node reports that, and keeps running.
+        """
+
+
+class IStopsIfDiverged(IStateDigest):
+    """An :class:`IStateDigest` whose node stops if its digest differs from that of a majority of the voters.
+
+    Declare it only if no release can change what ``apply`` does without a check of the version.
+    """
+
+
+class IStateVersions(Interface):
+    """Lets a state machine convert its state for a new version. Optional, in addition to :class:`IStateMachine`."""
+
+    def on_version(context: ApplyContext) -> Awaitable[None] | None:
+        """Prepare the state for ``context.version``, under the rules of ``apply``. Every exception stops the node.
+
+        Every replica calls it at the cluster's first entry, and at each entry that raises the cluster's version. If it
+        returns a Deferred, or is a coroutine, the node applies nothing and starts no snapshot until that has ended.
+        Heartbeats and stale reads go on.
+        """
+
+
+class INewCluster(Interface):
+    """Lets a state machine react to a restore. Optional, provided in addition to :class:`IStateMachine`."""
+
+    def on_new_cluster(context: ApplyContext) -> None:
+        """Change the state under the rules of ``apply``. Every exception stops the node.
+
+        Every replica calls it at the first entry of a cluster that was restored. See :ref:`new-cluster`.
+        """
+
+
+class IExceptionsAreResults(Interface):
+    """Declares that ``apply`` changes nothing when it raises. Optional, provided in addition to :class:`IStateMachine`.
+
+    The node turns such an exception into a :class:`~zlayer_consensus.errors.DomainError` instead of stopping.
+    """
+
+
+class IRestoresInPlace(Interface):
+    """Declares that ``restore`` drops the old state when it starts. Optional, in addition to :class:`IStateMachine`.
+
+    Memory then never holds two states. Reads at this node wait until ``restore`` is done.
+    """
+
+
+class IPlainState(Interface):
+    """A state machine whose state is one object of a declared type, as that of :class:`FunctionStateMachine` is.
+
+    Reads get the object instead of the machine. The node hashes and saves it in steps, and applies nothing meanwhile.
+    """
+
+    state: Any = Attribute("The current state. Restoring a snapshot replaces the object.")
+    state_shape: Shape = Attribute("The description of the state's type, as plain data.")
+    cluster_shape: Shape | None = Attribute(
+        "The shape that the cluster has recorded, which every snapshot must fit; None for the machine's own. The node "
+        "sets it."
+    )
+
+    def encode_initial_state() -> bytes:
+        """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since."""
+
+    def start_from(data: bytes) -> None:
+        """Replace the state with an encoded initial state, which an older version of the type may have written.
+
+        :raises ConversionError: if ``data`` is not a state of this type. The state is then unchanged.
+        """
+
+    def snapshot_steps() -> Iterator[bytes]:
+        """Encode the state in short steps, each of which yields a chunk of the snapshot, or empty bytes.
+
+        A node calls this instead of ``snapshot``.
+
+        :raises ConversionError: in a step, if the state cannot be saved, or does not fit ``cluster_shape``.
+        """
+
+    def digest_steps() -> Iterator[bytes]:
+        """Hash the state in short steps. The last one yields the digest, all others empty bytes.
+
+        Fields that have their constant default do not affect the digest. :class:`IStateDigest` takes precedence.
+
+        :raises ConversionError: in a step, if the state cannot be encoded.
         """
 
 

@@ -837,7 +837,7 @@ class ClusterTests(SynchronousTestCase):
             ):
                 self.assertEqual((refusal.json["code"], refusal.json["attributes"]["limit"]), ("quota_exceeded", 1000))
             self.assertEqual(self.request(node_id, "GET", keys[9]).status, 404)
-        self.assertEqual(len([line for line in lines if "refuses writes: the store takes" in line]), 1)
+        self.assertEqual(len([line for line in lines if "refuses writes: the state takes" in line]), 1)
         self.assertTrue(self.request(self.follower, "DELETE", keys[1]).json["deleted"])
         self.assertEqual([self.request(self.follower, "PUT", key).status for key in keys[8:]], [200, 507])
         self.assertEqual(

@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import ApplyFailed, ConsensusError, DomainError, OutcomeUnknown, ResultUnavailable
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.storage import MemStateMachine
+from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 
 from ...kits.node_cluster import NodeCluster, parts
 
@@ -72,7 +72,7 @@ class ResultTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
         self.cluster.make_machine = lambda: MemStateMachine(
-            {}, apply, exceptions_are_results=self.exceptions_are_results
+            FunctionStateMachine({}, apply, exceptions_are_results=self.exceptions_are_results)
         )
         self.leader = self.cluster.bootstrap(1, 2, 3)
         self.follower = self.cluster.followers()[0]
@@ -235,7 +235,9 @@ class ExceptionsAreResultsTests(ResultTestCase):
         ):
             with self.subTest(command):
                 cluster = NodeCluster(self)
-                cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
+                cluster.make_machine = lambda: MemStateMachine(
+                    FunctionStateMachine({}, apply, exceptions_are_results=True)
+                )
                 node = cluster.bootstrap(1)
                 session = cluster.result(node.register_session())
                 cluster.error(node.propose(command, session=session, sequence=1), OutcomeUnknown)
@@ -245,7 +247,7 @@ class ExceptionsAreResultsTests(ResultTestCase):
     def test_apply_error_does_not_stop_node_if_its_context_is_an_unrelated_os_error(self) -> None:
         """``apply`` may run inside an unrelated ``except`` block, whose exception becomes the ``__context__``."""
         cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
+        cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply, exceptions_are_results=True))
         node = cluster.bootstrap(1)
         try:
             raise OSError
@@ -256,7 +258,7 @@ class ExceptionsAreResultsTests(ResultTestCase):
     def test_undecodable_command_stops_node(self) -> None:
         """A decoding error cannot be the command's result, because a node of another version may decode the command."""
         cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine({}, apply, exceptions_are_results=True)
+        cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply, exceptions_are_results=True))
         node = cluster.bootstrap(1)
         self.patch(node._types, "decode_request", lambda data: 1 / 0)
         cluster.error(node.propose(["all"]), OutcomeUnknown)

@@ -14,7 +14,7 @@ from zope.interface import implementer_only
 from zlayer_consensus import ApplyFailed, ConsensusNode, DomainError, IStateMachine, MemStateMachine, TimerFired
 from zlayer_consensus.node._commands import _timers
 from zlayer_consensus.raft import EntryKind
-from zlayer_consensus.storage import ApplyContext
+from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
 from zlayer_consensus.testing import StateMachineContract
 
 from ...kits.alarms import Alarms, next_alarm, ring, set_alarm
@@ -22,7 +22,7 @@ from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts
 
 
 def function_machine(next_timer: Any = next_alarm, on_timer: Any = ring) -> MemStateMachine:
-    return MemStateMachine(dict[str, int](), set_alarm, next_timer=next_timer, on_timer=on_timer)
+    return MemStateMachine(FunctionStateMachine(dict[str, int](), set_alarm, next_timer=next_timer, on_timer=on_timer))
 
 
 def timer_entries(node: ConsensusNode) -> list[int]:
@@ -275,7 +275,6 @@ class ApplicationMistakeTests(TimersTestCase):
             (lambda: function_machine(on_timer=coroutine), "not a coroutine"),
             (lambda: store(Undeclared()), "add IStateTimers"),
             (lambda: store(WithoutContext()), "on_timer(context)"),
-            (lambda: store(Alarms(), on_timer=ring), "a class implements IStateTimers"),
         ):
             self.assertIn(text, str(self.assertRaises(TypeError, make)))
 

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import Application, ApplyContext, ConsensusConfig, ConsensusNode
 from zlayer_consensus.status import DigestStatus
-from zlayer_consensus.storage import MemStateMachine
+from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 from zlayer_consensus.testing import Cluster
 
 from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts
@@ -68,10 +68,12 @@ class DigestEntryTests(DigestCase):
     def test_fired_timer_triggers_a_digest(self) -> None:
         self.cluster = NodeCluster(self)
         self.cluster.make_machine = lambda: MemStateMachine(
-            dict[str, Any](due=5000),
-            lambda state, command: None,
-            next_timer=lambda state: state["due"],
-            on_timer=lambda state, context: state.update(due=None),
+            FunctionStateMachine(
+                dict[str, Any](due=5000),
+                lambda state, command: None,
+                next_timer=lambda state: state["due"],
+                on_timer=lambda state, context: state.update(due=None),
+            )
         )
         self.leader = self.cluster.bootstrap(1, 2, 3)
         self.wait(35)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface import implementer
+from zope.interface import implementer, implementer_only
 from zope.interface.verify import verifyObject
 
 from zlayer_consensus.errors import StateDiverged
@@ -17,7 +17,7 @@ from zlayer_consensus.network import MAX_DIGESTS, DigestAt, DigestReply, DigestR
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.node._state._digest_comparison import FAILED, describe_difference, majority_digests
 from zlayer_consensus.raft import Member, Membership
-from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, MemStateMachine
+from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, IStopsIfDiverged, MemStateMachine
 
 from ...kits.node_cluster import (
     ChunkedMachine,
@@ -30,12 +30,11 @@ from ...kits.node_cluster import (
 )
 
 
-@implementer(IStateMachine, IStateDigest)
+@implementer(IStateMachine, IStopsIfDiverged)
 class Sum:
     """Adds up numbers. Tests make it diverge by changing ``total``."""
 
     digest_kind = "sum 1"
-    stops_if_diverged = True
 
     def __init__(self) -> None:
         self.total = 0
@@ -186,9 +185,15 @@ class ComparisonTests(DigestCase):
         self.assertEqual(len({node.machine.total for node in self.cluster.nodes.values()}), 1)
         self.assertIn(f"node {wrong.node_id} stops", "".join(self.critical_lines))
 
-    def test_diverged_member_keeps_running_if_stops_if_diverged_is_false(self) -> None:
-        wrong = self.follower
-        wrong.machine.stops_if_diverged = False
+    def test_diverged_member_keeps_running_unless_its_machine_asks_to_stop(self) -> None:
+        @implementer_only(IStateMachine, IStateDigest)
+        class Tolerant(Sum):
+            pass
+
+        self.cluster = NodeCluster(self)
+        self.cluster.make_machine = lambda: MemStateMachine(Tolerant())
+        self.leader = self.cluster.bootstrap(1, 2, 3)
+        wrong = next(node for node in self.cluster.nodes.values() if node is not self.leader)
         wrong.machine.total += 1
         self.work()
         self.compare()
@@ -511,5 +516,4 @@ class DigestSupportTests(DigestCase):
         self.assertEqual(leader.metrics().digest.index, 0)  # type: ignore[union-attr]
 
     def test_key_value_store_provides_digests_and_stops_if_diverged(self) -> None:
-        self.assertTrue(verifyObject(IStateDigest, KeyValueMachine()))
-        self.assertTrue(KeyValueMachine.stops_if_diverged)
+        self.assertTrue(verifyObject(IStopsIfDiverged, KeyValueMachine()))

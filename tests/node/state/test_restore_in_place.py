@@ -11,18 +11,16 @@ from zope.interface import implementer
 
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, StorageCorrupt
 from zlayer_consensus.network import DigestRequest
-from zlayer_consensus.storage import ISnapshotReader, IStateDigest, MemStateMachine
+from zlayer_consensus.storage import IRestoresInPlace, ISnapshotReader, IStopsIfDiverged, MemStateMachine
 
 from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts
 
 
-@implementer(IStateDigest)
+@implementer(IStopsIfDiverged, IRestoresInPlace)
 class Replaceable(ChunkedMachine):
     """Discards its old state as soon as a restore starts."""
 
     digest_kind = "key count"
-    stops_if_diverged = True
-    restores_in_place = True
 
     def state_digest(self) -> bytes:
         return b"%d" % len(self.state)

@@ -29,7 +29,7 @@ from ...storage import Identity, RealFileSystem, read_identity
 from ._advertised import is_for_this_machine, mismatch, remote_and_loopback
 from ._clients import Clients
 from ._model import ConfigFileError, NodeConfig, Sources
-from ._tables import AdvertiseTable, ConfigFile, ConfiguredMember, ListenTable, PeerTlsTable, TlsFiles
+from ._tables import NOT_IN_RAFT, AdvertiseTable, ConfigFile, ConfiguredMember, ListenTable, PeerTlsTable, TlsFiles
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls, PeerTls
@@ -413,11 +413,12 @@ def _warnings(config: NodeConfig, client_files: TlsFiles) -> Iterator[ConfigFile
 
 
 def _consensus(file: ConfigFile) -> ConsensusConfig:
-    if "cluster_name" in file.raft:
-        raise InvalidValue("raft.cluster_name", file.raft["cluster_name"], "unknown key; it belongs in [node]")
-    keys = [key for key in signature(ConsensusConfig).parameters if key != "cluster_name"]
+    for key, table in NOT_IN_RAFT.items():
+        if key in file.raft:
+            raise InvalidValue(f"raft.{key}", file.raft[key], f"unknown key; it belongs in [{table}]")
+    keys = [key for key in signature(ConsensusConfig).parameters if key not in NOT_IN_RAFT]
     refuse_unknown(file.raft, keys, "raft")
     try:
-        return ConsensusConfig(cluster_name=file.node.cluster_name, **file.raft)
+        return ConsensusConfig(cluster_name=file.node.cluster_name, quota_bytes=file.storage.quota_bytes, **file.raft)
     except ConfigError as error:
         raise InvalidValue(f"raft.{error.field}", error.value, error.rule) from None

@@ -8,7 +8,7 @@ from inspect import signature
 import msgspec
 
 from ..._config.consensus import ConsensusConfig
-from ._tables import StorageConfig
+from ._tables import NOT_IN_RAFT, StorageConfig
 
 _SAMPLE_HEAD = """\
 # One node of a Raft cluster. Run it with: twistd -n --pidfile= zconsensus --config node.toml
@@ -98,7 +98,7 @@ def sample_config() -> str:
     """Return a sample configuration file. It is valid, and describes a cluster of one node."""
     lines = [_SAMPLE_HEAD, "[raft]"]
     for key, setting in signature(ConsensusConfig).parameters.items():
-        if key != "cluster_name" and not key.startswith("_"):
+        if key not in NOT_IN_RAFT and not key.startswith("_"):
             lines.append(f"# {key} = {json.dumps(setting.default)}")
     lines += ["", "[storage]"]
     lines += [f"# {field.name} = {json.dumps(field.default)}" for field in msgspec.structs.fields(StorageConfig)]

@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from collections.abc import Sized
 from functools import partial
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Final, Literal, get_args
 
 from msgspec import Meta, Struct, field
 
-from ..._config.consensus import ConsensusConfig
+from ..._config.consensus import DEFAULT_QUOTA, ConsensusConfig
 from ..._util.addresses import address_rule
 from ...raft import name_rule
 
@@ -79,6 +79,9 @@ _Prefixes = Annotated[tuple[str, ...], Meta(description='a list of prefixes of k
 _Transport = Literal["stream", "http", "quic"]
 
 TRANSPORTS: tuple[str, ...] = get_args(_Transport)
+
+NOT_IN_RAFT: Final = {"cluster_name": "node", "quota_bytes": "storage"}
+"""The settings of :class:`~zlayer_consensus.ConsensusConfig` that a file has in another table, with that table."""
 
 
 class NodeTable(Struct, frozen=True):
@@ -165,12 +168,12 @@ class StorageConfig(Struct, frozen=True):
 
     :param segment_bytes: size of one segment file of the log. Purging frees whole segments.
     :param reserve_bytes: size of the file that is reserved for the log when the disk is full.
-    :param quota_bytes: the memory use at which the key-value store stops accepting puts.
+    :param quota_bytes: see :class:`~zlayer_consensus.ConsensusConfig`.
     """
 
     segment_bytes: Annotated[int, Meta(ge=1 << 20, le=1 << 30)] = 16 << 20
     reserve_bytes: Annotated[int, Meta(ge=64 << 10, le=1 << 30), _sectors_rule] = 4 << 20
-    quota_bytes: Annotated[int, Meta(ge=1 << 20, le=1 << 50)] = 1 << 30
+    quota_bytes: Annotated[int, Meta(ge=1 << 20, le=1 << 50)] = DEFAULT_QUOTA
 
 
 class LogConfig(Struct, frozen=True):

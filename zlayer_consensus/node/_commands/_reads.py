@@ -12,7 +12,6 @@ from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, DeadlineExceeded, NodeStopped, NotLeader, Overloaded
 from ...raft import RaftCore, Role
-from ...storage import FunctionStateMachine
 from .._clock import Timer
 from .._context import NodeContext, Part
 from .._deadlines import Deadlines
@@ -173,12 +172,12 @@ class Reads(Part):
 
         Raises any exception of ``read``, and a ``TypeError`` if the result cannot be copied.
         """
-        machine, seconds = self._state.machine, self._clock.seconds
+        plain, seconds = self._state.verified.plain, self._clock.seconds
         started, returned = seconds(), None
         try:
-            if not isinstance(machine, FunctionStateMachine):
-                return read(machine)
-            value = read(machine.state)
+            if plain is None:
+                return read(self._state.machine)
+            value = read(plain.state)
             returned = seconds()
             return _copy(value)
         finally:

@@ -31,15 +31,17 @@ class Timers(Part):
 
     It only decides when replicas look at their timers. What is due at an entry follows from the state; see ``Applier``.
 
-    :param applied: the state; its machine provides :class:`~zlayer_consensus.storage.IStateTimers`.
+    :param machine: the machine of ``applied``.
     """
 
-    def __init__(self, node: NodeContext, core: RaftCore, driver: Driver, applied: AppliedState) -> None:
+    def __init__(
+        self, node: NodeContext, core: RaftCore, driver: Driver, applied: AppliedState, machine: IStateTimers
+    ) -> None:
         super().__init__(node)
         self._core = core
         self._driver = driver
         self._applied = applied
-        self._machine: IStateTimers = applied.machine
+        self._machine = machine
         self._tasks = node.lifecycle.background_tasks
         self._timer = Timer(node.clock, self._check)
         self._term = 0

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted.python.failure import Failure
@@ -23,7 +22,7 @@ from ...errors import ConversionError, ReplayDiverged, StateDiverged
 from ...network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
 from ...raft import MAX_INDEX, EntryKind, Membership, NewEntry, RaftCore
 from ...status import DigestStatus
-from ...storage import FunctionStateMachine, IStateDigest
+from ...storage import VerifiedMachine
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._members._peers import Peers
@@ -71,7 +70,7 @@ class Digests(Part):
         self._pauses = pauses
         self._checked = checked
         self._tasks = node.lifecycle.background_tasks
-        self._kind = digest_kind_of(state.machine)
+        self._kind = digest_kind_of(state.verified)
         self._enabled = bool(self._kind and node.config.digest_interval)
         self._kept = deque[DigestAt](maxlen=MAX_DIGESTS)
         """The latest digests. The older ones are compared with those of members that lag."""
@@ -188,13 +187,14 @@ class Digests(Part):
 
     async def _digest(self) -> bytes:
         """Ask the machine for its digest, or else hash its whole state in slices."""
-        machine = self._state.machine
-        if IStateDigest.providedBy(machine):
-            digest: object = machine.state_digest()
+        machine = self._state.verified
+        if machine.digest is not None:
+            digest: object = machine.digest.state_digest()
             if isinstance(digest, Deferred):
                 digest = await digest
         else:
-            [digest], _ = await self._pauses.run("a digest", machine.digest_steps())
+            assert machine.plain is not None  # otherwise there is no kind of digest
+            [digest], _ = await self._pauses.run("a digest", machine.plain.digest_steps())
         if not isinstance(digest, bytes) or not 0 < len(digest) <= MAX_DIGEST_BYTES:
             raise ValueError(f"state_digest must return 1 to {MAX_DIGEST_BYTES} bytes")
         return digest
@@ -277,7 +277,7 @@ class Digests(Part):
                 continue
             if own == majority[index]:
                 self._agreed = max(self._agreed, index)
-            elif getattr(self._state.machine, "stops_if_diverged", False):
+            elif self._state.verified.stops_if_diverged:
                 self._lifecycle.fail(StateDiverged(index, own, majority[index]))
                 return
         # A difference is not over just because the other side no longer responds.
@@ -351,14 +351,14 @@ class Digests(Part):
         self._alarm = alarm
 
 
-def digest_kind_of(machine: Any) -> str:
+def digest_kind_of(machine: VerifiedMachine) -> str:
     """Return the kind of an application's digest, or an empty string if it has none.
 
     :raises TypeError: if the kind is not short, printable text.
     """
-    if not IStateDigest.providedBy(machine):
-        return _WHOLE_STATE if isinstance(machine, FunctionStateMachine) else ""
-    kind: object = machine.digest_kind
+    if machine.digest is None:
+        return "" if machine.plain is None else _WHOLE_STATE
+    kind: object = machine.digest.digest_kind
     if not isinstance(kind, str) or not 0 < len(kind) <= MAX_DIGEST_KIND or not kind.isprintable():
         raise TypeError(f"digest_kind must be 1 to {MAX_DIGEST_KIND} printable characters, not {kind!r}")
     return kind

@@ -21,7 +21,7 @@ from ...errors import (
     StorageFull,
 )
 from ...raft import RaftCore, SnapshotPoint
-from ...storage import FunctionStateMachine, ISnapshotWriter, IStateMachineStore
+from ...storage import IPlainState, ISnapshotWriter, IStateMachineStore
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._lifecycle import end_all
@@ -188,24 +188,24 @@ class SnapshotBuilder(Part):
         )
         self.count_anew()
         # The state is captured here: in one step, or while nothing is applied. It is read later, in slices.
-        machine, sessions = applied.machine, applied.sessions.snapshot(self._node.chunk_sizes.session_bytes)
+        sessions = applied.sessions.snapshot(self._node.chunk_sizes.session_bytes)
         try:
             with _saving(applied.index):
-                chunks = _Joined(sessions, self._capture(machine), applied.index)
+                chunks = _Joined(sessions, self._capture(), applied.index)
         except ConsensusError:
             self._ended(Failure())
             return
         task = self._task = Deferred.fromCoroutine(self._build(point, chunks))
         _ = task.addBoth(self._ended)
 
-    def _capture(self, machine: Any) -> Iterator[Any]:
+    def _capture(self) -> Iterator[Any]:
         """Return the chunks of the present state, as ``IStateMachine.snapshot`` does."""
-        if getattr(machine.snapshot, "__func__", None) is not FunctionStateMachine.snapshot:
-            chunks: Iterator[Any] = machine.snapshot(self._applied.version)
-            return chunks
-        return _Encoded(Deferred.fromCoroutine(self._encode(machine)))
+        applied = self._applied
+        if applied.verified.plain is None:
+            return applied.machine.snapshot(applied.version)
+        return _Encoded(Deferred.fromCoroutine(self._encode(applied.verified.plain)))
 
-    async def _encode(self, machine: FunctionStateMachine) -> list[bytes]:
+    async def _encode(self, machine: IPlainState) -> list[bytes]:
         """Encode the state into memory, so that applying does not have to wait for the disk."""
         chunks, seconds = await self._pauses.run("a snapshot", machine.snapshot_steps())
         self._rest_until = self._clock.seconds() + _REST_FACTOR * seconds

@@ -5,21 +5,19 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any
 
 from zope.interface import implementer
 
 from ...errors import ConfigError
 from .._executor import IExecutor, ThreadExecutor
 from .._files import IFileSystem, RealFileSystem
-from .._function_machine import as_state_machine
-from .._interfaces import ApplyContext, IStateMachine, IStateMachineStore, IStateThreads
+from .._function_machine import machine_from
+from .._interfaces import IStateMachineStore, IStateThreads
 from ._store import SnapshotStore
 from .files import SnapshotDirectory
 from .format import PART_BYTES
 from .parts import BLOCK_BYTES
-
-_S = TypeVar("_S")
 
 
 @implementer(IStateMachineStore)
@@ -43,14 +41,9 @@ class FileStateMachine(SnapshotStore):
 
     :param directory: the directory. It is created if it is missing, but its parent must exist. It can be the same as
         the log's directory.
-    :param machine: an object that provides :class:`IStateMachine`.
-    :param initial_state: the initial state of every replica; see :class:`FunctionStateMachine`.
-    :param apply: ``apply(state, command)`` or ``apply(state, command, context)``; changes ``state`` in place.
-    :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
-    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises; see
-        :class:`FunctionStateMachine`.
-    :param next_timer: ``next_timer(state)``, for an application with timers; see :class:`FunctionStateMachine`.
-    :param on_timer: ``on_timer(state, context)``, together with ``next_timer``.
+    :param machine: an object that provides :class:`IStateMachine`; with ``apply``, the initial state.
+    :param apply: the function for an initial state. The two are the first arguments of :class:`FunctionStateMachine`;
+        to use its other arguments, create the machine yourself.
     :param reactor: provides a thread for the store, unless ``executor`` is given, and the threads of a machine that
         provides :class:`IStateThreads`.
     :param executor: runs the blocking calls, strictly in order. The caller has to stop it.
@@ -63,45 +56,12 @@ class FileStateMachine(SnapshotStore):
     :raises ConfigError: if a setting is invalid.
     """
 
-    @overload
     def __init__(
         self,
         directory: str | os.PathLike[str],
-        machine: IStateMachine,
+        machine: object,
+        apply: Callable[..., object] | None = None,
         *,
-        reactor: Any = ...,
-        executor: IExecutor | None = ...,
-        file_system: IFileSystem | None = ...,
-        keep: int = ...,
-        part_bytes: int = ...,
-        buffer_bytes: int = ...,
-        reserve: bool = ...,
-    ) -> None: ...
-
-    @overload
-    def __init__(
-        self,
-        directory: str | os.PathLike[str],
-        initial_state: _S,
-        apply: Callable[[_S, Any], Any] | Callable[[_S, Any, ApplyContext], Any],
-        *,
-        state_type: Any = ...,
-        exceptions_are_results: bool = ...,
-        next_timer: Callable[[_S], int | None] | None = ...,
-        on_timer: Callable[[_S, ApplyContext], object] | None = ...,
-        reactor: Any = ...,
-        executor: IExecutor | None = ...,
-        file_system: IFileSystem | None = ...,
-        keep: int = ...,
-        part_bytes: int = ...,
-        buffer_bytes: int = ...,
-        reserve: bool = ...,
-    ) -> None: ...
-
-    def __init__(
-        self,
-        directory: str | os.PathLike[str],
-        *application: Any,
         reactor: Any = None,
         executor: IExecutor | None = None,
         file_system: IFileSystem | None = None,
@@ -109,9 +69,8 @@ class FileStateMachine(SnapshotStore):
         part_bytes: int = PART_BYTES,
         buffer_bytes: int = BLOCK_BYTES,
         reserve: bool = True,
-        **named: Any,
     ) -> None:
-        machine = as_state_machine(*application, **named)
+        machine = machine_from(machine, apply)
         if not 1 <= part_bytes <= PART_BYTES:
             raise ConfigError("part_bytes", part_bytes, f"must be between 1 and {PART_BYTES}")
         if buffer_bytes < 1:

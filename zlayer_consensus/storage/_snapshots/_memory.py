@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, overload
 
 from zope.interface import implementer
 
 from .._executor import InlineExecutor
-from .._function_machine import FunctionStateMachine, as_state_machine
-from .._interfaces import ApplyContext, IStateMachine, IStateMachineStore
+from .._function_machine import FunctionStateMachine, machine_from
+from .._interfaces import IStateMachine, IStateMachineStore
 from .._memory_files import MemoryFileSystem
 from ._store import SnapshotStore
 from .files import SnapshotDirectory
-
-_S = TypeVar("_S")
 
 
 @implementer(IStateMachineStore)
@@ -26,36 +23,21 @@ class MemStateMachine(SnapshotStore):
     simulate a restart of the process, use :meth:`reopened`. A machine that provides :class:`IWorkingDirectory` gets a
     temporary directory.
 
-    :param machine: an object that provides :class:`IStateMachine`.
-    :param initial_state: the initial state of every replica; see :class:`FunctionStateMachine`.
-    :param apply: ``apply(state, command)`` or ``apply(state, command, context)``; changes ``state`` in place.
-    :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
-    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises; see
-        :class:`FunctionStateMachine`.
-    :param next_timer: ``next_timer(state)``, for an application with timers; see :class:`FunctionStateMachine`.
-    :param on_timer: ``on_timer(state, context)``, together with ``next_timer``.
+    :param machine: an object that provides :class:`IStateMachine`; with ``apply``, the initial state.
+    :param apply: the function for an initial state. The two are the first arguments of :class:`FunctionStateMachine`;
+        to use its other arguments, create the machine yourself.
     :param keep: number of snapshots to keep. Snapshots with open readers are kept in addition.
     :raises TypeError: if the arguments match neither form.
     """
 
-    @overload
-    def __init__(self, machine: IStateMachine, *, keep: int = ...) -> None: ...
-
-    @overload
     def __init__(
         self,
-        initial_state: _S,
-        apply: Callable[[_S, Any], Any] | Callable[[_S, Any, ApplyContext], Any],
+        machine: object,
+        apply: Callable[..., object] | None = None,
         *,
-        state_type: Any = ...,
-        exceptions_are_results: bool = ...,
-        next_timer: Callable[[_S], int | None] | None = ...,
-        on_timer: Callable[[_S, ApplyContext], object] | None = ...,
-        keep: int = ...,
-    ) -> None: ...
-
-    def __init__(self, *application: Any, keep: int = 2, **named: Any) -> None:
-        machine = as_state_machine(*application, **named)
+        keep: int = 2,
+    ) -> None:
+        machine = machine_from(machine, apply)
         super().__init__(machine, SnapshotDirectory(MemoryFileSystem(), "memory"), InlineExecutor(), keep)
 
     def reopened(self, machine: IStateMachine | None = None) -> MemStateMachine:

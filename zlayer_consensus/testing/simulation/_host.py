@@ -467,7 +467,8 @@ class Process:
             buffer_bytes=knobs.buffer_bytes,
             reserve=knobs.reserve,
         )
-        return application.make_node(
+        return ConsensusNode(
+            application=application,
             node_id=host.configured_id,
             address=host.address,
             config=self._config(),

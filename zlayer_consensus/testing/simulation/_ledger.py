@@ -15,7 +15,16 @@ from twisted.internet.defer import Deferred, maybeDeferred
 
 from ..._encoding.plain import PlainCodec
 from ...errors import ConversionError, DomainError
-from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IWorkingDirectory, MemStateMachine
+from ...storage import (
+    ApplyContext,
+    FunctionStateMachine,
+    IExceptionsAreResults,
+    IRestoresInPlace,
+    IStateMachine,
+    IStateVersions,
+    IWorkingDirectory,
+    MemStateMachine,
+)
 from .._contracts._state_machine import apply_like_node, restore_snapshot, result_now
 from .._in_place import RULE, InPlaceCheck
 from ._actions import Action, Propose, ask
@@ -122,7 +131,7 @@ class Ledger:
         """Record a call of ``on_version``; return whether every replica makes it, so that it counts as an entry."""
         self._versions.add(context.index)
         old = self._scenario.old
-        return context.version > old.number or hasattr(old.application.make_machine(), "on_version")
+        return context.version > old.number or IStateVersions.providedBy(old.application.make_machine())
 
     def applied(
         self, source: Source, machine: Any, previous: int, raw: bytes | None, context: ApplyContext, result: Any
@@ -416,7 +425,7 @@ class Ledger:
             raise self._diverged(entry, ("the snapshot", *_excerpts(mine, theirs)), source, other, "determinism")
 
     def _apply(self, source: Source, machine: IStateMachine, raw: bytes, context: ApplyContext) -> bytes:
-        held = getattr(machine, "exceptions_are_results", False)
+        held = IExceptionsAreResults.providedBy(machine)
         before = b"".join(_snapshot(machine, context.version)) if held else b""
         try:
             result = apply_like_node(machine, source.version.types.decode_request(raw), context)
@@ -454,7 +463,7 @@ class Ledger:
         As in a node, commands are applied between the chunks of the snapshot.
         """
         last = self.entries[self._indexes[-1]].context if self.entries else ApplyContext(0, 0, 0, 0)
-        if hasattr(machine, "on_version") and last.version < self._scenario.new.number:
+        if IStateVersions.providedBy(machine) and last.version < self._scenario.new.number:
             result_now(maybeDeferred(machine.on_version, last._replace(version=self._scenario.new.number)))
         stream = iter(machine.snapshot(self._scenario.new.number))
         new = Source("a new machine", self._scenario.new)
@@ -484,7 +493,7 @@ class Ledger:
         async def chunks() -> AsyncIterator[bytes]:
             for chunk in taken:
                 yield chunk
-            if not getattr(machine, "restores_in_place", False):
+            if not IRestoresInPlace.providedBy(machine):
                 self._compare_restored(before, self._read(machine), "while it is restored, before the last chunk")
 
         result_now(restore_snapshot(machine, chunks()))

@@ -8,7 +8,7 @@ from typing import Any
 from twisted.internet.defer import maybeDeferred
 
 from ...errors import DomainError
-from ...storage import ApplyContext, FunctionStateMachine, IStateTimers
+from ...storage import ApplyContext, FunctionStateMachine, IStateTimers, IStateVersions
 from .._contracts._state_machine import apply_like_node, result_now
 from ._checker import Checker
 from ._ledger import Ledger, Source
@@ -53,7 +53,7 @@ class Replica:
         if IStateTimers.providedBy(machine):
             replaced["on_timer"] = self._on_timer
             replaced["next_timer"] = lambda: None if timers_hidden() else machine.next_timer()
-        if hasattr(machine, "on_version"):
+        if IStateVersions.providedBy(machine):
             replaced["on_version"] = self._on_version
         if not isinstance(machine, FunctionStateMachine):  # the ledger saves such a state after every command
             replaced["snapshot"] = self._snapshot

@@ -11,7 +11,7 @@ from typing import Any
 from ...errors import CommandTooNew
 from ...node import Application, ApplicationVersion
 from ...raft import Membership
-from ...storage import FunctionStateMachine, IStateMachine
+from ...storage import FunctionStateMachine, IStateMachine, verify_machine
 from ..linearizability import Model
 from ._actions import Action, Propose, Query
 from ._plan import Plan
@@ -146,15 +146,15 @@ class Version:
     def __init__(self, application: Application[Any, Any, Any], later: Version | None = None) -> None:
         if not isinstance(application, Application):
             raise TypeError(f"application must be a zlayer_consensus.Application, not {application!r}")
-        self.application = copy.copy(application)
-        self.application.while_leader = None  # it would propose commands that the ledger does not know
+        # That work would propose commands that the ledger does not know.
+        self.application = application.replace(while_leader=None)
         self.number, self.types = self.application.version, self.application.types
         self._later = later
 
     @cached_property
     def release(self) -> ApplicationVersion:
         """The version as a node describes it."""
-        return ApplicationVersion(self.application.name, self.number, None, self.types, self.application.make_machine())
+        return ApplicationVersion(self.application, verify_machine(self.application.make_machine()))
 
     def client_command(self, command: Any) -> Any:
         """Return a command of this version in the classes that the clients use."""

@@ -96,7 +96,7 @@ def key_value_store() -> Scenario:
 
 def _application(history_changes: int, version: int) -> Application:
     machine = partial(AppendingStore, history_changes=history_changes)
-    return Application(machine, types=TYPES, version=version, command_version=_command_version)
+    return Application(machine, name="kv", types=TYPES, version=version, command_version=_command_version)
 
 
 class _StoreScenario(Scenario):

@@ -1,0 +1,111 @@
+"""Verifies a state machine against its contracts, and records which of them it provides."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, Final
+
+import attrs
+from zope.interface.exceptions import Invalid
+from zope.interface.verify import verifyObject
+
+from ._interfaces import (
+    IExceptionsAreResults,
+    INewCluster,
+    IPlainState,
+    IRestoresInPlace,
+    IStateDigest,
+    IStateMachine,
+    IStateThreads,
+    IStateTimers,
+    IStateVersions,
+    IStopsIfDiverged,
+    IWorkingDirectory,
+)
+
+_WITH_METHODS: Final = (
+    IStateMachine,
+    IStateTimers,
+    IStateDigest,
+    IStateVersions,
+    INewCluster,
+    IStateThreads,
+    IWorkingDirectory,
+    IPlainState,
+)
+_SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cluster", "use_threads")
+"""The methods whose result nobody awaits."""
+_FORMER_ATTRIBUTES: Final = {
+    "exceptions_are_results": "add IExceptionsAreResults to @implementer",
+    "restores_in_place": "add IRestoresInPlace to @implementer",
+    "stops_if_diverged": "add IStopsIfDiverged to @implementer",
+    "application_name": "pass it as name to Application",
+}
+"""Attributes that version 0.1.0 read, and what has replaced them. Ignoring one could expose a half-restored state."""
+
+
+@attrs.frozen
+class VerifiedMachine:
+    """A state machine, by the contracts that it provides. An attribute is None or False if it lacks that contract."""
+
+    machine: IStateMachine
+    timers: IStateTimers | None
+    digest: IStateDigest | None
+    versions: IStateVersions | None
+    new_cluster: INewCluster | None
+    plain: IPlainState | None
+    stops_if_diverged: bool
+    exceptions_are_results: bool
+    restores_in_place: bool
+
+
+def verify_machine(machine: Any) -> VerifiedMachine:
+    """Check that a state machine implements exactly the contracts that it declares.
+
+    :raises TypeError: if it does not. Otherwise a method would never be called, or would stop every node when it is.
+    """
+    if isinstance(machine, type):
+        raise TypeError(f"give an instance of {machine.__qualname__}, not the class")
+    name = type(machine).__qualname__
+    if not IStateMachine.providedBy(machine):
+        raise TypeError(
+            f"{name} does not provide IStateMachine: put @implementer(IStateMachine) on its class, or give an initial "
+            "state and an apply function"
+        )
+    for contract in _WITH_METHODS:
+        problem = _problem_with(contract, machine)
+        if contract.providedBy(machine) and problem:
+            raise TypeError(f"{name} does not implement {contract.__name__}: {problem}")
+        if not contract.providedBy(machine) and not problem:
+            unused = " and ".join(contract.names())
+            raise TypeError(f"{unused} of {name} would never be used: add {contract.__name__} to @implementer")
+    for attribute, remedy in _FORMER_ATTRIBUTES.items():
+        if getattr(machine, attribute, False):
+            raise TypeError(f"the attribute {attribute} of {name} has no effect: remove it, and {remedy}")
+
+    def provided(contract: Any) -> Any:
+        return machine if contract.providedBy(machine) else None
+
+    return VerifiedMachine(
+        machine,
+        timers=provided(IStateTimers),
+        digest=provided(IStateDigest),
+        versions=provided(IStateVersions),
+        new_cluster=provided(INewCluster),
+        plain=provided(IPlainState),
+        stops_if_diverged=IStopsIfDiverged.providedBy(machine),
+        exceptions_are_results=IExceptionsAreResults.providedBy(machine),
+        restores_in_place=IRestoresInPlace.providedBy(machine),
+    )
+
+
+def _problem_with(contract: Any, machine: object) -> str:
+    """Return why a machine does not have the members of a contract, or an empty string."""
+    try:
+        verifyObject(contract, machine, tentative=True)
+    except Invalid as error:
+        return " ".join(str(error).split())
+    for method in contract.names():
+        if method in _SYNCHRONOUS and inspect.iscoroutinefunction(getattr(machine, method)):
+            return f"{method} must not be a coroutine function: it runs to its end, without I/O"
+    return ""
