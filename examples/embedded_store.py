@@ -4,13 +4,12 @@ import sys
 
 import zlayer_consensus as zc
 from zlayer_consensus import kv
-from zlayer_consensus.client import LocalClient
 
 MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
 
 
 async def main(node):
-    client = LocalClient(node)
+    client = kv.LocalClient(node)
     async with client.lock(b"turn") as lock:
         last = await client.get(b"last")
         print("before me:", last and last.value.decode(), flush=True)

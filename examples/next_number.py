@@ -4,8 +4,7 @@ import sys
 
 from twisted.internet.task import react
 
-from zlayer_consensus.client import ConsensusClient
-from zlayer_consensus.kv import Compare, Comparison, Put, Target
+from zlayer_consensus.kv import Compare, Comparison, ConsensusClient, Put, Target
 
 
 async def next_number(client):

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from zlayer_consensus import ConsensusNode
-from zlayer_consensus.kv import ANYBODY, Grant, KeyValueService, LeaseResult, Put, Watch, prefix_end
+from zlayer_consensus import ANYBODY, ConsensusNode
+from zlayer_consensus.kv import Grant, KeyValueService, LeaseResult, Put, Watch, prefix_end
 
 
 async def main(node: ConsensusNode[Any, Any, Any]) -> None:

@@ -6,9 +6,8 @@ from uuid import uuid4
 
 from twisted.internet.task import deferLater, react
 
-from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.errors import DeadlineExceeded, LockLost
-from zlayer_consensus.kv import Delete, Put
+from zlayer_consensus.kv import ConsensusClient, Delete, Put
 
 
 async def add(client, job):

@@ -18,13 +18,13 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import ConsensusNode, Query
-from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.kv import ConsensusClient
 from zlayer_consensus.node import Wait
 from zlayer_consensus.raft import RaftCore
 
 from . import DOCS
 
-PACKAGES = ("", ".client", ".errors", ".node", ".storage", ".network", ".raft", ".tls")
+PACKAGES = ("", ".client", ".kv", ".errors", ".node", ".storage", ".network", ".raft", ".tls")
 OBJECTS = {"node": ConsensusNode, "client": ConsensusClient, "core": RaftCore}
 
 

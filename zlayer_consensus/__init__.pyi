@@ -6,6 +6,9 @@ from ._encoding.raft_types import Query as Query
 from ._encoding.raft_types import RaftTypes as RaftTypes
 from ._util.admission import TimeBudget as TimeBudget
 from ._util.clock import install_monotonic_clock as install_monotonic_clock
+from ._util.rights import ANYBODY as ANYBODY
+from ._util.rights import Principal as Principal
+from ._util.rights import Right as Right
 from .daemon import node_service as node_service
 from .daemon import NodeService as NodeService
 from .daemon import run as run

@@ -25,10 +25,9 @@ from functools import partial
 from typing import Any
 
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
+from zlayer_consensus._config.tables import TRANSPORTS
 from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
-from zlayer_consensus.client import ConsensusClient
-from zlayer_consensus.daemon._config._tables import TRANSPORTS
-from zlayer_consensus.kv import Put
+from zlayer_consensus.kv import ConsensusClient, Put
 
 from ._clients import RETRYABLE, Client, Register, content, number_in
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario

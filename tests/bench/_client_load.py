@@ -61,7 +61,7 @@ class _Run:
 def _with_twisted(address: str) -> None:
     from twisted.internet import defer, task, threads
 
-    from zlayer_consensus.client import ConsensusClient
+    from zlayer_consensus.kv import ConsensusClient
 
     async def serve(reactor: Any) -> None:
         client = ConsensusClient(reactor, [address])

@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
-from zlayer_consensus.daemon._config._tables import TRANSPORTS
+from zlayer_consensus._config.tables import TRANSPORTS
 
 from ._clusters import ZLayer, request_json, wait_for
 from ._load import Load, send

@@ -5,19 +5,19 @@ from typing import Any
 
 import pytest
 
-from zlayer_consensus import ConsensusNode, Leadership, aio, blocking, client, node_service
+from zlayer_consensus import ConsensusNode, Leadership, aio, blocking, client, kv, node_service
 
 ADMINISTRATION = {
     *("add_member", "promote_member", "move_member", "replace_member", "remove_member", "members"),
     *("at", "backup", "check_writes", "cluster", "snapshot", "status", "transfer"),
 }
 CLASSES: dict[str, tuple[type, set[str]]] = {
-    "ApplicationClient": (client.ApplicationClient, set()),
-    "Client": (client.ConsensusClient, ADMINISTRATION),
-    "WatchStream": (client.WatchStream, set()),
-    "Lease": (client.Lease, set()),
-    "Lock": (client.Lock, set()),
-    "Election": (client.Election, set()),
+    "ApplicationClient": (client.ApplicationClient, ADMINISTRATION),
+    "Client": (kv.ConsensusClient, ADMINISTRATION),
+    "WatchStream": (kv.WatchStream, set()),
+    "Lease": (kv.Lease, set()),
+    "Lock": (kv.Lock, set()),
+    "Election": (kv.Election, set()),
     "Leadership": (Leadership, set()),
 }
 """For each class, the Twisted class that it wraps and the methods that it leaves out."""

@@ -13,11 +13,11 @@ import pytest
 
 from tests import DOCS
 from tests.kits.cli import CliTestCase
+from zlayer_consensus._util.rights import Right
 from zlayer_consensus.cli._init import SYSTEMD_UNITS
 from zlayer_consensus.daemon._config._effective import effective_config
 from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.daemon._config._parser import load_config
-from zlayer_consensus.kv import Right
 from zlayer_consensus.status import ClientRights
 
 

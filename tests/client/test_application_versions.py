@@ -11,10 +11,10 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.served_node import served
 from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._util.rights import ANYBODY
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.daemon._api._application import ApplicationCalls
 from zlayer_consensus.errors import RequestRefused
-from zlayer_consensus.kv import ANYBODY
 from zlayer_consensus.testing import Cluster
 
 

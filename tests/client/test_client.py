@@ -12,7 +12,6 @@ from twisted.python.failure import Failure
 from twisted.web.client import ResponseNeverReceived
 
 from tests.kits.fake_cluster import ONE, THREE, TUNNEL, TWO, ClientTestCase
-from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon._api import _admin
 from zlayer_consensus.errors import (
     ClientClosed,
@@ -30,6 +29,7 @@ from zlayer_consensus.errors import (
     TransferFailed,
     WrongCluster,
 )
+from zlayer_consensus.kv import ConsensusClient
 from zlayer_consensus.status import LogPosition
 
 

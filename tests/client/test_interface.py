@@ -14,7 +14,7 @@ from tests import ROOT
 from tests.kits.node_cluster import log_lines
 from tests.kits.store_clients import StoreTestCase
 from zlayer_consensus import kv
-from zlayer_consensus.client import KeyValueClient, Lock, _backend, _caller, _lock_watch
+from zlayer_consensus.client import _caller
 from zlayer_consensus.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -33,6 +33,8 @@ from zlayer_consensus.kv import (
     DeleteResult,
     HistoryResult,
     KeyValue,
+    KeyValueClient,
+    Lock,
     Put,
     PutResult,
     Range,
@@ -43,6 +45,7 @@ from zlayer_consensus.kv import (
     TxnResult,
     _machine,
 )
+from zlayer_consensus.kv._client import _backend, _lock_watch
 
 
 def collect(items: Any) -> tuple[list[Any], Deferred[Any]]:

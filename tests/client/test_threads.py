@@ -14,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from zlayer_consensus import kv
-from zlayer_consensus.client import ConsensusClient, LocalClient
+from zlayer_consensus.kv import ConsensusClient, LocalClient
 from zlayer_consensus.testing import Cluster
 
 

@@ -15,7 +15,8 @@ from twisted.internet.task import deferLater
 from tests import DOCS
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.cli._demo._local_cluster import free_ports
-from zlayer_consensus.client import ClientTls, ConsensusClient
+from zlayer_consensus.kv import ConsensusClient
+from zlayer_consensus.tls import ClientTls
 
 reactor: Any = _reactor
 

@@ -15,8 +15,8 @@ from msgspec.structs import astuple, replace
 from twisted.internet.defer import Deferred
 
 from tests.kits.node_cluster import START_OF_TIME, NodeTestCase, log_lines
+from zlayer_consensus._config.tables import BackupConfig
 from zlayer_consensus.daemon._backups import ScheduledBackups
-from zlayer_consensus.daemon._config._tables import BackupConfig
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import InlineExecutor
 from zlayer_consensus.storage._offline.backup import BackupFile

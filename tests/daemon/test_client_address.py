@@ -14,10 +14,10 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
 
 from tests.kits.fake_node import FakeNode
+from zlayer_consensus._config.clients import Clients
+from zlayer_consensus._util.rights import Principal
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._client_address import _who_serves
-from zlayer_consensus.daemon._config._clients import Clients
-from zlayer_consensus.kv import Client
 
 
 class _FixedResponse(Resource):
@@ -46,8 +46,8 @@ class ClientAddressCheckTests(SynchronousTestCase):
     def test_address_check_identifies_the_node_when_clients_need_tokens(self) -> None:
         """The node authenticates with a token that it issues to itself, and that has no rights."""
         node, clients = FakeNode(), Clients()
-        clients.add(Client("somebody", {}), certificate="somebody")
-        token = clients.issue_token(Client("this node", {}))
+        clients.add(Principal("somebody", {}), certificate="somebody")
+        token = clients.issue_token(Principal("this node", {}))
         incarnation = node.metrics().incarnation
         for expected, problem in ((incarnation, ""), ("bb", "node 1 responds there")):
             agent: Any = RequestTraversalAgent(client_resource(node, node.machine, Clock(), clients=clients))

@@ -18,14 +18,15 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.config_files import BOOTSTRAP, JOIN, parse
 from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus._config.file import ConfigFileError, Sources
+from zlayer_consensus._config.tables import NOT_IN_RAFT, StorageConfig
 from zlayer_consensus.daemon._assembly import initial_members
 from zlayer_consensus.daemon._config._advertised import loopback_warning
 from zlayer_consensus.daemon._config._arguments import config_from_arguments
 from zlayer_consensus.daemon._config._effective import effective_config
-from zlayer_consensus.daemon._config._model import ConfigFileError, NodeConfig, Sources
+from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.daemon._config._parser import load_config, parse_config
 from zlayer_consensus.daemon._config._sample import sample_config
-from zlayer_consensus.daemon._config._tables import NOT_IN_RAFT, StorageConfig
 from zlayer_consensus.node import InitialMember
 from zlayer_consensus.tls import CertificateAuthority
 

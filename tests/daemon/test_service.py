@@ -29,11 +29,11 @@ from twisted.web.test.requesthelper import DummyRequest
 
 from tests.kits.pki import issue, write
 from zlayer_consensus import errors
+from zlayer_consensus._config.file import ConfigFileError
 from zlayer_consensus._util.clock import install_monotonic_clock, monotonic_source
 from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.daemon._application import application_named, application_resource
 from zlayer_consensus.daemon._assembly import Recovering
-from zlayer_consensus.daemon._config._model import ConfigFileError
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.daemon._process._exit import explain
 from zlayer_consensus.daemon._process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector

@@ -17,7 +17,7 @@ from twisted.web.resource import Resource
 
 from tests.kits.grpc import framed, request_headers
 from zlayer_consensus._http import HTTP2_PREFACE, Head, HttpRefusal, Route, SiteLimits, limited_site
-from zlayer_consensus._util.admission import Kind
+from zlayer_consensus._util.admission import RequestKind
 from zlayer_consensus.kv._etcd import EtcdError
 from zlayer_consensus.kv._etcd.grpc import Call, GrpcServer, Method
 
@@ -76,7 +76,7 @@ def serve_http2(data: bytes) -> None:
     for event in logged:
         if "log_failure" in event:
             event["log_failure"].raiseException()
-    assert (site.admission.free_slots(Kind.DATA), site.admission.kept, site.connections) == (_SLOTS, 0, 0)
+    assert (site.admission.free_slots(RequestKind.DATA), site.admission.kept, site.connections) == (_SLOTS, 0, 0)
     assert not clock.getDelayedCalls(), clock.getDelayedCalls()
 
 

@@ -43,6 +43,7 @@ from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
 from zlayer_consensus import errors, kv
+from zlayer_consensus._config.file import ConfigFileError
 from zlayer_consensus._encoding.calls import Call, CallKind, decode_calls, encode_calls, take_frames
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus._encoding.typed import _slices
@@ -50,7 +51,6 @@ from zlayer_consensus._http import LimitedSite, SiteLimits, limited_site
 from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon._config._model import ConfigFileError
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import (
     ConsensusError,

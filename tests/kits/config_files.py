@@ -5,7 +5,8 @@ from __future__ import annotations
 import tomllib
 from typing import Any
 
-from zlayer_consensus.daemon._config._model import NodeConfig, Sources
+from zlayer_consensus._config.file import Sources
+from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.daemon._config._parser import parse_config
 
 BOOTSTRAP = """

@@ -16,13 +16,13 @@ from twisted.web.server import Site
 
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
+from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.daemon._api._mount import MountedResource
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon._config._clients import Clients
 from zlayer_consensus.kv import KeyValueMachine, KeyValueService
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemStateMachine

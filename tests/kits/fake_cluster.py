@@ -13,13 +13,13 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from tests.kits.fake_node import FakeNode
-from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.errors import (
     ConsensusError,
 )
+from zlayer_consensus.kv import ConsensusClient
 
 ONE, TWO, THREE = (f"10.0.0.{each}:8000" for each in (1, 2, 3))
 TUNNEL = "127.0.0.1:9000"

@@ -12,6 +12,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import ConsensusConfig, kv
+from zlayer_consensus._util.rights import ANYBODY, Principal
 from zlayer_consensus.errors import DomainError, RequestRefused
 from zlayer_consensus.kv import Comparison, KeyValue, Target
 from zlayer_consensus.storage import ApplyContext
@@ -317,10 +318,10 @@ class ServiceTestCase(SynchronousTestCase):
         except (DomainError, RequestRefused) as error:
             return error.reason
 
-    def execute(self, command: kv.Command, client: kv.Client = kv.ANYBODY, at: int | None = None, **how: Any) -> Any:
+    def execute(self, command: kv.Command, client: Principal = ANYBODY, at: int | None = None, **how: Any) -> Any:
         """Return the result of a command, or the reason why it is refused."""
         return self.result(self.at(at).execute(client, command, **how).addCallback(operator.attrgetter("result")))
 
     def keys(self, at: int | None = None) -> list[bytes]:
         """Return all keys."""
-        return [each.key for each in self.result(self.at(at).range(kv.ANYBODY, kv.Range(b"", b"\0"))).result.kvs]
+        return [each.key for each in self.result(self.at(at).range(ANYBODY, kv.Range(b"", b"\0"))).result.kvs]

@@ -27,7 +27,7 @@ from zlayer_consensus.cli._demo._local_cluster import (
     free_ports,
     last_log_line,
 )
-from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.kv import ConsensusClient
 from zlayer_consensus.tls import CertificateAuthority
 
 _HOST = "127.0.0.1"

@@ -16,7 +16,7 @@ from twisted.web.server import NOT_DONE_YET, Request
 
 from tests.kits.turns import turn
 from zlayer_consensus._http import Head, HttpResponse, LimitedSite, Route, SiteLimits, limited_site
-from zlayer_consensus._util.admission import Kind
+from zlayer_consensus._util.admission import RequestKind
 
 
 class Echo(Resource):
@@ -104,7 +104,9 @@ class SiteTestCase(SynchronousTestCase):
 
     def route(self, head: Head) -> Route:
         limit = 10 << 20 if head.segments == (b"large",) else self.site.limits.body or 100
-        kind = {b"health": Kind.PROBE, b"members": Kind.ADMINISTRATION}.get(head.segments[0], Kind.DATA)
+        kind = {b"health": RequestKind.PROBE, b"members": RequestKind.ADMINISTRATION}.get(
+            head.segments[0], RequestKind.DATA
+        )
         direct = self.direct and head.target != b"*"
         return Route(limit, kind, serve=partial(self.serve_directly, head) if direct else None)
 

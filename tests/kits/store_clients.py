@@ -19,9 +19,9 @@ from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.server import Site
 
 from zlayer_consensus import ConsensusNode, MemStateMachine, kv
-from zlayer_consensus.client import ConsensusClient, KeyValueClient, LocalClient
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.errors import OutcomeUnknown
+from zlayer_consensus.kv import ConsensusClient, KeyValueClient, LocalClient
 
 from .node_cluster import NodeCluster
 

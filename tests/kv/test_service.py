@@ -9,11 +9,10 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from tests.kits.kv_model import KEYS, Model, Requests, ServiceTestCase
 from zlayer_consensus import kv
+from zlayer_consensus._util.rights import ANYBODY, Principal, Right
 from zlayer_consensus.errors import ConsensusError, Overloaded, SessionExpired
 from zlayer_consensus.kv import (
-    ANYBODY,
     TO_THE_END,
-    Client,
     Compact,
     Compare,
     Comparison,
@@ -23,7 +22,6 @@ from zlayer_consensus.kv import (
     Put,
     Range,
     Revoke,
-    Right,
     Target,
     TimeToLive,
     Txn,
@@ -32,10 +30,10 @@ from zlayer_consensus.kv import (
     _store,
 )
 
-ALICE = Client("alice", {Right.READ: (b"a/", b"r/"), Right.WRITE: (b"a/", b"w/")})
-BOB = Client("bob", ALICE.rights)
-READER = Client("reader", {Right.READ: (b"r/",)})
-ADMIN = Client("admin", {Right.ADMINISTER: (b"",)})
+ALICE = Principal("alice", {Right.READ: (b"a/", b"r/"), Right.WRITE: (b"a/", b"w/")})
+BOB = Principal("bob", ALICE.rights)
+READER = Principal("reader", {Right.READ: (b"r/",)})
+ADMIN = Principal("admin", {Right.ADMINISTER: (b"",)})
 EVERYTHING = Range(b"", TO_THE_END)
 
 
@@ -69,13 +67,13 @@ class RightsTests(ServiceTestCase):
         self.assertEqual(self.execute(Compact(self.execute(allowed, ALICE).revision), ADMIN).compacted, 2)
 
     def test_client_that_may_write_all_keys_may_compact_but_not_resize_the_history(self) -> None:
-        writer = Client("kubernetes", {Right.WRITE: (b"",)})
+        writer = Principal("kubernetes", {Right.WRITE: (b"",)})
         self.assertEqual(self.execute(Compact(self.execute(Put(b"k")).revision), writer).compacted, 2)
         self.assertEqual(self.execute(kv.ResizeHistory(2000), writer), "forbidden")
 
     def test_client_without_permissions_cannot_append_to_the_log(self) -> None:
         for command in (Txn(), kv.TimeToLive(1)):
-            self.assertEqual(self.execute(command, kv.Client("monitor", {})), "forbidden", command)
+            self.assertEqual(self.execute(command, Principal("monitor", {})), "forbidden", command)
 
     def test_lease_can_be_used_only_by_its_owner_or_an_administrator(self) -> None:
         lease = self.execute(Grant(60), ALICE).lease

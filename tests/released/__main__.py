@@ -19,7 +19,8 @@ from tests.kits.relay import Relay
 from zlayer_consensus import ConsensusConfig, InitialMember, node_service
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli._demo._local_cluster import free_ports
-from zlayer_consensus.client import ApplicationClient, ConsensusClient
+from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.kv import ConsensusClient
 from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
 from zlayer_consensus.network._stream import _frames as frames

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.client import _lease
+from zlayer_consensus.kv._client import _lease
 from zlayer_consensus.kv._history import History
 from zlayer_consensus.kv._leases import Leases
 from zlayer_consensus.testing.simulation import key_value_store

@@ -10,7 +10,7 @@ from twisted.logger import Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.turns import turn
-from zlayer_consensus._util.admission import Admission, Kind, RefusalLog, TimeBudget
+from zlayer_consensus._util.admission import Admission, RefusalLog, RequestKind, TimeBudget
 
 
 class TimeBudgetTests(SynchronousTestCase):
@@ -122,16 +122,16 @@ class Caller:
 
 class AdmissionTests(SynchronousTestCase):
     def setUp(self) -> None:
-        slots = {Kind.DATA: 3, Kind.ADMINISTRATION: 1}
+        slots = {RequestKind.DATA: 3, RequestKind.ADMINISTRATION: 1}
         self.admission = Admission(TimeBudget(Clock()), slots, memory=100)
 
     def test_each_kind_of_request_has_its_own_concurrency_limit(self) -> None:
-        self.assertEqual([self.admission.enter(Kind.DATA) for _ in range(5)], [True] * 3 + [False] * 2)
-        self.assertEqual([self.admission.enter(Kind.ADMINISTRATION) for _ in range(2)], [True, False])
-        self.assertTrue(all(self.admission.enter(Kind.PROBE) for _ in range(1000)))
+        self.assertEqual([self.admission.enter(RequestKind.DATA) for _ in range(5)], [True] * 3 + [False] * 2)
+        self.assertEqual([self.admission.enter(RequestKind.ADMINISTRATION) for _ in range(2)], [True, False])
+        self.assertTrue(all(self.admission.enter(RequestKind.PROBE) for _ in range(1000)))
         self.assertEqual(self.admission.refused, 3)
-        self.admission.leave(Kind.DATA)
-        self.assertTrue(self.admission.enter(Kind.DATA))
+        self.admission.leave(RequestKind.DATA)
+        self.assertTrue(self.admission.enter(RequestKind.DATA))
 
     def test_oldest_buffer_is_evicted_when_the_memory_limit_is_reached(self) -> None:
         callers = [Caller() for _ in range(15)]

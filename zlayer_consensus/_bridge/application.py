@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from .._encoding.raft_types import RaftTypes, Request, Response
-from ..client import ApplicationClient, ClientTls
-from ..client._settings import complete_settings
-from .client import PerProcess
+from ..client import ApplicationClient, complete_settings
+from ..tls import ClientTls
 from .methods import Attribute
+from .per_process import PerProcess
 
 
 class BaseApplicationClient(PerProcess[ApplicationClient[Request, Response]]):

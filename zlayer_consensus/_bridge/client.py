@@ -1,4 +1,4 @@
-"""The parts of the clients that never wait, and so are the same for both interfaces."""
+"""The parts of the store's clients that never wait, and so are the same for both interfaces."""
 
 from __future__ import annotations
 
@@ -6,42 +6,17 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-import attrs
-
-from ..client import ClientTls, ConsensusClient, Election, Lease, Lock, WatchStream
-from ..client._settings import Settings, complete_settings
-from ..kv import Compare, Event
+from ..client import complete_settings
+from ..kv import Compare, ConsensusClient, Election, Event, Lease, Lock, WatchStream
+from ..tls import ClientTls
 from .methods import Attribute, Proxy
-from .reactor import PrivateReactor, private_reactor
+from .per_process import PerProcess
+from .reactor import PrivateReactor
 
-_Target = TypeVar("_Target")
 SCAN_BATCH: Final = 32
 """How many keys of a scan change threads together."""
-
-
-class PerProcess(Generic[_Target]):
-    """Like a ``Proxy``, but each process makes its own target when it needs one.
-
-    :param settings: for all processes. A child may have another environment, or lack the right to read the files.
-    """
-
-    def __init__(self, make: Callable[..., _Target], settings: Settings) -> None:
-        self._make = partial(make, **attrs.asdict(settings, recurse=False))
-        reactor = private_reactor()
-        self._targets = {reactor: self._make(reactor)}  # now, so that a wrong argument is reported now
-
-    @property
-    def _reactor(self) -> PrivateReactor:
-        return private_reactor()
-
-    @property
-    def _target(self) -> _Target:
-        reactor = private_reactor()
-        if reactor not in self._targets:
-            self._targets.setdefault(reactor, self._make(reactor))  # another thread may have been faster
-        return self._targets[reactor]
 
 
 class BaseClient(PerProcess[ConsensusClient]):

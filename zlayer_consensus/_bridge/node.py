@@ -16,7 +16,7 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredList, Defer
 
 from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response, State
-from ..client._waiting import Ending
+from ..client import Ending
 from ..daemon import NodeService, node_service
 from ..errors import DomainError, NodeNotStarted, NodeStopped
 from ..node import Application, Change, CommandApplied, ConsensusNode, InitialMember, Leadership, SnapshotRestored

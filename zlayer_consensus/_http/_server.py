@@ -32,7 +32,7 @@ from twisted.web.http import RESPONSES, datetimeToString
 from twisted.web.resource import IResource, Resource
 from zope.interface import implementer
 
-from .._util.admission import WITHOUT_SLOT, Kind, TimeBudget
+from .._util.admission import WITHOUT_SLOT, RequestKind, TimeBudget
 from ._channel import Channel
 from ._congestion import use_bbr
 from ._headers import BROWSER_HEADERS, Head, HttpRefusal, HttpResponse, Response, header_lines
@@ -146,7 +146,7 @@ class Connection(Protocol):
         self._head: Head | None = None
         self._route = _NO_ROUTE
         self._body = b""
-        self._slot: Kind | None = None
+        self._slot: RequestKind | None = None
         self._started_at = 0.0
         self._is_stream = False
         """Whether a response without a declared length has started."""
@@ -304,7 +304,7 @@ class Connection(Protocol):
         kind = self._route.kind
         if self._route.refuse is None and kind not in WITHOUT_SLOT:
             if not site.admission.enter(kind):
-                reason = "too many watches are open" if kind is Kind.WATCH else "too many requests wait"
+                reason = "too many watches are open" if kind is RequestKind.WATCH else "too many requests wait"
                 raise HttpRefusal(503, f"{reason} here already")
             self._slot = kind
         self.state, self._body, self._started_at = State.READY, body, self._clock.seconds()
@@ -317,7 +317,7 @@ class Connection(Protocol):
         self.queued = True
         # Anybody can send requests that need no slot, so a new connection may evict them while they wait.
         self.site.mark(self, busy=self._slot is not None)
-        urgent = self._route.refuse is None and self._route.kind in (Kind.PROBE, Kind.ADMINISTRATION)
+        urgent = self._route.refuse is None and self._route.kind in (RequestKind.PROBE, RequestKind.ADMINISTRATION)
         self.site.admission.budget.later(partial(self._take_turn, may_execute=True), urgent, self.network)
 
     def _take_turn(self, may_execute: bool) -> None:
@@ -383,7 +383,7 @@ class Connection(Protocol):
             be finished within this turn.
         """
         self._is_stream = is_stream
-        if self._route.kind is Kind.WATCH:
+        if self._route.kind is RequestKind.WATCH:
             _tune_for_watches(self.transport)
         if is_stream and self._half_closed is not None:
             self._clock.callLater(0, self._abort_stream)

@@ -20,7 +20,7 @@ from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 from twisted.web.server import Site
 
-from .._util.admission import Admission, Kind, RefusalLog, TimeBudget
+from .._util.admission import Admission, RefusalLog, RequestKind, TimeBudget
 from .._util.histogram import Histogram
 from ._headers import Head, HttpRefusal, HttpResponse, Response, header_lines
 
@@ -69,10 +69,14 @@ class SiteLimits:
     idle_timeout: float = 75.0
     linger_timeout: float = 2.0
 
-    def slots(self) -> dict[Kind, int]:
+    def slots(self) -> dict[RequestKind, int]:
         """Return how many requests of each kind may be in progress at a time."""
         data = self.connections - self.reserved
-        return {Kind.DATA: data, Kind.WATCH: data * 3 // 4, Kind.ADMINISTRATION: max(1, self.reserved // 2)}
+        return {
+            RequestKind.DATA: data,
+            RequestKind.WATCH: data * 3 // 4,
+            RequestKind.ADMINISTRATION: max(1, self.reserved // 2),
+        }
 
 
 class Route(NamedTuple):
@@ -88,7 +92,7 @@ class Route(NamedTuple):
     """
 
     body_limit: int = 0
-    kind: Kind = Kind.DATA
+    kind: RequestKind = RequestKind.DATA
     label: str = "other"
     serve: Callable[[bytes], Deferred[HttpResponse] | Deferred[Response]] | None = None
     refuse: Callable[[], HttpResponse] | None = None

@@ -1,4 +1,4 @@
-"""Addresses, ``host:port``: their syntax, and whether they are loopback addresses."""
+"""The syntax of names and of addresses, ``host:port``, and whether these are loopback addresses."""
 
 from __future__ import annotations
 
@@ -6,8 +6,16 @@ import re
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
+NAME = re.compile(r"[A-Za-z0-9._-]{1,80}", re.ASCII)
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_]([A-Za-z0-9._-]*[A-Za-z0-9_])?):([0-9]{1,5})")
 _WILDCARDS = frozenset({"0.0.0.0", "[::]", "[0:0:0:0:0:0:0:0]"})
+
+
+def name_rule(name: object) -> str | None:
+    """Validate the name of a member or an application: return the rule that it breaks, or None if it is valid."""
+    if isinstance(name, str) and NAME.fullmatch(name):
+        return None
+    return "must be 1 to 80 letters, digits and . _ -"
 
 
 def address_rule(value: str) -> str | None:

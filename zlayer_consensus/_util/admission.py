@@ -23,8 +23,8 @@ __all__ = [
     "WITHOUT_SLOT",
     "Admission",
     "Holder",
-    "Kind",
     "RefusalLog",
+    "RequestKind",
     "TimeBudget",
     "abort_all",
 ]
@@ -43,7 +43,7 @@ _MIN_LOG_INTERVAL: Final = 10.0
 _MAX_LOG_INTERVAL: Final = 600.0
 
 
-class Kind(Enum):
+class RequestKind(Enum):
     """What a request is for. Each kind has its own slots, so that none can lock out the others."""
 
     PROBE = "probe"
@@ -60,7 +60,7 @@ class Kind(Enum):
     __hash__ = object.__hash__  # Enum's own is written in Python
 
 
-WITHOUT_SLOT: Final = (Kind.PROBE, Kind.PUBLIC)
+WITHOUT_SLOT: Final = (RequestKind.PROBE, RequestKind.PUBLIC)
 """The kinds of requests that anybody may send. If they took slots, anybody could lock out the authenticated clients."""
 
 
@@ -179,7 +179,7 @@ class Admission:
         responses that the client has not read.
     """
 
-    def __init__(self, budget: TimeBudget, slots: dict[Kind, int], memory: int) -> None:
+    def __init__(self, budget: TimeBudget, slots: dict[RequestKind, int], memory: int) -> None:
         self.budget = budget
         self.memory = memory
         self.kept = 0
@@ -192,26 +192,26 @@ class Admission:
         self._large: dict[Holder, int] = {}
         self._small_bytes = 0
 
-    def enter(self, kind: Kind) -> bool:
+    def enter(self, kind: RequestKind) -> bool:
         """Acquire a slot for a request, and return whether there was one. Release it with :meth:`leave`."""
         free = self._slots.get(kind, 1)
         if free <= 0:
             self.refused += 1
             return False
-        if kind is Kind.WATCH and not self.enter(Kind.DATA):
+        if kind is RequestKind.WATCH and not self.enter(RequestKind.DATA):
             return False
         if kind in self._slots:
             self._slots[kind] = free - 1
         return True
 
-    def free_slots(self, kind: Kind) -> int:
+    def free_slots(self, kind: RequestKind) -> int:
         """Return how many slots of a limited kind are free."""
         return self._slots[kind]
 
-    def leave(self, kind: Kind) -> None:
+    def leave(self, kind: RequestKind) -> None:
         """Release a slot."""
-        if kind is Kind.WATCH:
-            self.leave(Kind.DATA)
+        if kind is RequestKind.WATCH:
+            self.leave(RequestKind.DATA)
         if kind in self._slots:
             self._slots[kind] += 1
 

@@ -7,23 +7,23 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any, Self, TypeVar, overload
 
-from .. import client, kv
+from .. import kv
 from .._bridge.client import SCAN_BATCH, BaseClient, BaseElection, BaseLease, BaseLock, BaseWatchStream
 from .._bridge.methods import async_iterator, async_method, bind, factory_method
-from ..client import ConsensusClient
 from ..errors import ConsensusError, LockLost
+from ..kv import ConsensusClient
 
 _T = TypeVar("_T")
 
 
 class WatchStream(BaseWatchStream):
-    """A :class:`~zlayer_consensus.client.WatchStream` for ``async with`` and ``async for``.
+    """A :class:`~zlayer_consensus.kv.WatchStream` for ``async with`` and ``async for``.
 
     A read that is cancelled loses no event. A watch that nothing refers to any more is closed.
     """
 
     async def start(self) -> Self:
-        """Start the watch; see :meth:`zlayer_consensus.client.WatchStream.start`."""
+        """Start the watch; see :meth:`zlayer_consensus.kv.WatchStream.start`."""
         await self._reactor.acall(self._start)
         return self
 
@@ -56,13 +56,13 @@ class WatchStream(BaseWatchStream):
 
 
 class Lease(BaseLease):
-    """A :class:`~zlayer_consensus.client.Lease` for ``async with``. It is renewed in the background."""
+    """A :class:`~zlayer_consensus.kv.Lease` for ``async with``. It is renewed in the background."""
 
-    revoke = async_method(client.Lease.revoke)
+    revoke = async_method(kv.Lease.revoke)
 
     async def grant(self, *, timeout: float | None = None) -> Self:
-        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.client.Lease.grant`."""
-        await self._reactor.acall(lambda: self._target.grant(timeout=timeout), undo=client.Lease.revoke)
+        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.kv.Lease.grant`."""
+        await self._reactor.acall(lambda: self._target.grant(timeout=timeout), undo=kv.Lease.revoke)
         return self
 
     async def abandon(self, reason: str = "it was abandoned") -> None:
@@ -82,12 +82,12 @@ class Lease(BaseLease):
 
 
 class Lock(BaseLock):
-    """A :class:`~zlayer_consensus.client.Lock` for ``async with``.
+    """A :class:`~zlayer_consensus.kv.Lock` for ``async with``.
 
     The block is not interrupted if the lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`.
     """
 
-    release = async_method(client.Lock.release)
+    release = async_method(kv.Lock.release)
 
     @property
     def lease(self) -> Lease:
@@ -95,8 +95,8 @@ class Lock(BaseLock):
         return Lease(self._reactor, self._target.lease)
 
     async def acquire(self) -> Self:
-        """Wait for the lock; see :meth:`zlayer_consensus.client.Lock.acquire`."""
-        await self._reactor.acall(self._target.acquire, undo=client.Lock.release)
+        """Wait for the lock; see :meth:`zlayer_consensus.kv.Lock.acquire`."""
+        await self._reactor.acall(self._target.acquire, undo=kv.Lock.release)
         return self
 
     async def run(self, work: Callable[[Self], Awaitable[_T]]) -> _T:
@@ -142,24 +142,24 @@ class Lock(BaseLock):
 
 
 class Election(BaseElection):
-    """An :class:`~zlayer_consensus.client.Election` for asyncio."""
+    """An :class:`~zlayer_consensus.kv.Election` for asyncio."""
 
-    proclaim = async_method(client.Election.proclaim)
-    resign = async_method(client.Election.resign)
-    leader = async_method(client.Election.leader)
-    observe = async_iterator(client.Election.observe)
+    proclaim = async_method(kv.Election.proclaim)
+    resign = async_method(kv.Election.resign)
+    leader = async_method(kv.Election.leader)
+    observe = async_iterator(kv.Election.observe)
 
     async def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:
-        """Wait until this candidate leads; see :meth:`zlayer_consensus.client.Election.campaign`."""
+        """Wait until this candidate leads; see :meth:`zlayer_consensus.kv.Election.campaign`."""
         campaign = bind(self._target.campaign, value, timeout=timeout)
-        return Lock(self._reactor, await self._reactor.acall(campaign, undo=client.Lock.release))
+        return Lock(self._reactor, await self._reactor.acall(campaign, undo=kv.Lock.release))
 
 
 class Client(BaseClient):
     """A client of the key-value store for asyncio. Tasks and event loops can share it.
 
-    The parameters are those of :class:`~zlayer_consensus.client.ConsensusClient`, and the methods those of
-    :class:`~zlayer_consensus.client.KeyValueClient`. It connects at the first call. ``async with`` closes it.
+    The parameters are those of :class:`~zlayer_consensus.kv.ConsensusClient`, and the methods those of
+    :class:`~zlayer_consensus.kv.KeyValueClient`. It connects at the first call. ``async with`` closes it.
     """
 
     get = async_method(ConsensusClient.get)

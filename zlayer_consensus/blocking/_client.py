@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Any, Self, overload
 
-from .. import client, kv
+from .. import kv
 from .._bridge.client import SCAN_BATCH, BaseClient, BaseElection, BaseLease, BaseLock, BaseWatchStream
 from .._bridge.methods import bind, blocking_iterator, blocking_method, factory_method
-from ..client import ConsensusClient
 from ..errors import ConsensusError
+from ..kv import ConsensusClient
 
 
 class WatchStream(BaseWatchStream):
-    """A :class:`~zlayer_consensus.client.WatchStream` for ``with`` and ``for``.
+    """A :class:`~zlayer_consensus.kv.WatchStream` for ``with`` and ``for``.
 
     A read that is interrupted loses no event. A watch that nothing refers to any more is closed.
     """
 
     def start(self) -> Self:
-        """Start the watch; see :meth:`zlayer_consensus.client.WatchStream.start`."""
+        """Start the watch; see :meth:`zlayer_consensus.kv.WatchStream.start`."""
         self._reactor.call(self._start)
         return self
 
@@ -51,13 +51,13 @@ class WatchStream(BaseWatchStream):
 
 
 class Lease(BaseLease):
-    """A :class:`~zlayer_consensus.client.Lease` for ``with``. It is renewed in the background."""
+    """A :class:`~zlayer_consensus.kv.Lease` for ``with``. It is renewed in the background."""
 
-    revoke = blocking_method(client.Lease.revoke)
+    revoke = blocking_method(kv.Lease.revoke)
 
     def grant(self, *, timeout: float | None = None) -> Self:
-        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.client.Lease.grant`."""
-        self._reactor.call(lambda: self._target.grant(timeout=timeout), undo=client.Lease.revoke)
+        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.kv.Lease.grant`."""
+        self._reactor.call(lambda: self._target.grant(timeout=timeout), undo=kv.Lease.revoke)
         return self
 
     def abandon(self, reason: str = "it was abandoned") -> None:
@@ -76,12 +76,12 @@ class Lease(BaseLease):
 
 
 class Lock(BaseLock):
-    """A :class:`~zlayer_consensus.client.Lock` for ``with``.
+    """A :class:`~zlayer_consensus.kv.Lock` for ``with``.
 
     The block is not interrupted if the lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`.
     """
 
-    release = blocking_method(client.Lock.release)
+    release = blocking_method(kv.Lock.release)
 
     @property
     def lease(self) -> Lease:
@@ -89,8 +89,8 @@ class Lock(BaseLock):
         return Lease(self._reactor, self._target.lease)
 
     def acquire(self) -> Self:
-        """Wait for the lock; see :meth:`zlayer_consensus.client.Lock.acquire`."""
-        self._reactor.call(self._target.acquire, undo=client.Lock.release)
+        """Wait for the lock; see :meth:`zlayer_consensus.kv.Lock.acquire`."""
+        self._reactor.call(self._target.acquire, undo=kv.Lock.release)
         return self
 
     def when_ended(self) -> ConsensusError | None:
@@ -105,24 +105,24 @@ class Lock(BaseLock):
 
 
 class Election(BaseElection):
-    """An :class:`~zlayer_consensus.client.Election` whose methods block."""
+    """An :class:`~zlayer_consensus.kv.Election` whose methods block."""
 
-    proclaim = blocking_method(client.Election.proclaim)
-    resign = blocking_method(client.Election.resign)
-    leader = blocking_method(client.Election.leader)
-    observe = blocking_iterator(client.Election.observe)
+    proclaim = blocking_method(kv.Election.proclaim)
+    resign = blocking_method(kv.Election.resign)
+    leader = blocking_method(kv.Election.leader)
+    observe = blocking_iterator(kv.Election.observe)
 
     def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:
-        """Wait until this candidate leads; see :meth:`zlayer_consensus.client.Election.campaign`."""
+        """Wait until this candidate leads; see :meth:`zlayer_consensus.kv.Election.campaign`."""
         campaign = bind(self._target.campaign, value, timeout=timeout)
-        return Lock(self._reactor, self._reactor.call(campaign, undo=client.Lock.release))
+        return Lock(self._reactor, self._reactor.call(campaign, undo=kv.Lock.release))
 
 
 class Client(BaseClient):
     """A client of the key-value store whose methods block. Threads can share it.
 
-    The parameters are those of :class:`~zlayer_consensus.client.ConsensusClient`, and the methods those of
-    :class:`~zlayer_consensus.client.KeyValueClient`. It connects at the first call. ``with`` closes it.
+    The parameters are those of :class:`~zlayer_consensus.kv.ConsensusClient`, and the methods those of
+    :class:`~zlayer_consensus.kv.KeyValueClient`. It connects at the first call. ``with`` closes it.
     """
 
     get = blocking_method(ConsensusClient.get)

@@ -20,8 +20,8 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from .._util.sync import sync_directory_of, sync_file
-from ..client import ConsensusClient
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
+from ..kv import ConsensusClient
 from ..node import application_of, decode_members
 from ..storage import BACKUP_MAGIC, BackupDamage, BackupFile, DirectoryBackup, DirectorySummary
 from ._cluster._remote import Remote, cluster_command

@@ -8,8 +8,7 @@ from ipaddress import ip_address
 
 import click
 
-from .._util.addresses import address_rule
-from ..raft import name_rule
+from .._util.addresses import address_rule, name_rule
 from ..tls import CertificateAuthority
 from ._options import DIRECTORY
 

@@ -19,9 +19,9 @@ from typing import Any
 import attrs
 import click
 
+from .._config.tables import application_rule
 from .._util.addresses import address_rule, is_loopback
 from .._util.sync import replace_file
-from ..daemon import application_rule
 from ..tls import CertificateAuthority, read_secret
 from ._certs import check_name, checked_host
 from ._files import write_new_file

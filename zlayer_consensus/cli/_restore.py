@@ -13,11 +13,10 @@ from typing import Any
 import click
 
 from .._config.consensus import ConsensusConfig
-from .._util.addresses import address_rule
+from .._util.addresses import address_rule, name_rule
 from .._util.sync import sync_directory_of
 from ..errors import ExitCode
 from ..node import InitialMember, application_of, encode_members
-from ..raft import name_rule
 from ..storage import BackupDamage, BackupFile, NewMember, RealFileSystem, RestorePlan, restore_backup
 from ._backup import backup_fields, left_out, verified
 from ._exit import CommandFailed

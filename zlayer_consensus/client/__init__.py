@@ -1,46 +1,26 @@
-"""Clients for Twisted programs. :class:`ApplicationClient` sends the commands and queries of your own application.
+"""Clients for Twisted programs: :class:`ClusterClient` for any cluster, and :class:`ApplicationClient` for your own.
 
-:class:`KeyValueClient` is the interface of the key-value store: keys, transactions, watches, leases, locks and
-elections. :class:`ConsensusClient` implements it over HTTP, and :class:`LocalClient` on a node in the same process.
-Requests and results have the types of :mod:`zlayer_consensus.kv`.
+The clients of the key-value store are in :mod:`zlayer_consensus.kv`.
 
-``_base``, ``_backend``
-    the interface, and the few primitives on which it is written.
-``_watch``, ``_lease``, ``_lock``, ``_waiting``
-    watches, leases, locks and elections. They take time only from the client's clock, so they can be simulated.
-``_sessions``
-    numbers the writes, so that none is applied twice.
-``_local``
-    the primitives in process.
-``_client``, ``_stream``
-    the primitives over HTTP, and the administration of a cluster.
+``_cluster``, ``_application``
+    the two clients.
 ``_settings``
     finds the addresses and credentials in the environment.
 ``_calls``, ``_batches``
     the commands and queries of any application as bytes, and the requests that they share.
-``_members``
+``_sessions``
+    numbers the writes, so that none is applied twice.
+``_members``, ``_retries``
     finds the leader, chooses the member for each request, and retries.
 ``_caller``, ``_responses``
     connections, a single request to a single node, and the errors in its response.
+``_waiting``
+    helpers for work that waits.
 """
 
-from ..tls import ClientTls
-from ._application import ApplicationClient
-from ._base import KeyValueClient
-from ._client import ConsensusClient
-from ._lease import Lease
-from ._local import LocalClient
-from ._lock import Election, Lock
-from ._watch import WatchStream
+from lazy_loader import attach_stub
 
-__all__ = [
-    "ApplicationClient",
-    "ClientTls",
-    "ConsensusClient",
-    "Election",
-    "KeyValueClient",
-    "Lease",
-    "LocalClient",
-    "Lock",
-    "WatchStream",
-]
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = ["ApplicationClient", "ClusterClient"]
+__dir__ = __all__.copy

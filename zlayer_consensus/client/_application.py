@@ -4,28 +4,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
 from .._encoding.raft_types import Query, RaftTypes, Request, Response
-from .._util.clock import monotonic
 from ..errors import ResultUnavailable
 from ..tls import ClientTls
-from ._calls import Calls, connect
-from ._settings import complete_settings
-from ._waiting import ReactorThread
+from ._calls import Calls
+from ._cluster import ClusterClient
 
 _T = TypeVar("_T")
 
 
-class ApplicationClient(Generic[Request, Response]):
+class ApplicationClient(ClusterClient, Generic[Request, Response]):
     """Sends the commands and queries of an application to its cluster.
 
-    It finds the leader, fails over and batches calls as :class:`ConsensusClient` does, and has the same further
-    parameters. Each method reports its errors through its Deferred, within its ``timeout`` in seconds. Cancelling the
+    It has the behaviour, the methods and the further parameters of a :class:`ClusterClient`.
+    Each method reports its errors through its Deferred, within its ``timeout`` in seconds. Cancelling the
     Deferred stops waiting, but a command may still be applied.
 
     :param name: the name of the :class:`~zlayer_consensus.Application`. A cluster that runs another one refuses every
@@ -54,19 +52,26 @@ class ApplicationClient(Generic[Request, Response]):
             raise ValueError(f"{name!r} is not the name of an application")
         if not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
-        self.clock = monotonic(IReactorTime(reactor) if clock is None else clock)
-        settings = complete_settings(addresses, discover, cluster_id, tls, token)
-        members = connect(reactor, self.clock, settings, agent)
-        self._caller = members.caller
-        self._calls = Calls(members, self.clock, name)
+        super().__init__(
+            reactor,
+            addresses,
+            discover=discover,
+            cluster_id=cluster_id,
+            clock=clock,
+            tls=tls,
+            token=token,
+            timeout=timeout,
+            agent=agent,
+        )
+        self._name = name
         self._types = types
-        self._timeout = timeout
-        self._thread = ReactorThread(reactor)
+        self._calls = Calls(self._members, self.clock, name)
 
-    @property
-    def cluster_id(self) -> str:
-        """The id of the cluster that this client uses; empty until a member has responded."""
-        return self._caller.cluster_id
+    def at(self, address: str) -> Self:
+        """See :meth:`ClusterClient.at`."""
+        client = super().at(address)
+        client._calls = Calls(client._members, self.clock, self._name)
+        return client
 
     def propose(self, command: Request, *, timeout: float | None = None) -> Deferred[Response]:
         """Replicate a command, and apply it at most once; fires with the result of ``apply``.
@@ -105,19 +110,3 @@ class ApplicationClient(Generic[Request, Response]):
             return cast("_T", self._types.result_codec(type(query)).decode(response.body))
 
         return Deferred.fromCoroutine(run())
-
-    def close(self) -> Deferred[None]:
-        """End all calls, and close all connections.
-
-        Calls in progress and later ones fail with :exc:`~zlayer_consensus.errors.ClientClosed`. A command that was sent
-        already fails with :exc:`~zlayer_consensus.errors.OutcomeUnknown`.
-        """
-
-        async def run() -> None:
-            self._thread.check()
-            await self._caller.close()
-
-        return Deferred.fromCoroutine(run())
-
-    def _limit(self, timeout: float | None) -> float:
-        return self._timeout if timeout is None else timeout

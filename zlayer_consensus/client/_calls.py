@@ -21,7 +21,7 @@ _REGISTER: Final = Request("POST", "/v1/sessions", b"{}", JSON, waits=True)
 
 
 def connect(reactor: Any, clock: IReactorTime, settings: Settings, agent: IAgent | None) -> Members:
-    """Return the members of a cluster, without sending anything. See :class:`ConsensusClient` for the parameters."""
+    """Return the members of a cluster, without sending anything. See :class:`ClusterClient` for the parameters."""
     if not re.fullmatch("([0-9a-f]{32})?", settings.cluster_id):
         raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
     caller = Caller(reactor, clock, settings.tls, settings.token, settings.cluster_id, agent)

@@ -26,10 +26,10 @@ from ..errors import (
     ResultUnavailable,
     WrongCluster,
 )
-from ._backend import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
 from ._batches import BATCH_BYTES, CallQueue
 from ._caller import Caller, Request, ResponseTruncated, reply_margin
 from ._responses import Response
+from ._retries import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
 from ._waiting import Slots
 
 _AVOID_SECONDS: Final = 5.0

@@ -17,7 +17,7 @@ _TOKEN: Final = "ZCONSENSUS_TOKEN"
 
 @attrs.frozen
 class Settings:
-    """How to reach a cluster. The fields are parameters of :class:`ConsensusClient`."""
+    """How to reach a cluster. The fields are parameters of :class:`ClusterClient`."""
 
     addresses: tuple[str, ...]
     tls: ClientTls | None
@@ -84,18 +84,13 @@ def find_settings(
     tls = None
     has_identity = bool(token_file or certificate) or _TOKEN in os.environ
     if config is not None:
-        from ..daemon import load_config  # slow to import
+        from .._config.credentials import caller_settings  # slow to import
 
-        node = load_config(config, with_keys=False)
-        if not addresses:
-            known = (node.client_address, *(each.client_address for each in node.members))
-            addresses = [each for each in dict.fromkeys(known) if each]
-        if node.client_tls is not None:
-            trusted = node.peer_tls or node.client_tls
-            tls = node.client_tls.for_callers(trusted.authority, trusted.crl)
+        node = caller_settings(config)
+        addresses, tls = addresses or node.addresses, node.tls
         # A token takes precedence over a certificate, so the operator's token would override the user's own identity.
-        if not has_identity and node.clients is not None:
-            token_file = node.clients.operators_token() or None
+        if not has_identity:
+            token_file = node.token_file or None
     addresses = addresses or [DEFAULT_ENDPOINT]
     if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
         configured = tls.files if tls else ("", "", "", "")

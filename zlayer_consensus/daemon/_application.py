@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 from twisted.logger import Logger
 from twisted.web.resource import IResource
 
+from .._config.file import ConfigFileError
 from ..node import Application, ApplicationVersion, digest_kind_of
 from ..storage import RealFileSystem, newest_membership, verify_machine
-from ._config._model import ConfigFileError, NodeConfig
+from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
     from ..node import ConsensusNode

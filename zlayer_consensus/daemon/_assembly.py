@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.web.resource import Resource
 
+from .._config.clients import Clients
 from .._http import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
-from .._util.admission import Kind, TimeBudget
+from .._util.admission import RequestKind, TimeBudget
 from ..network import INetwork
 from ..node import Application, ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
@@ -18,7 +19,6 @@ from ._api._errors import ErrorResponses
 from ._api._http import ApiError
 from ._api._page import PageResource
 from ._application import application_resource
-from ._config._clients import Clients
 from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
@@ -156,5 +156,5 @@ class Recovering(Resource):
     def route(self, head: Head) -> Route:
         """Never read a body, and never refuse one because of its size."""
         if head.method in (b"GET", b"HEAD", b"OPTIONS"):
-            return Route(kind=Kind.PROBE if head.segments == (b"health",) else Kind.PUBLIC)
+            return Route(kind=RequestKind.PROBE if head.segments == (b"health",) else RequestKind.PUBLIC)
         return Route(sys.maxsize, refuse=partial(self._errors.response, self.WAIT, head))

@@ -15,12 +15,12 @@ from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger, LogLevel
 
+from .._config.tables import BackupConfig
 from .._util.sync import sync_file
 from ..errors import ConsensusError, ExitCode
 from ..node import ConsensusNode, Found, ProblemKind
 from ..status import BackupStatus, Status
 from ..storage import BackupDamage, BackupFile, BackupHeader, IExecutor, RealFileSystem, encode_backup_head
-from ._config._tables import BackupConfig
 
 _T = TypeVar("_T")
 _CHUNK_BYTES: Final = 256 << 10

@@ -15,7 +15,7 @@ from twisted.web.client import Agent
 from twisted.web.http_headers import Headers
 
 from .._http import Endpoints, reason_of
-from ..kv import Client
+from .._util.rights import Principal
 from ..node import ConsensusNode, until_right
 from ._config._model import NodeConfig
 
@@ -37,7 +37,7 @@ def check_client_address(config: NodeConfig, node: ConsensusNode, reactor: Any) 
     """
     address = config.client_address
     # With this token the node recognises itself, and may read nothing but its status.
-    token = config.clients.issue_token(Client("this node", {})) if config.clients else ""
+    token = config.clients.issue_token(Principal("this node", {})) if config.clients else ""
     agent = Agent.usingEndpointFactory(reactor, Endpoints(reactor, _TIMEOUT))
 
     async def check() -> str:

@@ -23,7 +23,9 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 
+from .._config.clients import Clients
 from .._config.consensus import ConsensusConfig
+from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
 from .._util.admission import TimeBudget
@@ -41,9 +43,8 @@ from ._backups import ScheduledBackups
 from ._client_address import check_client_address
 from ._config._advertised import loopback_warning
 from ._config._arguments import config_from_arguments
-from ._config._clients import Clients
 from ._config._effective import effective_config
-from ._config._model import ConfigFileError, NodeConfig
+from ._config._model import NodeConfig
 from ._process._descriptors import connection_limits, descriptor_limit
 from ._process._gc import CollectorStats
 from ._process._listen import SiteListener

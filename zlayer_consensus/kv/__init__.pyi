@@ -1,6 +1,14 @@
 """What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
 from ._calls import KeyValueCalls as KeyValueCalls
+from ._client._backend import OpenWatch as OpenWatch
+from ._client._base import KeyValueClient as KeyValueClient
+from ._client._lease import Lease as Lease
+from ._client._local import LocalClient as LocalClient
+from ._client._lock import Election as Election
+from ._client._lock import Lock as Lock
+from ._client._remote import ConsensusClient as ConsensusClient
+from ._client._watch import WatchStream as WatchStream
 from ._commands import APPLICATION_NAME as APPLICATION_NAME
 from ._commands import AsClient as AsClient
 from ._commands import decode as decode
@@ -53,9 +61,6 @@ from ._model import TO_THE_END as TO_THE_END
 from ._model import Txn as Txn
 from ._model import TxnResult as TxnResult
 from ._model import Watch as Watch
-from ._rights import ANYBODY as ANYBODY
-from ._rights import Client as Client
-from ._rights import Right as Right
 from ._service import check_session as check_session
 from ._service import KeyValueService as KeyValueService
 from ._snapshot import BLOCK_ITEMS as BLOCK_ITEMS

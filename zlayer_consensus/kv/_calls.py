@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from .._util.rights import Principal
 from ..errors import DomainError, RequestRefused
 from ..node import Applied
 from ._commands import APPLICATION_NAME, AsClient, decode, decode_query, dump_result
 from ._model import RangeResult
-from ._rights import Client
 from ._service import KeyValueService
 
 
@@ -21,7 +21,7 @@ class KeyValueCalls:
         self._service = service
 
     async def propose(
-        self, client: Client, data: bytes, *, session: int, sequence: int, timeout: float
+        self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
     ) -> Applied[bytes]:
         """Execute a command, and return its encoded result."""
         try:
@@ -34,7 +34,7 @@ class KeyValueCalls:
         return Applied(applied.index, dump_result(applied.result))
 
     async def query(
-        self, client: Client, data: bytes, *, timeout: float, on_part: Callable[[bytes], Awaitable[object]]
+        self, client: Principal, data: bytes, *, timeout: float, on_part: Callable[[bytes], Awaitable[object]]
     ) -> bytes:
         """Read a range of this node's state, and return the encoded result with the keys after the last part."""
         request, service = decode_query(data), self._service

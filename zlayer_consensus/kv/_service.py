@@ -10,6 +10,7 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
 from .._util.admission import TimeBudget
+from .._util.rights import ANYBODY, Principal, Right
 from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
 from ..node import Applied, ConsensusNode
 from ._commands import AsClient, decode_result, encode, frees_space
@@ -37,7 +38,6 @@ from ._model import (
     parts_of,
 )
 from ._reads import OnPart, RangeRead, Reader
-from ._rights import ANYBODY, Client, Right
 from ._validation import validate
 from ._watches import Watcher, Watches
 
@@ -93,7 +93,7 @@ class KeyValueService:
 
     def execute(
         self,
-        client: Client,
+        client: Principal,
         command: Command,
         *,
         session: int = 0,
@@ -142,7 +142,7 @@ class KeyValueService:
 
     def get(
         self,
-        client: Client,
+        client: Principal,
         key: bytes,
         *,
         revision: int = 0,
@@ -171,7 +171,7 @@ class KeyValueService:
 
     def range(
         self,
-        client: Client,
+        client: Principal,
         request: Range,
         *,
         stale: bool = False,
@@ -235,7 +235,7 @@ class KeyValueService:
     def _caught_up(self, _result: object) -> None:
         self._has_caught_up = True
 
-    def watch(self, client: Client, request: Watch, *, timeout: float | None = None) -> Deferred[Watcher]:
+    def watch(self, client: Principal, request: Watch, *, timeout: float | None = None) -> Deferred[Watcher]:
         """Open a watch on this node's state; fires with the :class:`Watcher` from which to read the events.
 
         This waits for :meth:`catch_up`. A start revision that is compacted fails the first read, not this call.
@@ -255,7 +255,7 @@ class KeyValueService:
 
 
 def check_session(
-    node: ConsensusNode, client: Client, session: int, timeout: float, forward: bool | None = None
+    node: ConsensusNode, client: Principal, session: int, timeout: float, forward: bool | None = None
 ) -> Deferred[float]:
     """Check that a session belongs to a client; fires with what is left of the timeout.
 
@@ -276,12 +276,12 @@ def check_session(
     return checking.addCallback(check)
 
 
-def _need(client: Client, right: Right, part: Range | Compare | Delete | Put | Watch) -> None:
+def _need(client: Principal, right: Right, part: Range | Compare | Delete | Put | Watch) -> None:
     if not client.may(right, *bounds(part.key, b"" if isinstance(part, Put) else part.range_end)):
         raise client.forbidden(right)
 
 
-def _check_rights(client: Client, part: Command | Compare) -> None:
+def _check_rights(client: Principal, part: Command | Compare) -> None:
     if isinstance(part, Put | Delete):
         _need(client, Right.WRITE, part)
         if part.prev_kv:
@@ -300,7 +300,7 @@ def _check_rights(client: Client, part: Command | Compare) -> None:
         raise client.forbidden(Right.READ)
 
 
-def _on_behalf(client: Client, command: Command) -> Command | AsClient:
+def _on_behalf(client: Principal, command: Command) -> Command | AsClient:
     """Add the client's name to a command that needs it. Only ``apply`` knows the owner of a lease at that entry."""
     if client is ANYBODY:
         return command
@@ -310,7 +310,7 @@ def _on_behalf(client: Client, command: Command) -> Command | AsClient:
     return AsClient(client.name, command) if uses_lease and not client.may(Right.ADMINISTER) else command
 
 
-def _decoded(applied: Applied[Any], client: Client) -> Applied[Result]:
+def _decoded(applied: Applied[Any], client: Principal) -> Applied[Result]:
     result = decode_result(applied.result)
     if isinstance(result, LeaseResult) and result.keys:
         readable = tuple(key for key in result.keys if client.may(Right.READ, *bounds(key, b"")))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
 from typing_extensions import TypeForm
 
 from .._encoding.raft_types import RaftTypes, Request, Response, State, declare_raft_types
-from ..raft import name_rule
+from .._util.addresses import name_rule
 from ..storage import ApplyContext, FunctionStateMachine, IStateMachine, verify_machine
 
 if TYPE_CHECKING:

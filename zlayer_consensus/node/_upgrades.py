@@ -8,8 +8,9 @@ from typing import Any
 from .._config.consensus import DEFAULT_QUOTA, ConsensusConfig
 from .._encoding import cbor
 from .._encoding.shapes import Change, changes
+from .._util.addresses import name_rule
 from ..errors import CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
-from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership, name_rule
+from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership
 from ..storage import VerifiedMachine
 from ._application import Application
 from ._replies import describe

@@ -25,7 +25,6 @@ from ._membership import is_default_name as is_default_name
 from ._membership import Member as Member
 from ._membership import Membership as Membership
 from ._membership import MembershipChange as MembershipChange
-from ._membership import name_rule as name_rule
 from ._membership import RemoveLearner as RemoveLearner
 from ._membership import ReplaceMember as ReplaceMember
 from ._messages import AppendReply as AppendReply

@@ -16,11 +16,11 @@ from msgspec import Meta, Struct, structs
 
 from .._encoding import cbor
 from .._encoding.validation import validate
+from .._util.addresses import NAME, name_rule
 from ..errors import MembershipRefused
 from ._types import FIRST_LEVELS, FeatureLevels, NodeId
 
-_NAME = re.compile(r"[A-Za-z0-9._-]{1,80}", re.ASCII)
-_MEMBERS_NAME = re.compile(_NAME.pattern + "(~[0-9]{1,19})?", re.ASCII)
+_MEMBERS_NAME = re.compile(NAME.pattern + "(~[0-9]{1,19})?", re.ASCII)
 _DEFAULT_NAME = re.compile(r"node-[0-9]+", re.ASCII)
 
 
@@ -32,13 +32,6 @@ def default_name(node_id: int) -> str:
 def is_default_name(name: str) -> bool:
     """Return whether a name has the form of a default name, perhaps with another member's id."""
     return _DEFAULT_NAME.fullmatch(name) is not None
-
-
-def name_rule(name: object) -> str | None:
-    """Validate a member name: return the rule that it breaks, or None if it is valid."""
-    if isinstance(name, str) and _NAME.fullmatch(name):
-        return None
-    return "must be 1 to 80 letters, digits and . _ -"
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,11 +30,10 @@ from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._cluster import _lease, _member, _remote, _status
 from zlayer_consensus.cli._exit import exit_codes
-from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.client._settings import settings_from_environment
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
-from zlayer_consensus.kv import Revoke, encode
+from zlayer_consensus.kv import ConsensusClient, Revoke, encode
 from zlayer_consensus.raft import LogId, Membership
 from zlayer_consensus.status import DigestStatus, LogPosition, Problem, Status
 from zlayer_consensus.tls import CertificateAuthority

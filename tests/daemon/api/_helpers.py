@@ -10,9 +10,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 
 from tests.kits.fake_node import FakeNode
+from zlayer_consensus._config.clients import Clients
+from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon._api._resource import client_resource
-from zlayer_consensus.daemon._config._clients import Clients
-from zlayer_consensus.kv import Client, Right
 
 JSON = "application/json"
 
@@ -48,7 +48,7 @@ class AccessTestCase(SynchronousTestCase):
 
     def add(self, name: str, **rights: tuple[bytes, ...]) -> None:
         found = {Right(right): prefixes for right, prefixes in rights.items()}
-        self.clients.add(Client(name, found), self.write(name, self.token(name)))
+        self.clients.add(Principal(name, found), self.write(name, self.token(name)))
 
     def request(self, method: str, path: str, name: str = "", body: bytes = b"", **headers: str) -> Any:
         if name:

@@ -16,11 +16,11 @@ from twisted.web.server import Site
 
 from tests.daemon.api._helpers import ALL, JSON, AccessTestCase, Page
 from tests.kits.heads import head_for
+from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon import _api as api
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._api._routes import routes_of
 from zlayer_consensus.errors import ConfigError
-from zlayer_consensus.kv import Client, Right
 
 
 class ClusterIdTests(AccessTestCase):
@@ -263,7 +263,7 @@ class TokenTests(AccessTestCase):
     def test_old_and_new_token_both_work_during_rotation(self) -> None:
         old, new = self.token("old"), self.token("new")
         path = self.write("file", old)
-        self.clients.add(Client("reader", {Right.READ: ALL}), path)
+        self.clients.add(Principal("reader", {Right.READ: ALL}), path)
 
         def valid() -> list[bool]:
             self.clients.refresh()
@@ -313,7 +313,7 @@ class TokenTests(AccessTestCase):
     def test_revoking_a_token_aborts_its_open_requests(self) -> None:
         """Idle connections, and requests that use the client's other token, stay open."""
         old, new = self.token("old"), self.token("new")
-        self.clients.add(Client("reader", {Right.READ: ALL}), self.write("file", old, new))
+        self.clients.add(Principal("reader", {Right.READ: ALL}), self.write("file", old, new))
         site = Site(client_resource(self.node, self.node.machine, self.clock, clients=self.clients))
 
         def connect(path: str, token: str) -> StringTransport:
@@ -342,14 +342,14 @@ class TokenTests(AccessTestCase):
             ((self.token("first"),), 0o600, "also belongs to first"),
         ):
             path = self.write("file", *tokens, mode=mode)
-            error = self.assertRaises(ConfigError, self.clients.add, Client("second", {}), path)
+            error = self.assertRaises(ConfigError, self.clients.add, Principal("second", {}), path)
             self.assertIn(rule, str(error))
             self.assertFalse([each for each in tokens if each in str(error)])
-        error = self.assertRaises(ConfigError, self.clients.add, Client("second", {}), "/nowhere")
+        error = self.assertRaises(ConfigError, self.clients.add, Principal("second", {}), "/nowhere")
         self.assertIn("No such file", str(error))
 
     def test_certificate_identifies_the_client_unless_a_token_is_sent(self) -> None:
-        client = Client("alice", {Right.READ: ALL})
+        client = Principal("alice", {Right.READ: ALL})
         self.clients.add(client, certificate="alice")
         self.assertIs(self.clients.identify(None, lambda: "alice"), client)
         self.assertIsNone(self.clients.identify(None, lambda: "bob"))

@@ -22,12 +22,13 @@ from tests.kits.api import JSON, ApiTestCase, Response
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.node_cluster import NodeCluster, log_lines
+from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._http import Route
 from zlayer_consensus._util.admission import TimeBudget
+from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon._config._clients import Clients
 from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import (
     DeadlineExceeded,
@@ -37,7 +38,7 @@ from zlayer_consensus.errors import (
     Overloaded,
     PeerUnreachable,
 )
-from zlayer_consensus.kv import Client, KeyValueMachine, Right
+from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.kv._model import MAX_KEY_BYTES
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.status import DigestStatus, LoopStatus, Problem
@@ -862,7 +863,7 @@ class ClusterTests(SynchronousTestCase):
         for name in names:
             file = self.enterContext(tempfile.NamedTemporaryFile(buffering=0))
             file.write(name.encode() * 16)
-            clients.add(Client(name, dict.fromkeys(Right, (b"",))), file.name)
+            clients.add(Principal(name, dict.fromkeys(Right, (b"",))), file.name)
         for node_id, node in self.cluster.nodes.items():
             self.http[node_id] = StubTreq(client_resource(node, node.machine, self.cluster.clock, clients=clients))
         return [{**JSON, "Authorization": f"Bearer {name * 16}"} for name in names]

@@ -11,14 +11,14 @@ import cbor2
 import pytest
 
 import zlayer_consensus as zc
+from zlayer_consensus._util.rights import ANYBODY, Principal, Right
 from zlayer_consensus.daemon._api._application import ApplicationCalls
 from zlayer_consensus.errors import RequestRefused
-from zlayer_consensus.kv import ANYBODY, Client, Right
 from zlayer_consensus.testing import Cluster
 
-READER = Client("reader", {Right.READ: (b"",), Right.WRITE: (b"some/",)})
-ANNA = Client("anna", {Right.WRITE: (b"",)})
-BERT = Client("bert", {Right.WRITE: (b"",)})
+READER = Principal("reader", {Right.READ: (b"",), Right.WRITE: (b"some/",)})
+ANNA = Principal("anna", {Right.WRITE: (b"",)})
+BERT = Principal("bert", {Right.WRITE: (b"",)})
 
 
 @dataclass(frozen=True)
@@ -73,12 +73,12 @@ class Board:
         self.cluster = Cluster(self.application, 1)
         self.calls = ApplicationCalls(self.cluster.node(), self.application)
 
-    def propose(self, client: Client, command: Any, session: int = 0) -> Any:
+    def propose(self, client: Principal, command: Any, session: int = 0) -> Any:
         data = command if isinstance(command, bytes) else cbor2.dumps(command)
         applied = self.calls.propose(client, data, session=session, sequence=1 if session else 0, timeout=5)
         return cbor2.loads(self.cluster.wait(applied).result)
 
-    def query(self, client: Client, query: Any) -> Any:
+    def query(self, client: Principal, query: Any) -> Any:
         return cbor2.loads(self.cluster.wait(self.calls.query(client, cbor2.dumps(query), timeout=5)))
 
 

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from tests.kits.etcd_wire import EtcdCase, Wire
 from zlayer_consensus import kv
 from zlayer_consensus._encoding.calls import PART, RESULT, Reply, decode_error, take_frames
-from zlayer_consensus._util.admission import Kind, TimeBudget
+from zlayer_consensus._util.admission import RequestKind, TimeBudget
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv._commands import load_result
 
@@ -77,13 +77,13 @@ class CallsTests(EtcdCase):
 
     def test_each_call_in_a_batch_takes_a_request_slot_and_appears_in_the_metrics(self) -> None:
         site = self.sites[self.node.node_id]
-        free = site.admission.free_slots(Kind.DATA)
+        free = site.admission.free_slots(RequestKind.DATA)
         wire = self.batch(*[call(COMMAND, kv.Put(b"a"))] * free, call(QUERY, kv.Range(b"a")))
         self.assertEqual(codes_of(wire), [""] * free + ["overloaded"])
         counts = {key: sum(histogram.counts) for key, histogram in site.requests.items()}
         self.assertEqual(counts, {("propose", "ok"): free, ("query", "refused"): 1})
         self.send("/v1/calls", cbor2.dumps([call(QUERY, kv.Range(b"a"))] * 5), HEADERS).hang_up()
-        self.assertEqual(site.admission.free_slots(Kind.DATA), free)
+        self.assertEqual(site.admission.free_slots(RequestKind.DATA), free)
 
     def test_batched_queries_pause_while_the_client_does_not_read(self) -> None:
         for key in "abc":

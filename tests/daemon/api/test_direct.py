@@ -21,13 +21,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.turns import turn
+from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._util.admission import TimeBudget
+from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon._config._clients import Clients
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
-from zlayer_consensus.kv import Client, Right
 
 HOST = b"Host: localhost"
 TOKEN = "reader-token-1234567890"
@@ -222,7 +222,7 @@ class CommonRequestTests(DirectTestCase):
                 file.write(TOKEN)
             os.chmod(path, 0o600)
             clients = Clients()
-            clients.add(Client("reader", {Right.READ: (b"app/",)}), path)
+            clients.add(Principal("reader", {Right.READ: (b"app/",)}), path)
         self.listen(clients)
         known = b"Authorization: Bearer " + TOKEN.encode()
         for line, headers, status in (

@@ -18,8 +18,9 @@ from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import errors
 from zlayer_consensus._util.admission import ABORTS_PER_TURN
+from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon._api import _access, _etcd
-from zlayer_consensus.kv import MAX_LEASES, Client, Right
+from zlayer_consensus.kv import MAX_LEASES
 from zlayer_consensus.kv._model import MAX_KEY_BYTES
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -479,7 +480,7 @@ class RightsTests(EtcdCase):
         path = self.directory / name
         path.touch(0o600)
         path.write_text(name * 8)
-        self.clients.add(Client(name, dict.fromkeys((Right.READ, Right.WRITE), (name.encode(),))), str(path))
+        self.clients.add(Principal(name, dict.fromkeys((Right.READ, Right.WRITE), (name.encode(),))), str(path))
         return {"Authorization": name * 8}
 
     def assert_refused(self, wire: Wire, status: int, text: str) -> None:

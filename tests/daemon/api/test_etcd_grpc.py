@@ -14,8 +14,8 @@ from tests.kits.etcd_messages import RPCS
 from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import ClientCall, GrpcClient, framed
 from tests.kits.node_cluster import log_lines
-from zlayer_consensus._util.admission import Kind
-from zlayer_consensus.kv import Client, Right
+from zlayer_consensus._util.admission import RequestKind
+from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.kv._etcd.grpc._protobuf import message_class
 from zlayer_consensus.kv._model import MAX_TXN_TOTAL
 
@@ -249,9 +249,9 @@ class WatchTests(GrpcTestCase):
 
     def test_each_watch_takes_a_slot_until_it_ends(self) -> None:
         admission, store = self.sites[self.node.node_id].admission, self.stores[self.node.node_id]
-        slots, stream = admission.free_slots(Kind.WATCH), self.open_stream()
-        while admission.free_slots(Kind.WATCH) > 2:
-            admission.enter(Kind.WATCH)
+        slots, stream = admission.free_slots(RequestKind.WATCH), self.open_stream()
+        while admission.free_slots(RequestKind.WATCH) > 2:
+            admission.enter(RequestKind.WATCH)
             slots -= 1
         messages = self.exchange(stream, *[create(b"a")] * 4, cancel(1), create(b"a"))
         reasons = [each.get("cancel_reason") for each in messages]
@@ -259,7 +259,7 @@ class WatchTests(GrpcTestCase):
         self.assertEqual(store.watches, 3)
         stream.reset()
         self.wait(0.1)
-        self.assertEqual((admission.free_slots(Kind.WATCH), store.watches), (slots, 0))
+        self.assertEqual((admission.free_slots(RequestKind.WATCH), store.watches), (slots, 0))
 
     def test_stopping_node_ends_watches_with_an_error_that_go_clients_retry(self) -> None:
         """etcd's Go client does not resume a watch after the error "etcdserver: no leader"."""
@@ -300,7 +300,7 @@ class RightsTests(GrpcTestCase):
         path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "token"
         path.touch(0o600)
         path.write_text("alice" * 8)
-        self.clients.add(Client("alice", dict.fromkeys((Right.READ, Right.WRITE), (b"alice",))), str(path))
+        self.clients.add(Principal("alice", dict.fromkeys((Right.READ, Right.WRITE), (b"alice",))), str(path))
         self.assertEqual(self.finish(self.start("MemberList")), (3, "etcdserver: user name is empty"))
         self.assertEqual(self.finish(self.start("Authenticate", name="bob", password="alice" * 8))[0], 3)
         self.headers = {"token": self.rpc("Authenticate", name="alice", password="alice" * 8)["token"]}

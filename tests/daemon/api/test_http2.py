@@ -23,11 +23,11 @@ from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import GrpcClient, framed, request_headers
 from tests.kits.node_cluster import log_lines
 from tests.kits.turns import turn
-from zlayer_consensus._util.admission import Kind, TimeBudget
+from zlayer_consensus._util.admission import RequestKind, TimeBudget
+from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon._api import _access
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.errors import NodeStopped
-from zlayer_consensus.kv import Client, Right
 from zlayer_consensus.kv import _etcd as etcd
 from zlayer_consensus.kv._etcd import grpc
 from zlayer_consensus.kv._etcd.grpc import Call, GrpcError, GrpcServer, Method, _connection
@@ -52,7 +52,7 @@ class Http2TestCase(EtcdCase):
         super().setUp()
         self.cluster.until(lambda: self.node.metrics().ready)
         self.site = self.sites[self.node.node_id]
-        self.free = self.site.admission.free_slots(Kind.DATA)
+        self.free = self.site.admission.free_slots(RequestKind.DATA)
         self.lines = log_lines(self)
         self.client = self.connect()
 
@@ -67,7 +67,7 @@ class Http2TestCase(EtcdCase):
 
     def assert_nothing_is_held(self) -> None:
         self.run_for(0.01)
-        self.assertEqual((self.site.admission.free_slots(Kind.DATA), self.site.admission.kept), (self.free, 0))
+        self.assertEqual((self.site.admission.free_slots(RequestKind.DATA), self.site.admission.kept), (self.free, 0))
         self.assertEqual(self.site.calls, 0)
 
     def logged(self, text: str) -> int:
@@ -155,7 +155,7 @@ class CallTests(Http2TestCase):
     def test_reset_call_keeps_its_slot_until_its_method_has_ended(self) -> None:
         self.client.takes_turns = False
         self.client.call("/t/Wait", b"").reset()
-        self.assertEqual(self.site.admission.free_slots(Kind.DATA), self.free - 1)
+        self.assertEqual(self.site.admission.free_slots(RequestKind.DATA), self.free - 1)
         self.assertEqual(self.site.calls, 1)
         self.assert_nothing_is_held()
 
@@ -312,7 +312,7 @@ class RightsTests(Http2TestCase):
         self.file = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
         self.file.touch(0o600)
         self.file.write_text("reader" * 4)
-        self.clients.add(Client("reader", {Right.READ: (b"",)}), str(self.file))
+        self.clients.add(Principal("reader", {Right.READ: (b"",)}), str(self.file))
         self.token = {"token": "reader" * 4}
 
     def test_calls_need_the_same_rights_as_their_json_paths(self) -> None:

@@ -25,6 +25,7 @@ from tests.kits.fake_node import FakeNode
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
+from zlayer_consensus._util.rights import ANYBODY
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.daemon._api._http import ApiError
@@ -33,7 +34,7 @@ from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
-from zlayer_consensus.kv import ANYBODY, Compact, Grant, KeyValueMachine, KeyValueService, Put, Watch
+from zlayer_consensus.kv import Compact, Grant, KeyValueMachine, KeyValueService, Put, Watch
 from zlayer_consensus.network import Traffic
 from zlayer_consensus.status import CallStatus, DigestStatus, LoopStatus, Problem
 

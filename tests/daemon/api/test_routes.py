@@ -18,7 +18,7 @@ from tests.kits.heads import head_for
 from tests.kits.site import ClosingTransport
 from tests.kits.turns import turn
 from zlayer_consensus._http import Route
-from zlayer_consensus._util.admission import ABORTS_PER_TURN, Kind, TimeBudget
+from zlayer_consensus._util.admission import ABORTS_PER_TURN, RequestKind, TimeBudget
 from zlayer_consensus.daemon._api._access import Policy
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._errors import ErrorResponses
@@ -104,28 +104,28 @@ class MountTests(RouteTestCase):
 class RouteDeclarationTests(RouteTestCase):
     def test_routes_are_classified_by_request_kind(self) -> None:
         for start, kind in (
-            (b"GET /health", Kind.PROBE),
-            (b"GET /%68ealth", Kind.PROBE),
-            (b"GET http://localhost/health", Kind.PROBE),
-            (b"GET /ready?x=y", Kind.PROBE),
-            (b"GET /v1/status", Kind.PROBE),
-            (b"GET /metrics", Kind.PROBE),
-            (b"POST /v1/members/4/promote", Kind.ADMINISTRATION),
-            (b"POST /v3/kv/compaction", Kind.ADMINISTRATION),
-            (b"POST /v3/watch", Kind.WATCH),
-            (b"POST /v3/cluster/member/list", Kind.PROBE),
-            (b"POST /v3/auth/authenticate", Kind.PUBLIC),
-            (b"GET /ui/", Kind.PUBLIC),
-            (b"GET /v1/kv/health", Kind.DATA),
-            (b"GET /healthy", Kind.DATA),
-            (b"GET /v1/membership", Kind.DATA),
-            (b"GET /app/health", Kind.DATA),
-            (b"GET /%ff", Kind.DATA),
+            (b"GET /health", RequestKind.PROBE),
+            (b"GET /%68ealth", RequestKind.PROBE),
+            (b"GET http://localhost/health", RequestKind.PROBE),
+            (b"GET /ready?x=y", RequestKind.PROBE),
+            (b"GET /v1/status", RequestKind.PROBE),
+            (b"GET /metrics", RequestKind.PROBE),
+            (b"POST /v1/members/4/promote", RequestKind.ADMINISTRATION),
+            (b"POST /v3/kv/compaction", RequestKind.ADMINISTRATION),
+            (b"POST /v3/watch", RequestKind.WATCH),
+            (b"POST /v3/cluster/member/list", RequestKind.PROBE),
+            (b"POST /v3/auth/authenticate", RequestKind.PUBLIC),
+            (b"GET /ui/", RequestKind.PUBLIC),
+            (b"GET /v1/kv/health", RequestKind.DATA),
+            (b"GET /healthy", RequestKind.DATA),
+            (b"GET /v1/membership", RequestKind.DATA),
+            (b"GET /app/health", RequestKind.DATA),
+            (b"GET /%ff", RequestKind.DATA),
         ):
             self.assertIs(self.route(start).kind, kind, start)
 
     def test_public_route_cannot_be_declared_as_a_data_route(self) -> None:
-        self.assertRaises(ValueError, Policy, None, Kind.DATA, "other", public=True)
+        self.assertRaises(ValueError, Policy, None, RequestKind.DATA, "other", public=True)
 
     def test_metric_labels_come_from_a_fixed_set(self) -> None:
         """Clients must not be able to create new time series."""

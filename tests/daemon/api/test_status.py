@@ -12,22 +12,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.etcd_wire import EtcdCase
 from tests.kits.fake_node import FakeNode
 from tests.kits.kv_model import Replica
+from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon import _backups
 from zlayer_consensus.daemon._api import _status
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.errors import Overloaded
-from zlayer_consensus.kv import (
-    AsClient,
-    Client,
-    Grant,
-    KeepAlive,
-    KeyValueMachine,
-    KeyValueService,
-    Revoke,
-    Right,
-    Watch,
-)
+from zlayer_consensus.kv import AsClient, Grant, KeepAlive, KeyValueMachine, KeyValueService, Revoke, Watch
 from zlayer_consensus.node import _problems
 from zlayer_consensus.status import Problem, Status
 
@@ -102,7 +93,7 @@ class SharedLimitTests(EtcdCase):
         self.watch("a")
         text = "serves 8 of 9 possible requests for watches"
         self.assertEqual(self.texts(site=site, store=store), {"many_watches": text})
-        shop = Client("shop", {Right.READ: (b"",)})
+        shop = Principal("shop", {Right.READ: (b"",)})
         watchers = [self.successResultOf(store.watch(shop, Watch(b"a"))) for _ in range(10)]
         watchers[0].close()
         text += "; the client shop has the most, 9"

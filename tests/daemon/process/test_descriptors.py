@@ -24,9 +24,9 @@ from tests.kits.log_store import entry
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.site import SiteTestCase
 from zlayer_consensus.cli._demo._local_cluster import TWISTD
-from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon._process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
+from zlayer_consensus.kv import ConsensusClient
 from zlayer_consensus.network import Envelope, HttpNetwork
 from zlayer_consensus.raft import HeartbeatRequest, LogWrite, RunId
 from zlayer_consensus.storage import FileLogStore, RealFileSystem

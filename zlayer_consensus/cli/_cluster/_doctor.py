@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from ...client import ConsensusClient
 from ...errors import ExitCode
+from ...kv import ConsensusClient
 from .._options import common_options
 from .._output import Output, amount
 from ._doctor_cluster import examine_cluster, works

@@ -15,13 +15,13 @@ import click
 from click.shell_completion import CompletionItem
 from twisted.internet.task import LoopingCall
 
-from ...client import ConsensusClient
 from ...errors import ExitCode, RequestRefused
 from ...kv import (
     MAX_HISTORY_BYTES,
     MAX_HISTORY_CHANGES,
     Compare,
     Comparison,
+    ConsensusClient,
     Delete,
     DeleteResult,
     Event,

@@ -7,9 +7,8 @@ from typing import Final
 import click
 from twisted.internet.task import deferLater
 
-from ...client import ConsensusClient
 from ...errors import ExitCode, RequestRefused
-from ...kv import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult, Revoke, TimeToLive
+from ...kv import MAX_TTL, MIN_TTL, ConsensusClient, Grant, KeepAlive, LeaseResult, Revoke, TimeToLive
 from .._exit import CommandFailed
 from .._output import Output, amount, plain
 from ._keys import LEASE_ID, text_of

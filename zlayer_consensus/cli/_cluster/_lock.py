@@ -20,10 +20,9 @@ from twisted.internet.task import LoopingCall, deferLater
 from twisted.protocols.basic import LineOnlyReceiver
 from twisted.python.failure import Failure
 
-from ...client import ConsensusClient, Lock
-from ...client._backend import is_temporary
+from ...client import is_temporary
 from ...errors import ConsensusError, DeadlineExceeded, ExitCode, LockLost
-from ...kv import MAX_TTL, MIN_TTL
+from ...kv import MAX_TTL, MIN_TTL, ConsensusClient, Lock
 from .._exit import CommandFailed
 from .._output import Output, printable
 from . import _guard

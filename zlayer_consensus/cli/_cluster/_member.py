@@ -11,10 +11,9 @@ from click.shell_completion import CompletionItem
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall, deferLater
 
-from ..._util.addresses import address_rule
-from ...client import ConsensusClient
+from ..._util.addresses import address_rule, name_rule
 from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused
-from ...raft import name_rule
+from ...kv import ConsensusClient
 from ...status import MembershipStatus, MemberStatus
 from .._exit import CommandFailed
 from .._options import YES

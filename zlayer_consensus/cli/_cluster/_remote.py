@@ -21,8 +21,7 @@ from twisted.python.failure import Failure
 from zope.interface import provider
 
 from ..._util.clock import install_monotonic_clock
-from ...client import ApplicationClient, ConsensusClient
-from ...client._settings import DEFAULT_ENDPOINT, Settings, find_settings
+from ...client import DEFAULT_ENDPOINT, ApplicationClient, Settings, find_settings
 from ...errors import (
     ClusterUnreachable,
     ConsensusError,
@@ -34,6 +33,7 @@ from ...errors import (
     RequestRefused,
     WrongCluster,
 )
+from ...kv import ConsensusClient
 from .._exit import CommandFailed
 from .._options import FILE, common_options
 from .._output import Output

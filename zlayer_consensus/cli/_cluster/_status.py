@@ -9,8 +9,8 @@ import click
 import msgspec
 from twisted.internet.task import deferLater
 
-from ...client import ConsensusClient
 from ...errors import ConsensusError, RequestRefused, WrongCluster
+from ...kv import ConsensusClient
 from ...status import Status
 from .._output import Output, printable, size
 from ._doctor_cluster import examine_cluster

@@ -13,8 +13,8 @@ from typing import Final
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
 
-from ...client import ConsensusClient
 from ...errors import ClusterUnreachable, ConsensusError, WrongCluster
+from ...kv import ConsensusClient
 from ...status import MemberReport, Status
 from ._remote import Remote
 

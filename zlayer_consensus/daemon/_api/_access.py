@@ -17,12 +17,12 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
+from ..._config.clients import Clients
 from ..._http import Head
-from ..._util.admission import WITHOUT_SLOT, Kind, RefusalLog, abort_all
+from ..._util.admission import WITHOUT_SLOT, RefusalLog, RequestKind, abort_all
+from ..._util.rights import NOBODY, Principal, Right
 from ...errors import DomainError, RequestRefused, WrongCluster
-from ...kv import Client, Right
 from ...node import ConsensusNode
-from .._config._clients import NOBODY, Clients
 from ._browsers import BrowserRules
 from ._http import ApiError, bad, is_etcd
 
@@ -30,14 +30,14 @@ _CLUSTER_ID: Final = re.compile(rb"[0-9a-f]{32}")
 
 
 @attrs.define
-class Principal:
+class HttpRequest:
     """The client behind a request.
 
     :param refused: logs a refusal, and returns it.
     :param is_revoked: whether the token was revoked while the request was open. The request is about to be aborted.
     """
 
-    client: Client
+    client: Principal
     refused: Callable[[ApiError], ApiError]
     is_revoked: bool = False
 
@@ -87,7 +87,7 @@ class Policy:
     """
 
     right: Right | None
-    kind: Kind
+    kind: RequestKind
     label: str
     body: int = 0
     public: bool = False
@@ -100,7 +100,7 @@ class Policy:
         if self.public and self.kind not in WITHOUT_SLOT:
             raise ValueError(f"a public route must not take a slot for {self.kind.value}")
 
-    def body_limit(self, max_proposal_bytes: int, principal: Principal | None = None) -> int:
+    def body_limit(self, max_proposal_bytes: int, principal: HttpRequest | None = None) -> int:
         """Return the longest body in bytes."""
         if not self.proposes_body:
             return self.body
@@ -127,13 +127,13 @@ class Gate:
         self._clients = clients
         self._clock = clock
         self._refusals = RefusalLog(self._log, clock.seconds)
-        self._open: dict[Any, tuple[Head, Principal, Callable[[], object]]] = {}
+        self._open: dict[Any, tuple[Head, HttpRequest, Callable[[], object]]] = {}
         """The unfinished requests and calls that are followed, with their clients and what aborts them."""
         self.revocations = 0
         """Counts token revocations. An earlier admission stays valid as long as this is unchanged."""
         clients.subscribe(self._abort_revoked)
 
-    def admit(self, head: Head, policy: Policy) -> Principal:
+    def admit(self, head: Head, policy: Policy) -> HttpRequest:
         """Identify the client of a request, and check the rights that its route declares.
 
         :raises ApiError: 401 if the client is unknown, unless the route is public; 400, 403, 415, 421 or 503.
@@ -148,7 +148,7 @@ class Gate:
         except ApiError as error:
             raise refused(error) from None
         if policy.public:
-            return Principal(NOBODY, refused)
+            return HttpRequest(NOBODY, refused)
         client = self.identify(head)
         if client is None:
             message = (
@@ -156,27 +156,27 @@ class Gate:
             )
             headers = {b"www-authenticate": b'Bearer realm="zconsensus"'}
             raise refused(ApiError(401, "unauthorized", message, headers))
-        principal = Principal(client, refused)
+        principal = HttpRequest(client, refused)
         if policy.right is not None:
             check = principal.need_somewhere if policy.some_keys else principal.need
             check(policy.right)
         return principal
 
-    def follow(self, request: Any, head: Head, principal: Principal) -> None:
+    def follow(self, request: Any, head: Head, principal: HttpRequest) -> None:
         """Abort an admitted request if its token is revoked before it ends, as a stream or a backup may take long."""
         if self._clients and principal.client is not NOBODY:
             unfollow = self.follow_call(request, head, principal, lambda: request.channel.transport.abortConnection())
             _ = request.notifyFinish().addBoth(lambda _: unfollow())
 
     def follow_call(
-        self, call: object, head: Head, principal: Principal, abort: Callable[[], object]
+        self, call: object, head: Head, principal: HttpRequest, abort: Callable[[], object]
     ) -> Callable[[], object]:
         """Call ``abort`` if the token of an admitted call is revoked, until the returned function is called."""
         if principal.client is not NOBODY:
             self._open[call] = head, principal, abort
         return partial(self._open.pop, call, None)
 
-    def follow_stream(self, head: Head, principal: Principal, request: Any) -> None:
+    def follow_stream(self, head: Head, principal: HttpRequest, request: Any) -> None:
         """:meth:`follow` a request whose response is starting, some time after it was admitted."""
         if request not in self._open:
             self.follow(request, head, principal)
@@ -186,7 +186,7 @@ class Gate:
                 )
                 self._abort(request)
 
-    def check_password(self, principal: Principal, name: str, password: str) -> None:
+    def check_password(self, principal: HttpRequest, name: str, password: str) -> None:
         """Check that a password is a token of the client with this name.
 
         :raises ApiError: 400 if the node has no clients; 401.
@@ -200,7 +200,7 @@ class Gate:
 
     def _abort_revoked(self) -> None:
         self.revocations += 1
-        owners: dict[bytes, Client | None] = {}  # thousands of requests may have the same token
+        owners: dict[bytes, Principal | None] = {}  # thousands of requests may have the same token
         revoked: dict[Any, str] = {}
         for request, (head, principal, _) in self._open.items():
             if authorization := head.header(b"authorization"):
@@ -219,7 +219,7 @@ class Gate:
             _, _, abort = self._open[request]
             abort()
 
-    def identify(self, head: Head) -> Client | None:
+    def identify(self, head: Head) -> Principal | None:
         """Return the client of a request, or None if it is unknown."""
         authorization = head.header(b"authorization")
         if authorization is not None and b" " not in authorization and is_etcd(head):
@@ -236,7 +236,7 @@ class Gate:
         if own:
             error = WrongCluster(wanted.decode())
             raise ApiError(error.http_status, error.code, str(error), **error.attributes())
-        if policy.kind is not Kind.PROBE:  # a member that has lost its data still reports its status
+        if policy.kind is not RequestKind.PROBE:  # a member that has lost its data still reports its status
             raise ApiError(503, "not_ready", "the node belongs to no cluster yet", {b"retry-after": b"1"})
 
     def _refused(self, head: Head, policy: Policy, error: ApiError) -> ApiError:
@@ -249,9 +249,9 @@ class Gate:
         return error
 
 
-def principal_of(request: Any) -> Principal:
+def principal_of(request: Any) -> HttpRequest:
     """Return who has sent a twisted.web request that was admitted."""
-    principal: Principal = request.getComponent(Principal)
+    principal: HttpRequest = request.getComponent(HttpRequest)
     return principal
 
 

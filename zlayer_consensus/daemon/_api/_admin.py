@@ -9,13 +9,12 @@ from attrs import evolve
 from msgspec import Meta, Struct, to_builtins
 from twisted.web.iweb import IRequest
 
-from ..._util.addresses import address_rule
-from ..._util.admission import Kind
+from ..._config.clients import Clients
+from ..._util.addresses import address_rule, name_rule
+from ..._util.admission import RequestKind
+from ..._util.rights import Right
 from ...errors import TargetMismatch
-from ...kv import Right
 from ...node import ConsensusNode, members_of
-from ...raft import name_rule
-from .._config._clients import Clients
 from ._access import Policy, principal_of
 from ._components import Components
 from ._http import MAX_JSON_BYTES, ApiError, Options, bad, invalid_field, read_json, reply_json
@@ -110,7 +109,7 @@ class AdminApi:
         status = full_status(self._node, self._components, self._clients, principal_of(request).client)
         return reply_json(request, to_builtins(status))
 
-    @route("GET", "/v1/members", Policy(None, Kind.ADMINISTRATION, "administration"))
+    @route("GET", "/v1/members", Policy(None, RequestKind.ADMINISTRATION, "administration"))
     def members(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/members``."""
         Options(request.uri, ())
@@ -208,7 +207,7 @@ class AdminApi:
         read_json(request, _NoFields)
         return reply_json(request, {"index": await self._node.check_writes(timeout=timeout)})
 
-    @route("POST", "/v1/sessions", Policy(Right.WRITE, Kind.DATA, "session", MAX_JSON_BYTES, some_keys=True))
+    @route("POST", "/v1/sessions", Policy(Right.WRITE, RequestKind.DATA, "session", MAX_JSON_BYTES, some_keys=True))
     async def open_session(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/sessions``."""
         keywords = Options(request.uri, _OPTIONS).keywords

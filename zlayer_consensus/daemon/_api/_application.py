@@ -10,8 +10,9 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ..._util.admission import RefusalLog
+from ..._util.rights import ANYBODY, Principal, Right
 from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused, ResultUnavailable
-from ...kv import ANYBODY, Client, Right, check_session
+from ...kv import check_session
 from ...node import Application, Applied, ConsensusNode, describe
 
 
@@ -31,7 +32,7 @@ class ApplicationCalls:
         self._failures = RefusalLog(self._log, node.clock.seconds)
 
     def propose(
-        self, client: Client, data: bytes, *, session: int, sequence: int, timeout: float
+        self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
     ) -> Deferred[Applied[bytes]]:
         """Propose an encoded command; fires with the index of its entry, and its encoded result."""
         try:
@@ -59,7 +60,7 @@ class ApplicationCalls:
         except Exception as error:  # any other error would tell the client that the command was not applied
             raise ResultUnavailable(applied.index, describe(error)) from error
 
-    def _check(self, client: Client, command: Any) -> bool:
+    def _check(self, client: Principal, command: Any) -> bool:
         """Have the application check a command; return whether it frees space."""
         check_client, frees_space = self._application.check_client, self._application.frees_space
         try:
@@ -71,7 +72,7 @@ class ApplicationCalls:
         except Exception as error:  # a faulty check must not let the command pass
             raise self._failed("check_failed", "the check of", client, command, Failure()) from error
 
-    def query(self, client: Client, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
+    def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
         try:
             _need(client, Right.READ, "send queries")
@@ -87,7 +88,7 @@ class ApplicationCalls:
         encode = self._types.result_codec(type(query)).encode
         return self._node.query(query, timeout, linearizable=False).addCallbacks(encode, failed)
 
-    def _failed(self, code: str, what: str, client: Client, call: object, failure: Failure) -> RequestRefused:
+    def _failed(self, code: str, what: str, client: Principal, call: object, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""
         assert failure.value is not None
         message = f"{what} {type(call).__qualname__} has failed with {describe(failure.value)}"
@@ -100,7 +101,7 @@ class ApplicationCalls:
         return RequestRefused(code, message)
 
 
-def _need(client: Client, right: Right, action: str) -> None:
+def _need(client: Principal, right: Right, action: str) -> None:
     if not client.may(right):
         message = f'the client {client.name} may not {action}; that needs {right.value} = [""]'
         raise RequestRefused("forbidden", message, {"right": right.value})

@@ -8,9 +8,9 @@ from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.web.iweb import IRequest
 
-from ..._util.admission import Kind
+from ..._util.admission import RequestKind
+from ..._util.rights import Right
 from ...errors import Overloaded
-from ...kv import Right
 from ...node import ConsensusNode
 from ...storage import BACKUP_DIGEST_BYTES, BackupHeader, ISnapshotReader, encode_backup_head
 from .._backups import copy_backup
@@ -36,7 +36,7 @@ class BackupApi:
         self._served: set[str] = set()
         """The names of the clients that are being sent a backup."""
 
-    @route("GET", "/v1/backup", Policy(Right.READ, Kind.ADMINISTRATION, "administration"))
+    @route("GET", "/v1/backup", Policy(Right.READ, RequestKind.ADMINISTRATION, "administration"))
     async def backup(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/backup``. An error after the first byte aborts the connection."""
         options = Options(request.uri, _OPTIONS)

@@ -21,11 +21,11 @@ from ..._encoding.calls import (
     encode_frame,
 )
 from ..._http import BATCH_LABEL, Head, LimitedSite, Response
-from ..._util.admission import Kind, TimeBudget
+from ..._util.admission import RequestKind, TimeBudget
+from ..._util.rights import Principal
 from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused
-from ...kv import Client
 from ...node import Applied, ConsensusNode
-from ._access import Gate, Policy, Principal
+from ._access import Gate, HttpRequest, Policy
 from ._errors import ErrorResponses
 from ._http import ApiError, Options, text_of
 from ._routes import direct
@@ -46,11 +46,11 @@ class CallHandler(Protocol):
     """The name by which clients ask for the application."""
 
     def propose(
-        self, client: Client, data: bytes, *, session: int, sequence: int, timeout: float
+        self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
     ) -> Awaitable[Applied[bytes]]:
         """Execute a command. A ``DomainError`` other than ``CommandRefused`` must be its result."""
 
-    def query(self, client: Client, data: bytes, *, timeout: float, on_part: OnPart) -> Awaitable[bytes]:
+    def query(self, client: Principal, data: bytes, *, timeout: float, on_part: OnPart) -> Awaitable[bytes]:
         """Execute a query on this node's state, which is as recent as the client has asked for.
 
         :param on_part: sends a part of a large result in advance.
@@ -82,8 +82,10 @@ class CallsApi:
         self._site = site
 
     # The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write.
-    @direct("POST", "/v1/calls", Policy(None, Kind.DATA, BATCH_LABEL, 256 << 10, proposes_body=True, in_base64=True))
-    def serve(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+    @direct(
+        "POST", "/v1/calls", Policy(None, RequestKind.DATA, BATCH_LABEL, 256 << 10, proposes_body=True, in_base64=True)
+    )
+    def serve(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[Response]:
         """Serve ``POST /v1/calls``."""
         if b"?" in head.target:
             Options(head.target, ())
@@ -101,18 +103,20 @@ class CallsApi:
             replies.calls.append(Deferred.fromCoroutine(self._serve_call(head, principal, replies, position, call)))
         return stream.respond(replies.send(stream))
 
-    async def _serve_call(self, head: Head, principal: Principal, replies: _Replies, position: int, call: Call) -> None:
+    async def _serve_call(
+        self, head: Head, principal: HttpRequest, replies: _Replies, position: int, call: Call
+    ) -> None:
         started, site = self._clock.seconds(), self._site
         admission = site.admission if site is not None and position else None  # the first has the request's slot
         try:
-            if admission is not None and not admission.enter(Kind.DATA):
+            if admission is not None and not admission.enter(RequestKind.DATA):
                 assert site is not None
-                raise Overloaded("calls", site.limits.slots()[Kind.DATA])
+                raise Overloaded("calls", site.limits.slots()[RequestKind.DATA])
             try:
                 log_index, data = await self._execute(principal.client, replies, position, call)
             finally:
                 if admission is not None:
-                    admission.leave(Kind.DATA)
+                    admission.leave(RequestKind.DATA)
             reply = Reply(position, RESULT, data, log_index)
         except Exception as error:  # a defect, too, fails only this call
             if isinstance(error, CancelledError) and replies.has_ended:
@@ -123,7 +127,7 @@ class CallsApi:
             site.count_request(label, reply.status, self._clock.seconds() - started)
         replies.add(reply)
 
-    async def _execute(self, client: Client, replies: _Replies, position: int, call: Call) -> tuple[int, bytes]:
+    async def _execute(self, client: Principal, replies: _Replies, position: int, call: Call) -> tuple[int, bytes]:
         end = self._clock.seconds() + call.timeout_ms / 1000
         if call.kind is CallKind.QUERY:
             # All queries that wait here continue in the same turn. Their work and their results are paced below.
@@ -138,19 +142,19 @@ class CallsApi:
         on_part = partial(self._send_part, client, replies, position)
         return 0, await self._handler.query(client, call.data, timeout=timeout, on_part=on_part)
 
-    async def _send_part(self, client: Client, replies: _Replies, position: int, data: bytes) -> None:
+    async def _send_part(self, client: Principal, replies: _Replies, position: int, data: bytes) -> None:
         replies.add(Reply(position, PART, data, 0))
         del data  # it has to be freed once it is written
         await self._wait(client, replies)
 
-    async def _wait(self, client: Client, replies: _Replies) -> None:
+    async def _wait(self, client: Principal, replies: _Replies) -> None:
         """Wait for a turn of the event loop in which the response has room for a result."""
         await self._budget.wait(client.name)
         while replies.is_full:
             await replies.room()
             await self._budget.wait(client.name)
 
-    def _encode_error(self, head: Head, principal: Principal, error: Exception) -> tuple[int, bytes]:
+    def _encode_error(self, head: Head, principal: HttpRequest, error: Exception) -> tuple[int, bytes]:
         described = self._errors.describe(error, head)
         code, attributes = described.code, described.attributes
         if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":

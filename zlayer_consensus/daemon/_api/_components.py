@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from ..._config.tables import StorageConfig
 from ..._http import LimitedSite
 from ..._util.histogram import Histogram
 from ...kv import KeyValueService
 from ...network import Traffic
 from .._backups import ScheduledBackups
-from .._config._tables import StorageConfig
 from .._process._gc import CollectorStats
 from ._errors import ErrorResponses
 

@@ -12,12 +12,13 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from ..._http import Head, HttpResponse, Response
-from ..._util.admission import Kind, TimeBudget
+from ..._util.admission import RequestKind, TimeBudget
+from ..._util.rights import Right
 from ...errors import ConsensusError, DomainError, Overloaded
-from ...kv import Changes, KeyValue, KeyValueService, Range, RangeResult, Right, Watch, Watcher
+from ...kv import Changes, KeyValue, KeyValueService, Range, RangeResult, Watch, Watcher
 from ...kv._etcd import json, requests, responses
 from ...node import Applied, ConsensusNode
-from ._access import Gate, Policy, Principal
+from ._access import Gate, HttpRequest, Policy
 from ._errors import ErrorResponses
 from ._http import MAX_JSON_BYTES, ApiError, read_options, to_json, wants_native, write_options
 from ._routes import ADMINISTER, HEALTH, STATUS, direct, v3
@@ -28,8 +29,8 @@ _TINY: Final = 1 << 10
 """Longest body of a request that needs no token, or no slot."""
 _MAX_WATCHES: Final = 20_000
 """With so many watches open at a node, a request may open only one. The others take no slot that would limit them."""
-_LEASE: Final = Policy(None, Kind.DATA, "lease", MAX_JSON_BYTES)
-_TXN: Final = Policy(None, Kind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
+_LEASE: Final = Policy(None, RequestKind.DATA, "lease", MAX_JSON_BYTES)
+_TXN: Final = Policy(None, RequestKind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
 
 
 class EtcdApi:
@@ -59,43 +60,43 @@ class EtcdApi:
     # Keys and leases
 
     @v3("kv/put", evolve(_TXN, right=Right.WRITE, some_keys=True, label="put"))
-    def _put(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def _put(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.PutRequest, responses.of_put)
 
-    @v3("kv/deleterange", Policy(Right.WRITE, Kind.DATA, "delete", MAX_JSON_BYTES, some_keys=True))
-    def _delete(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    @v3("kv/deleterange", Policy(Right.WRITE, RequestKind.DATA, "delete", MAX_JSON_BYTES, some_keys=True))
+    def _delete(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.DeleteRangeRequest, responses.of_delete)
 
     @v3("kv/txn", _TXN)
-    def _txn(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def _txn(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.TxnRequest, responses.of_txn)
 
     @v3("kv/compaction", evolve(ADMINISTER, right=None))
-    def _compact(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def _compact(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.CompactionRequest, responses.header_only)
 
     @v3("lease/grant", _LEASE)
-    def _grant(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def _grant(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.LeaseGrantRequest, responses.of_lease)
 
     @v3("lease/keepalive", _LEASE)
-    def _keep_alive(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def _keep_alive(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(
             head, principal, body, requests.LeaseKeepAliveRequest, responses.of_lease, json.encode_line
         )
 
     @v3("lease/revoke kv/lease/revoke", _LEASE)
-    def _revoke(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def _revoke(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.LeaseRevokeRequest, responses.header_only)
 
     @v3("lease/timetolive kv/lease/timetolive", _LEASE)
-    def _time_to_live(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def _time_to_live(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.LeaseTimeToLiveRequest, responses.of_time_to_live)
 
     def _execute(
         self,
         head: Head,
-        principal: Principal,
+        principal: HttpRequest,
         body: bytes,
         kind: type[requests.CommandRequest],
         response_of: Callable[[responses.Header, Any], Mapping[str, object]],
@@ -110,8 +111,8 @@ class EtcdApi:
         executing = self._store.execute(principal.client, json.decode(kind, body).translate(), **write_options(head))
         return executing.addCallbacks(respond, principal.log_forbidden)
 
-    @v3("kv/range", Policy(None, Kind.DATA, "range", MAX_JSON_BYTES))
-    def range(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+    @v3("kv/range", Policy(None, RequestKind.DATA, "range", MAX_JSON_BYTES))
+    def range(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[Response]:
         """Serve ``kv/range``. Only a large response is sent in chunks."""
         message, options = json.decode(requests.RangeRequest, body), read_options(head)
         request, stale = message.translate(), message.serializable
@@ -140,7 +141,7 @@ class EtcdApi:
         reading = self._store.catch_up(options.get("timeout")).addCallback(read) if stale else read()
         return stream.respond(reading.addCallbacks(finish, principal.log_forbidden))
 
-    def _get(self, head: Head, principal: Principal, key: bytes, options: dict[str, Any]) -> Deferred[Response]:
+    def _get(self, head: Head, principal: HttpRequest, key: bytes, options: dict[str, Any]) -> Deferred[Response]:
         def respond(found: tuple[KeyValue | None, int, int]) -> Response:
             kv, revision, _ = found
             result = RangeResult(revision, () if kv is None else (kv,))
@@ -149,7 +150,7 @@ class EtcdApi:
         return self._store.get(principal.client, key, **options).addCallbacks(respond, principal.log_forbidden)
 
     @v3("lease/leases kv/lease/leases", _LEASE)
-    def leases(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+    def leases(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[Response]:
         """Serve ``lease/leases``."""
         json.decode(requests.EmptyRequest, body)
         options, stream = read_options(head), self._streams.create(head, principal)
@@ -168,8 +169,8 @@ class EtcdApi:
 
     # Watches
 
-    @v3("watch", Policy(Right.READ, Kind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True))
-    def watch(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+    @v3("watch", Policy(Right.READ, RequestKind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True))
+    def watch(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[Response]:
         """Serve ``watch``, until the client disconnects or a watch fails."""
         watches, timeout = json.decode_watches(body), read_options(head).get("timeout")
         stream = self._streams.create(head, principal, timeout=None)
@@ -177,7 +178,7 @@ class EtcdApi:
         return stream.respond(watching.addErrback(principal.log_forbidden))
 
     async def _watch(
-        self, head: Head, principal: Principal, watches: dict[int, Watch], timeout: float | None, stream: Stream
+        self, head: Head, principal: HttpRequest, watches: dict[int, Watch], timeout: float | None, stream: Stream
     ) -> bytes:
         """Write the messages of some watches, and return the last one. Either all watches are opened, or none."""
         responder = self._responder
@@ -215,12 +216,12 @@ class EtcdApi:
     # The cluster
 
     @direct("GET HEAD", "/version", evolve(HEALTH, body=_TINY))  # Patroni sends "{}"
-    def version(self, _head: Head, _principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
+    def version(self, _head: Head, _principal: HttpRequest, _body: bytes) -> Deferred[HttpResponse]:
         """Serve ``GET /version``."""
         return succeed(HttpResponse(200, JSON_HEADERS, _VERSIONS))
 
     @v3("cluster/member/list", evolve(HEALTH, body=_TINY))
-    def members(self, head: Head, _principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def members(self, head: Head, _principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         """Serve ``cluster/member/list``.
 
         Patroni asks for the list before it authenticates. So an unknown client gets the URLs for clients, and nothing
@@ -236,13 +237,13 @@ class EtcdApi:
         return succeed(_response(response))
 
     @v3("maintenance/status", evolve(STATUS, body=_TINY))
-    def status(self, head: Head, _principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    def status(self, head: Head, _principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         """Serve ``maintenance/status``."""
         json.decode(requests.EmptyRequest, body)
         return self._responder.status(read_options(head).get("timeout")).addCallback(_response)
 
-    @v3("auth/authenticate", Policy(None, Kind.PUBLIC, "other", _TINY, public=True))
-    def authenticate(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+    @v3("auth/authenticate", Policy(None, RequestKind.PUBLIC, "other", _TINY, public=True))
+    def authenticate(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
         """Serve ``auth/authenticate``."""
         request = json.decode(requests.AuthenticateRequest, body)
         self._gate.check_password(principal, request.name, request.password)

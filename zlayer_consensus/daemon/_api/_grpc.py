@@ -13,7 +13,7 @@ from ...kv import KeyValueService
 from ...kv._etcd import EtcdError
 from ...kv._etcd.responses import Responder
 from ...node import ConsensusNode
-from ._access import Gate, Principal
+from ._access import Gate, HttpRequest
 from ._errors import ErrorResponses
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class GrpcHost:
         """Return why the node is not ready, or an empty string."""
         return self._node.metrics().not_ready
 
-    def admit(self, head: Head) -> tuple[Principal, Route]:
+    def admit(self, head: Head) -> tuple[HttpRequest, Route]:
         """Check a call like a request for the JSON path in its head."""
         policy = self._router.find(head).policy
         principal = self._gate.admit(head, policy)

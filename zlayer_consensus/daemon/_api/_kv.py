@@ -10,7 +10,8 @@ from twisted.internet.defer import Deferred
 from twisted.web.iweb import IRequest
 
 from ..._http import Head, HttpResponse, header_lines
-from ..._util.admission import Kind
+from ..._util.admission import RequestKind
+from ..._util.rights import Right
 from ...kv import (
     MAX_RANGE_KEYS,
     TO_THE_END,
@@ -22,11 +23,10 @@ from ...kv import (
     PutResult,
     Range,
     RangeResult,
-    Right,
     prefix_end,
 )
 from ...node import Applied
-from ._access import Policy, Principal, principal_of
+from ._access import HttpRequest, Policy, principal_of
 from ._http import NO_STORE, ApiError, Options, bad, has_broken_escape, reply, to_json, write_options
 from ._routes import direct, route
 
@@ -61,8 +61,8 @@ class KeyValueApi:
     def __init__(self, store: KeyValueService) -> None:
         self._store = store
 
-    @direct("GET HEAD", "/v1/kv/...", Policy(None, Kind.DATA, "get"))
-    def get(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
+    @direct("GET HEAD", "/v1/kv/...", Policy(None, RequestKind.DATA, "get"))
+    def get(self, head: Head, principal: HttpRequest, _body: bytes) -> Deferred[HttpResponse]:
         """Serve ``GET /v1/kv/{key}``."""
         key = _key_of(head)
         if b"?" not in head.target:
@@ -72,19 +72,19 @@ class KeyValueApi:
         reading = self._store.get(principal.client, key, revision=revision, **_read_keywords(options))
         return reading.addCallbacks(partial(_show_key, at=revision), principal.log_forbidden)
 
-    @direct("PUT", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "put", proposes_body=True, some_keys=True))
-    def put(self, head: Head, principal: Principal, value: bytes) -> Deferred[HttpResponse]:
+    @direct("PUT", "/v1/kv/...", Policy(Right.WRITE, RequestKind.DATA, "put", proposes_body=True, some_keys=True))
+    def put(self, head: Head, principal: HttpRequest, value: bytes) -> Deferred[HttpResponse]:
         """Serve ``PUT /v1/kv/{key}``."""
         executing = self._store.execute(principal.client, Put(_key_of(head), value), **write_options(head))
         return executing.addCallbacks(_show_put, principal.log_forbidden)
 
-    @direct("DELETE", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "delete", some_keys=True))
-    def delete(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
+    @direct("DELETE", "/v1/kv/...", Policy(Right.WRITE, RequestKind.DATA, "delete", some_keys=True))
+    def delete(self, head: Head, principal: HttpRequest, _body: bytes) -> Deferred[HttpResponse]:
         """Serve ``DELETE /v1/kv/{key}``."""
         executing = self._store.execute(principal.client, Delete(_key_of(head)), **write_options(head))
         return executing.addCallbacks(_show_delete, principal.log_forbidden)
 
-    @route("GET", "/v1/kv", Policy(None, Kind.DATA, "range"))
+    @route("GET", "/v1/kv", Policy(None, RequestKind.DATA, "range"))
     async def range(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/kv``: one page of a range."""
         options = Options(request.uri, (*_READ_OPTIONS, "prefix", "start", "end", "limit"))

@@ -10,14 +10,15 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.web.resource import IResource, Resource
 
+from ..._config.clients import Clients
 from ..._config.consensus import ConsensusConfig
 from ..._http import Head, LimitedSite, Response, Route
-from ..._util.admission import Kind, TimeBudget
-from ...kv import KeyValueCalls, KeyValueMachine, KeyValueService, Right
+from ..._util.admission import RequestKind, TimeBudget
+from ..._util.rights import Right
+from ...kv import KeyValueCalls, KeyValueMachine, KeyValueService
 from ...kv._etcd.responses import Responder
 from ...node import Application, ConsensusNode
-from .._config._clients import Clients
-from ._access import Gate, Policy, Principal
+from ._access import Gate, HttpRequest, Policy
 from ._admin import AdminApi
 from ._application import ApplicationCalls
 from ._backup import BackupApi
@@ -37,10 +38,10 @@ if TYPE_CHECKING:
 
 _DEFAULTS: Final = ConsensusConfig()
 # The application's paths do not name keys, so they need the right for all keys.
-_APP_READ: Final = Policy(Right.READ, Kind.DATA, "app", 2 << 20, proposes_body=True)
+_APP_READ: Final = Policy(Right.READ, RequestKind.DATA, "app", 2 << 20, proposes_body=True)
 _APP_WRITE: Final = attrs.evolve(_APP_READ, right=Right.WRITE)
 _NO_STORE: Final = "this node does not run the key-value store"
-_PAGE: Final = Policy(None, Kind.PUBLIC, "ui", MAX_JSON_BYTES, public=True)
+_PAGE: Final = Policy(None, RequestKind.PUBLIC, "ui", MAX_JSON_BYTES, public=True)
 
 
 def client_resource(
@@ -141,7 +142,7 @@ class ClientResource(Resource):
             principal = self._gate.admit(head, endpoint.policy)
         except ApiError as error:
             return self._errors.resource(error, head)
-        request.setComponent(Principal, principal)
+        request.setComponent(HttpRequest, principal)
         self._gate.follow(request, head, principal)
         if endpoint.resource is not None:
             return endpoint.resource(request)
@@ -178,7 +179,7 @@ class ClientResource(Resource):
         return Route(limit, policy.kind, policy.label, serve)
 
     def _serve(
-        self, endpoint: Endpoint, head: Head, principal: Principal, revocations: int, body: bytes
+        self, endpoint: Endpoint, head: Head, principal: HttpRequest, revocations: int, body: bytes
     ) -> Deferred[Response]:
         if revocations != self._gate.revocations:  # while the request was arriving or waiting
             principal = self._gate.admit(head, endpoint.policy)

@@ -11,13 +11,13 @@ from twisted.web.resource import IResource
 from werkzeug.exceptions import MethodNotAllowed, NotFound
 
 from ..._http import Head, Response
-from ..._util.admission import Kind
-from ._access import Policy, Principal
+from ..._util.admission import RequestKind
+from ._access import HttpRequest, Policy
 from ._errors import ErrorResponses
 from ._http import MAX_JSON_BYTES, ApiError, not_found
 from ._routes import routes_of
 
-_UNKNOWN: Final = Policy(None, Kind.DATA, "other", MAX_JSON_BYTES)
+_UNKNOWN: Final = Policy(None, RequestKind.DATA, "other", MAX_JSON_BYTES)
 _OTHERS: Final = "*"
 """Stands for all methods that have no route of their own."""
 _REST: Final = b"..."
@@ -30,7 +30,7 @@ class Endpoint(NamedTuple):
     """What serves a request, and under which policy. Exactly one of the two functions is set."""
 
     policy: Policy
-    serve: Callable[[Head, Principal, bytes], Deferred[Response]] | None = None
+    serve: Callable[[Head, HttpRequest, bytes], Deferred[Response]] | None = None
     resource: Callable[[Any], IResource] | None = None
 
 

@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterator
 from itertools import product
 from typing import Any, Final, NamedTuple, TypeVar
 
-from ..._util.admission import Kind
-from ...kv import Right
+from ..._util.admission import RequestKind
+from ..._util.rights import Right
 from ._access import Policy
 from ._http import ETCD_PREFIXES, MAX_JSON_BYTES
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-HEALTH: Final = Policy(None, Kind.PROBE, "probe", public=True)
-STATUS: Final = Policy(None, Kind.PROBE, "probe")
-ADMINISTER: Final = Policy(Right.ADMINISTER, Kind.ADMINISTRATION, "administration", MAX_JSON_BYTES)
+HEALTH: Final = Policy(None, RequestKind.PROBE, "probe", public=True)
+STATUS: Final = Policy(None, RequestKind.PROBE, "probe")
+ADMINISTER: Final = Policy(Right.ADMINISTER, RequestKind.ADMINISTRATION, "administration", MAX_JSON_BYTES)
 
 
 class Declaration(NamedTuple):

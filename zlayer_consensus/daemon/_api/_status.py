@@ -11,12 +11,13 @@ import attrs
 from msgspec.structs import replace
 from twisted.logger import LogLevel
 
-from ..._util.admission import Kind
+from ..._config.clients import Clients
+from ..._util.admission import RequestKind
+from ..._util.rights import ANYBODY, Principal, Right
 from ...errors import ExitCode
-from ...kv import ANYBODY, MAX_LEASES, Client, Right
+from ...kv import MAX_LEASES
 from ...node import ConsensusNode, Found, ProblemKind
 from ...status import BackupStatus, CertificateStatus, ClientsStatus, CollectorStatus, Status, StoreStatus
-from .._config._clients import Clients
 from ._components import Components
 
 _NEARLY: Final = 0.8
@@ -87,7 +88,7 @@ OVERLOADED: Final = ProblemKind(
 )
 
 
-def full_status(node: ConsensusNode, components: Components, clients: Clients, caller: Client) -> Status:
+def full_status(node: ConsensusNode, components: Components, clients: Clients, caller: Principal) -> Status:
     """Return the status of a node with that of its components, as far as the caller may see it."""
     status = node.metrics()
     store = store_status(node.machine, components, status)
@@ -146,8 +147,8 @@ def find_problems(machine: Any, components: Components, status: Status) -> Itera
         yield Found(OVERLOADED, f"has refused a request within the last minute: {refusal}")
     site = components.site
     if site is not None and components.store is not None:
-        slots = site.limits.slots()[Kind.WATCH]
-        if (used := slots - site.admission.free_slots(Kind.WATCH)) > _NEARLY * slots:
+        slots = site.limits.slots()[RequestKind.WATCH]
+        if (used := slots - site.admission.free_slots(RequestKind.WATCH)) > _NEARLY * slots:
             text = f"serves {used:,} of {slots:,} possible requests for watches"
             yield Found(MANY_WATCHES, text + _most(components.store.watches_by_client))
     if site is not None and site.connections > _NEARLY * site.limits.connections:

@@ -16,7 +16,7 @@ from zope.interface import implementer
 
 from ..._http import Head, HttpResponse, Response, header_lines
 from ..._util.admission import RefusalLog
-from ._access import Gate, Principal
+from ._access import Gate, HttpRequest
 from ._errors import ErrorResponses
 from ._http import NO_STORE
 
@@ -96,7 +96,7 @@ class Streams:
     def create(
         self,
         head: Head,
-        principal: Principal,
+        principal: HttpRequest,
         timeout: float | None = STALL_TIMEOUT,
         content_type: bytes = b"application/json",
     ) -> Stream:

@@ -10,9 +10,10 @@ import attrs
 from twisted.internet.endpoints import quoteStringArgument
 
 from ..._config.consensus import ConsensusConfig
+from ..._config.file import ConfigFileError, Sources
 from ..._util.addresses import address_rule
 from ...node import InitialMember
-from ._model import ConfigFileError, NodeConfig, Sources
+from ._model import NodeConfig
 from ._parser import parse_config
 
 

@@ -1,70 +1,19 @@
-"""A node's validated configuration, and the error for a setting that is wrong."""
+"""A node's validated configuration."""
 
 from __future__ import annotations
 
-import json
-import os
-from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 import attrs
-from msgspec import UNSET
 
+from ..._config.clients import Clients
 from ..._config.consensus import ConsensusConfig
-from ...errors import ConfigError
+from ..._config.file import ConfigFileError, Sources
+from ..._config.tables import BackupConfig, ConfiguredMember, LogConfig, StorageConfig
 from ._advertised import is_for_this_machine
-from ._clients import Clients
-from ._tables import BackupConfig, ConfiguredMember, LogConfig, StorageConfig
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls, PeerTls
-
-_SECRET_FILES = (".token", ".key")
-"""Keys that name a file with a secret. Errors show their value only if it is an existing path, since it might be the
-secret itself."""
-
-
-class ConfigFileError(ConfigError):
-    """A setting breaks a rule. Its text is one line: file or environment variable, key, value, rule."""
-
-    def __init__(self, path: str, key: str, value: object, rule: str) -> None:
-        shown = "" if value is UNSET else f" = {_shown(value)}"
-        super().__init__(key, None if value is UNSET else value, rule)
-        # A quoted key can hold anything; the line stays one line.
-        printable = json.dumps(key[:200], ensure_ascii=False)[1:-1]
-        self.args = (f"{path}: {printable}{shown}: {rule}" if key else f"{path}: {rule}",)
-        self.path = path
-
-
-@attrs.frozen
-class Sources:
-    """Where the settings come from.
-
-    :param path: the configuration file, as the user gave it.
-    :param variables: the name of the environment variable behind each overridden setting, by dotted key.
-    """
-
-    path: str
-    variables: Mapping[str, str] = attrs.field(factory=dict)
-
-    def of(self, key: str) -> str:
-        """Return the file or the variable that a setting, or a part of it, comes from."""
-        return self.variables.get(key.partition("[")[0], self.path)
-
-    def error(self, key: str, value: object, rule: str) -> ConfigFileError:
-        """Return the error for a setting that breaks a rule."""
-        if key.endswith(_SECRET_FILES) and not (isinstance(value, str) and os.path.exists(self.resolve(value))):
-            value = UNSET
-        return ConfigFileError(self.of(key), key, value, rule)
-
-    def resolve(self, path: str) -> str:
-        """Return the absolute form of a path that may be relative to the file."""
-        base = os.path.dirname(os.path.abspath(self.path))
-        return os.path.normpath(os.path.join(base, os.path.expanduser(path)))
-
-    def overrides(self) -> str:
-        """Return which variables set which keys, as one line; empty if none does."""
-        return ", ".join(f"{key} by {variable}" for key, variable in self.variables.items())
 
 
 @attrs.frozen(kw_only=True)
@@ -138,9 +87,3 @@ class NodeConfig:
             return ""
         reason = "clients send their tokens unencrypted; name a certificate in [tls.client]"
         return str(self.sources.error("listen.client", self.client_endpoint, reason))
-
-
-def _shown(value: object) -> str:
-    """Return a value as TOML shows it, on one line, shortened."""
-    text = json.dumps(value, ensure_ascii=False, default=str)
-    return text if len(text) <= 80 else text[:77] + "..."

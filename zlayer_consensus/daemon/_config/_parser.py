@@ -1,4 +1,4 @@
-"""Reads a TOML file and environment variables, and returns a validated :class:`NodeConfig`.
+"""Checks the settings of a configuration file against each other, and returns a :class:`NodeConfig`.
 
 Every error is one line that names the file or variable, the key, the value and the rule. Loading creates no files.
 """
@@ -6,127 +6,47 @@ Every error is one line that names the file or variable, the key, the value and 
 from __future__ import annotations
 
 import os
-import re
-import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
 from inspect import signature
-from typing import TYPE_CHECKING, Any, TypeVar
-from urllib.parse import unquote_to_bytes
+from typing import TYPE_CHECKING, Any
 
 import attrs
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from ..._config.consensus import ConsensusConfig
-from ..._encoding.checked import InvalidValue, convert, refuse_unknown
+from ..._config.credentials import client_tls_of, clients_of, peer_tls_of
+from ..._config.file import ConfigFileError, Sources, read_document, tables_of
+from ..._config.tables import (
+    NOT_IN_RAFT,
+    AdvertiseTable,
+    ConfigFile,
+    ConfiguredMember,
+    ListenTable,
+    PeerTlsTable,
+    TlsFiles,
+)
+from ..._encoding.checked import InvalidValue, refuse_unknown
 from ...errors import ConfigError, StorageError
-from ...kv import Client, Right
 from ...raft import default_name
 from ...storage import Identity, RealFileSystem, read_identity
 from ._advertised import is_for_this_machine, mismatch, remote_and_loopback
-from ._clients import Clients
-from ._model import ConfigFileError, NodeConfig, Sources
-from ._tables import NOT_IN_RAFT, AdvertiseTable, ConfigFile, ConfiguredMember, ListenTable, PeerTlsTable, TlsFiles
+from ._model import NodeConfig
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls, PeerTls
-
-_Tls = TypeVar("_Tls", bound="ListenerTls")
-_PATHOLOGICAL = {
-    "a number of more than 1000 digits": re.compile(r"(?<![0-9_])[0-9][0-9_]{1000}"),
-    "a key of more than 50 parts": re.compile(r"(?<![\w-])(?:[\w-]++[ \t]*\.[ \t]*){50}"),
-}
-"""Input that tomllib takes minutes to parse, or refuses without a line number."""
-_MAX_DEPTH = 8
-_VARIABLE = "ZCONSENSUS_"
 
 
 def load_config(path: str, environment: Mapping[str, str] = os.environ, *, with_keys: bool = True) -> NodeConfig:
     """Read and check a configuration file, and the environment variables that take precedence over it.
 
-    The variable of ``data_dir`` in the table ``[node]`` is ``ZCONSENSUS_NODE__DATA_DIR``. The two underscores keep the
-    settings apart from other variables, such as those that Kubernetes sets for a service named ``zconsensus``.
-
-    :param with_keys: False if the configuration is only used for calling nodes. Its listeners then cannot be used.
+    :param with_keys: False if no node is started with the configuration. Its listeners then cannot be used.
     :raises ConfigFileError: if the file cannot be read, or a setting has an error.
     """
-    try:
-        with open(path, "rb") as file:
-            document = _toml(file.read().decode())
-    except OSError as error:
-        raise ConfigFileError(path, "", UNSET, f"cannot be read: {error.strerror or error}") from None
-    except UnicodeDecodeError as error:
-        raise ConfigFileError(path, "", UNSET, f"is not UTF-8 (byte {error.start})") from None
-    except (ValueError, RecursionError) as error:
-        # tomllib.TOMLDecodeError, or another ValueError from the conversion of a value.
-        reason = "nested too deeply" if isinstance(error, RecursionError) else str(error)
-        raise ConfigFileError(path, "", UNSET, f"is not valid TOML: {reason}") from None
-    variables = _override(document, environment)
-    sources = Sources(path, variables)
-    _check_extent(sources, "", document, 0)
-    return parse_config(document, sources, with_keys=with_keys)
-
-
-def _toml(text: str) -> dict[str, Any]:
-    """Decode TOML.
-
-    :raises ValueError, RecursionError: if it is invalid.
-    """
-    for what, pattern in _PATHOLOGICAL.items():
-        if found := pattern.search(text):
-            raise ValueError(f"{what} (at line {text.count(chr(10), 0, found.start()) + 1})")
-    return tomllib.loads(text)
-
-
-def _override(document: dict[str, Any], environment: Mapping[str, str]) -> dict[str, str]:
-    """Put the settings of the environment into the document; return the variable of each, by dotted key."""
-    found = {}
-    for variable, text in sorted(environment.items()):
-        *tables, last = variable.removeprefix(_VARIABLE).split("__")
-        if not variable.startswith(_VARIABLE) or not tables or not text:
-            continue
-        table, path = document, ""
-        for part in tables:
-            name = _key(table, part)
-            table, path = table.setdefault(name, {}), f"{path}{name}."
-            if not isinstance(table, dict):
-                break  # the file has a value where a table belongs, which is refused later
-        else:
-            name = _key(table, last)
-            table[name] = _value(text)
-            found[path + name] = variable
-    return found
-
-
-def _key(table: Mapping[str, Any], part: str) -> str:
-    """Return the key that a part of a variable means. A client's name may have characters that no variable can have."""
-    return next((key for key in table if key.upper().replace("-", "_") == part), part.lower())
-
-
-def _value(text: str) -> object:
-    """Return the value of an environment variable: it is TOML, and text needs no quotes."""
-    try:
-        document = _toml(f"value = {text}")
-    except (ValueError, RecursionError):
-        return text
-    return document["value"] if len(document) == 1 else text
-
-
-def _check_extent(sources: Sources, key: str, value: object, depth: int) -> None:
-    """Refuse numbers beyond 64 bits, as TOML demands, and deep nesting. Errors could not even show such values."""
-    if depth > _MAX_DEPTH:
-        raise sources.error(key, UNSET, "is nested too deeply")
-    if isinstance(value, dict):
-        for name, each in value.items():
-            _check_extent(sources, f"{key}.{name}" if key else name, each, depth + 1)
-    elif isinstance(value, list):
-        for at, each in enumerate(value, 1):
-            _check_extent(sources, f"{key}[{at}]", each, depth + 1)
-    elif type(value) is int and not -(1 << 63) <= value < 1 << 63:
-        raise sources.error(key, UNSET, "is not a 64-bit integer")
+    return parse_config(*read_document(path, environment), with_keys=with_keys)
 
 
 def parse_config(
@@ -139,11 +59,8 @@ def parse_config(
     :param clients_optional: whether members may lack a client address, and this node a listener for clients.
     :raises ConfigFileError: if it has an error.
     """
-    tables = {"node": {}, "listen": {}, **document}  # so that errors name the missing key, not its table
-    if tables.get("backup") == {}:
-        del tables["backup"]
     try:
-        return _node_config(convert(tables, ConfigFile), sources, with_keys, clients_optional)
+        return _node_config(tables_of(document), sources, with_keys, clients_optional)
     except InvalidValue as error:
         raise sources.error(error.key, error.value, error.rule) from None
 
@@ -166,7 +83,7 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
     if node.transport == "quic":
         _check_quic(listen.peer, peer_tls is not None, with_keys)
     client_tls = _client_tls(file, sources, with_keys)
-    clients = _clients(file, sources)
+    clients = clients_of(file, sources)
     _check_authentication(listen, clients is not None or bool(file.tls.client.authority))
 
     members = tuple(_members(file, clients_optional))
@@ -281,9 +198,7 @@ def _peer_tls(file: ConfigFile, sources: Sources, with_key: bool) -> PeerTls | N
     if table != PeerTlsTable(insecure=table.insecure):
         if table.insecure:
             raise InvalidValue("tls.peer.insecure", True, "contradicts the other keys of this table; remove it or them")
-        from ...tls import PeerTls
-
-        return _tls(partial(PeerTls, with_key=with_key), "peer", table, ("certificate", "key", "authority"), sources)
+        return peer_tls_of(table, sources, with_key)
     if not table.insecure and not is_for_this_machine(file.listen.peer):
         rule = (
             "would let everybody who reaches it control the cluster: name certificates in [tls.peer], which "
@@ -298,51 +213,7 @@ def _client_tls(file: ConfigFile, sources: Sources, with_key: bool) -> ListenerT
         return None
     if not file.listen.client:
         raise InvalidValue("tls.client", UNSET, "needs a listener for clients: give this member a client address")
-    from ...tls import ListenerTls
-
-    return _tls(partial(ListenerTls, with_key=with_key), "client", file.tls.client, ("certificate", "key"), sources)
-
-
-def _tls(
-    kind: Callable[..., _Tls], listener: str, files: TlsFiles, required: tuple[str, ...], sources: Sources
-) -> _Tls:
-    """Read certificate, key, authority and revocation list."""
-    for key in required:
-        if not getattr(files, key):
-            rule = "is missing; it must be a file in PEM format, relative to this file"
-            raise InvalidValue(f"tls.{listener}.{key}", UNSET, rule)
-    paths = [path and sources.resolve(path) for path in (files.certificate, files.key, files.authority, files.crl)]
-    try:
-        return kind(*paths)
-    except ConfigError as error:
-        raise InvalidValue(f"tls.{listener}.{error.field}", getattr(files, error.field), error.rule) from None
-
-
-def _clients(file: ConfigFile, sources: Sources) -> Clients | None:
-    """Return the clients, with the tokens from their files."""
-    clients = Clients()
-    for name, table in file.clients.items():
-        key = f"clients.{name}"
-        if not table.token and not table.certificate:
-            rule = "is missing; it must be a file with the client's token, unless it has a certificate"
-            raise InvalidValue(f"{key}.token", UNSET, rule)
-        if table.certificate and not file.tls.client.authority:
-            rule = "needs an authority in [tls.client] that has issued it"
-            raise InvalidValue(f"{key}.certificate", table.certificate, rule)
-        rights = {
-            Right.READ: tuple(map(unquote_to_bytes, table.read)),
-            Right.WRITE: tuple(map(unquote_to_bytes, table.write)),
-            Right.ADMINISTER: (b"",) if table.administer else (),
-        }
-        path = table.token and sources.resolve(table.token)
-        try:
-            clients.add(Client(name, rights), path, table.certificate)
-        except ConfigError as error:
-            rule = error.rule
-            if error.field == "token" and not os.path.exists(path):
-                rule = f"must name a file with the token; the file that it names {rule}"
-            raise InvalidValue(f"{key}.{error.field}", getattr(table, error.field), rule) from None
-    return clients or None
+    return client_tls_of(file.tls.client, sources, with_key)
 
 
 def _check_authentication(listen: ListenTable, authenticates: bool) -> None:

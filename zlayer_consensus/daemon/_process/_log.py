@@ -28,7 +28,7 @@ from twisted.python.failure import Failure
 from twisted.python.logfile import LogFile
 from twisted.python.reflect import safe_str
 
-from .._config._tables import LogConfig
+from ..._config.tables import LogConfig
 from ._log_writer import BackgroundWriter
 
 _LEGACY: Final = frozenset({"format", "isError", "message", "system", "time", "why"})

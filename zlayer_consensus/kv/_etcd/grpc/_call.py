@@ -12,8 +12,8 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ...._http import Head, Route
-from ...._util.admission import WITHOUT_SLOT, Kind
-from ... import Client
+from ...._util.admission import WITHOUT_SLOT, RequestKind
+from ...._util.rights import Principal
 from .._errors import Code
 from ._connection import Http2Connection
 
@@ -60,10 +60,10 @@ class Method(NamedTuple):
     endless: bool = False
 
 
-class Principal(Protocol):
+class HttpRequest(Protocol):
     """The client behind a call."""
 
-    client: Client
+    client: Principal
     is_revoked: bool
     """Whether its token was revoked. The call is about to be ended."""
 
@@ -80,12 +80,12 @@ class Call:
     """
 
     def __init__(
-        self, connection: Http2Connection, stream_id: int, head: Head, principal: Principal, route: Route
+        self, connection: Http2Connection, stream_id: int, head: Head, principal: HttpRequest, route: Route
     ) -> None:
         self.head = head
         self.principal = principal
         self.client = principal.client
-        self.endless = route.kind is Kind.WATCH
+        self.endless = route.kind is RequestKind.WATCH
         self.has_slot = route.kind not in WITHOUT_SLOT
         self.task: Deferred[Any] | None = None
         """The running method."""
@@ -258,7 +258,7 @@ class Call:
 
     def add_watch(self) -> bool:
         """Take a slot for a watch beyond the call's first, and return whether there was one."""
-        entered = not self.ended and self._admission.enter(Kind.WATCH)
+        entered = not self.ended and self._admission.enter(RequestKind.WATCH)
         self._watches += entered
         return entered
 
@@ -266,7 +266,7 @@ class Call:
         """Return a slot that :meth:`add_watch` has taken."""
         if self._watches:
             self._watches -= 1
-            self._admission.leave(Kind.WATCH)
+            self._admission.leave(RequestKind.WATCH)
 
     def release(self) -> None:
         """Return all slots. A call keeps them until its method has ended, even if the client has reset it."""

@@ -15,10 +15,10 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ...._http import Connection, Head, HttpRefusal, LimitedSite, Route
-from ...._util.admission import Kind
+from ...._util.admission import RequestKind
 from ....errors import DomainError
 from .._errors import Code, EtcdError
-from ._call import Call, GrpcError, Method, Principal
+from ._call import Call, GrpcError, HttpRequest, Method
 from ._connection import Http2Connection
 
 _CHECK_SECONDS: Final = 1.0
@@ -39,10 +39,10 @@ class Host(Protocol):
     def not_ready(self) -> str:
         """Return why the node cannot serve, or an empty string. An ordinary election is no reason."""
 
-    def admit(self, head: Head) -> tuple[Principal, Route]:
+    def admit(self, head: Head) -> tuple[HttpRequest, Route]:
         """Identify the client of a call, and raise if it lacks the right."""
 
-    def follow(self, head: Head, principal: Principal, revoke: Callable[[], None]) -> Callable[[], object]:
+    def follow(self, head: Head, principal: HttpRequest, revoke: Callable[[], None]) -> Callable[[], object]:
         """Call ``revoke`` if the client's token is revoked, until the returned function is called."""
 
     def explain(self, error: BaseException | None, head: Head) -> EtcdError:
@@ -107,7 +107,7 @@ class GrpcServer:
             connection.send_status(stream_id, refusal.code, refusal.message)
             return
         if method.endless:
-            route = route._replace(kind=Kind.WATCH)
+            route = route._replace(kind=RequestKind.WATCH)
         if not self._site.admission.enter(route.kind):
             reason = "too many watches are open here already" if method.endless else "too many calls wait here already"
             self._site.refusals.log("Refused a gRPC call of {client}: {reason}", client=head.caller, reason=reason)

@@ -8,10 +8,22 @@ from typing import TypeVar
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
-from ....client import KeyValueClient
-from ....client._backend import OpenWatch, is_temporary, pauses
+from ...._util.rights import ANYBODY
+from ....client import is_temporary, pauses
 from ....errors import ConsensusError
-from ....kv import ANYBODY, Changes, Command, KeepAlive, KeyValueService, Range, RangeResult, Result, Watch, Watcher
+from ....kv import (
+    Changes,
+    Command,
+    KeepAlive,
+    KeyValueClient,
+    KeyValueService,
+    OpenWatch,
+    Range,
+    RangeResult,
+    Result,
+    Watch,
+    Watcher,
+)
 from .._host import Process
 from ._gateway import Connection
 

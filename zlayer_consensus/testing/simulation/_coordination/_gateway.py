@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
+from ...._util.rights import ANYBODY
 from ....errors import ConsensusError, DomainError, NotLeader, OutcomeUnknown
-from ....kv import ANYBODY, TYPES, Command, Grant, KeepAlive, KeyValueService, LeaseResult, Result, encode
+from ....kv import TYPES, Command, Grant, KeepAlive, KeyValueService, LeaseResult, Result, encode
 from ....node import Applied
 from .._cluster import SimulatedCluster
 from .._context import Context

@@ -7,9 +7,8 @@ from random import Random
 
 from twisted.internet.task import deferLater
 
-from ....client import KeyValueClient, Lock
 from ....errors import ConsensusError
-from ....kv import Command, Delete, Event, KeyValue, Put, Revoke, Txn
+from ....kv import Command, Delete, Event, KeyValue, KeyValueClient, Lock, Put, Revoke, Txn
 from .._checker import Checker
 from .._context import Context
 from .._time import ProcessClock

@@ -7,9 +7,9 @@ from random import Random
 from twisted.internet.defer import CancelledError
 from twisted.internet.task import deferLater
 
-from ....client import KeyValueClient
+from ...._util.rights import ANYBODY
 from ....errors import ConsensusError, DomainError, RequestRefused
-from ....kv import ANYBODY, TO_THE_END, Changes, Event, KeyValueService, Watch, Watcher, prefix_end
+from ....kv import TO_THE_END, Changes, Event, KeyValueClient, KeyValueService, Watch, Watcher, prefix_end
 from .._checker import Checker
 from .._context import Context
 from .._host import Process

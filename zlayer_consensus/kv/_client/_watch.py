@@ -10,10 +10,10 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from ..errors import DomainError, RequestRefused
-from ..kv import Event, Range, Watch
+from ...client import Ending
+from ...errors import DomainError, RequestRefused
+from .._model import Event, Range, Watch
 from ._backend import Backend, OpenWatch, refusal
-from ._waiting import Ending
 
 
 class WatchStream:

@@ -9,10 +9,10 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError, DeadlineExceeded, LeaseLost
-from ..kv import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult
-from ._backend import SILENCE_TIMEOUT, Backend, pauses
-from ._waiting import Ending
+from ...client import SILENCE_TIMEOUT, Ending, pauses
+from ...errors import ConsensusError, DeadlineExceeded, LeaseLost
+from .._model import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult
+from ._backend import Backend
 
 _TRUSTED: Final = 0.9
 """The share of the time to live for which the holder relies on a lease. The rest is for clocks of different rates."""

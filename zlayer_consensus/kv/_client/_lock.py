@@ -15,8 +15,9 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
-from ..kv import (
+from ...client import Ending
+from ...errors import ConsensusError, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
+from .._model import (
     Compare,
     Comparison,
     KeyValue,
@@ -33,7 +34,6 @@ from ..kv import (
 from ._backend import Backend
 from ._lease import Lease
 from ._lock_watch import is_deleted
-from ._waiting import Ending
 from ._watch import has_event
 
 _T = TypeVar("_T")

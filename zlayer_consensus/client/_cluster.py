@@ -1,51 +1,31 @@
-"""The client that talks to nodes over HTTP."""
+"""What every client of a cluster has: its connections, and the calls for status and administration."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
 from copy import copy
-from typing import Any, Final, cast
+from typing import Any, Self
 from urllib.parse import urlencode
 
-import attrs
 import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from ..kv import (
-    APPLICATION_NAME,
-    Command,
-    KeepAlive,
-    Range,
-    RangeResult,
-    Result,
-    TimeToLive,
-    Watch,
-    encode,
-    encode_query,
-    load_result,
-)
+from .._util.clock import monotonic
 from ..status import ClusterStatus, LogPosition, MembershipStatus, Status
 from ..tls import ClientTls
-from ._backend import SILENCE_TIMEOUT, OpenWatch
-from ._base import KeyValueClient
 from ._caller import JSON, Request
-from ._calls import Calls, connect
+from ._calls import connect
 from ._members import STATUS, Retry
 from ._responses import Response
 from ._settings import complete_settings
-from ._stream import HttpWatch, watch_request_of
 from ._waiting import ReactorThread
 
-_V3: Final = {**JSON, "X-ZLayer-Errors": "native"}
-_LOCK_WATCHES: Final = 64
-"""For how many locks the client opens a watch. It polls the others."""
 
-
-class ConsensusClient(KeyValueClient):
-    """A :class:`KeyValueClient` that uses a cluster over HTTP, and can also administer it.
+class ClusterClient:
+    """Asks a cluster for its status, and administers it, whichever application it runs.
 
     The client finds and follows the leader, and fails over to another member when one fails. A call from another
     thread than the reactor's, or from an asyncio task, fails with ``RuntimeError`` and does nothing.
@@ -64,12 +44,11 @@ class ConsensusClient(KeyValueClient):
     :param discover: whether to use the addresses that the members advertise, too. Turn it off behind a proxy or tunnel.
     :param cluster_id: the cluster's id, as ``zconsensus status`` shows it. By default, the client takes it from the
         first of ``addresses`` that responds. It never changes, and nodes of other clusters refuse the requests.
-    :param clock: for all timeouts, pauses and leases. The default is the reactor, with monotonic time.
+    :param clock: for all timeouts and pauses. The default is the reactor, with monotonic time.
     :param tls: for ``https``, which is then the default. The nodes' certificates are checked.
     :param token: the client's token, if the nodes ask for one. To replace it while the client runs, pass a function
         that returns it, which is called for each request.
     :param timeout: the default timeout of each call, in seconds.
-    :param max_watches: how many watches the program may have at a time. Each needs a connection.
     :param agent: sends the requests, for tests without a network.
     :raises ValueError: if an address, the cluster's id or the token is invalid.
     """
@@ -85,65 +64,42 @@ class ConsensusClient(KeyValueClient):
         tls: ClientTls | None = None,
         token: str | Callable[[], str] = "",
         timeout: float = 10.0,
-        max_watches: int = 256,
         agent: IAgent | None = None,
     ) -> None:
-        super().__init__(IReactorTime(reactor) if clock is None else clock, timeout)
-        self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
-        self._backend.check_thread = ReactorThread(reactor).check
-        settings = complete_settings(addresses, discover, cluster_id, tls, token)
-        self._members = connect(reactor, self.clock, settings, agent)
+        self.clock = monotonic(IReactorTime(reactor) if clock is None else clock)
+        self._members = connect(
+            reactor, self.clock, complete_settings(addresses, discover, cluster_id, tls, token), agent
+        )
         self._caller = self._members.caller
-        self._calls = Calls(self._members, self.clock, APPLICATION_NAME)
+        self._timeout = timeout
+        self._thread = ReactorThread(reactor)
 
     @property
     def cluster_id(self) -> str:
         """The id of the cluster that this client uses; empty until a member has responded."""
         return self._caller.cluster_id
 
-    def at(self, address: str) -> ConsensusClient:
+    def at(self, address: str) -> Self:
         """Return a client that only asks the member at this address.
 
         Both clients share their connections and their cluster id, and closing one closes the other.
         """
         client = copy(self)
-        client._backend = self._backend.with_primitives(client._execute, client._range, client._open_watch)
         client._members = self._members.only(address)
-        client._calls = Calls(client._members, self.clock, APPLICATION_NAME)
         return client
 
-    # The key-value store
+    def close(self) -> Deferred[None]:
+        """End all calls, and close all connections.
 
-    async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:
-        if isinstance(command, KeepAlive | TimeToLive):
-            return load_result((await self._calls.propose_repeatable(encode(command), timeout, silence)).body)
-        return load_result((await self._calls.propose(encode(command), timeout)).body)
+        Calls in progress and later ones fail with :exc:`~zlayer_consensus.errors.ClientClosed`. A command that was sent
+        already fails with :exc:`~zlayer_consensus.errors.OutcomeUnknown`.
+        """
 
-    async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
-        response = await self._calls.query(encode_query(request), timeout, not stale)
-        results = [cast("RangeResult", load_result(each)) for each in (*response.parts, response.body)]
-        if not response.parts:
-            return results[0]
-        return attrs.evolve(results[-1], kvs=tuple(kv for each in results for kv in each.kvs))
+        async def run() -> None:
+            self._thread.check()
+            await self._caller.close()
 
-    async def _open_watch(self, request: Watch, timeout: float) -> OpenWatch:
-        def receiver(url: str) -> HttpWatch:
-            silence = request.progress_seconds + SILENCE_TIMEOUT
-            return HttpWatch(self.clock, url, silence, lambda: self._members.avoid(url))
-
-        body = json.dumps(watch_request_of(request)).encode()
-        opening = Request("POST", "/v3/watch", body, _V3, waits=True, stream=receiver)
-        watch = (await self._members.send(opening, timeout, Retry.ALWAYS)).protocol
-        assert isinstance(watch, HttpWatch)
-        return watch
-
-    async def _disconnect(self) -> None:
-        await self._caller.close()
-
-    def leases(self, *, timeout: float | None = None) -> Deferred[list[int]]:
-        """Return the ids of all leases, in ascending order. The read is linearizable."""
-        sending = self._send(Request("POST", "/v3/lease/leases", b"{}", _V3, waits=True), timeout, Retry.ALWAYS)
-        return sending.addCallback(lambda response: sorted(int(each["ID"]) for each in response.json.get("leases", ())))
+        return Deferred.fromCoroutine(run())
 
     # The cluster
 
@@ -276,12 +232,15 @@ class ConsensusClient(KeyValueClient):
 
     # Requests
 
+    def _limit(self, timeout: float | None) -> float:
+        return self._timeout if timeout is None else timeout
+
     def _send(
         self, request: Request, timeout: float | None, retry: Retry, on_chunk: Callable[[bytes], object] | None = None
     ) -> Deferred[Response]:
         async def run() -> Response:
-            self._backend.check_thread()
-            return await self._members.send(request, self._backend.seconds(timeout), retry, on_chunk)
+            self._thread.check()
+            return await self._members.send(request, self._limit(timeout), retry, on_chunk)
 
         return Deferred.fromCoroutine(run())
 

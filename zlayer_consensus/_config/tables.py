@@ -13,9 +13,8 @@ from typing import Annotated, Any, Final, Literal, get_args
 
 from msgspec import Meta, Struct, field
 
-from ..._config.consensus import DEFAULT_QUOTA, ConsensusConfig
-from ..._util.addresses import address_rule
-from ...raft import name_rule
+from .._util.addresses import address_rule, name_rule
+from .consensus import DEFAULT_QUOTA, ConsensusConfig
 
 _SECTOR = 512
 _PORT_OF_ENDPOINT = re.compile(r"tcp6?:(?:port=)?(-?[0-9]+)(?::|$)")

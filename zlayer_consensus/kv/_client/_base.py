@@ -10,9 +10,9 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from .._util.clock import monotonic
-from ..errors import RequestRefused
-from ..kv import (
+from ..._util.clock import monotonic
+from ...errors import RequestRefused
+from .._model import (
     MAX_RANGE_KEYS,
     MAX_RESULT_BYTES,
     TO_THE_END,

@@ -13,8 +13,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from ..errors import PeerUnreachable, RequestRefused
-from ..kv import Changes, Event, KeyValue, Watch
+from ...errors import PeerUnreachable, RequestRefused
+from .._model import Changes, Event, KeyValue, Watch
 
 _BUFFER_BYTES: Final = 1 << 18
 """The connection is paused while complete messages of this size wait to be read."""

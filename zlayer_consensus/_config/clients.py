@@ -12,10 +12,10 @@ from urllib.parse import quote
 import attrs
 from twisted.logger import Logger
 
-from ...errors import ConfigError
-from ...kv import ANYBODY, Client, Right
-from ...status import ClientRights
-from ...tls import read_secret, stamp_of
+from .._util.rights import ANYBODY, Principal, Right
+from ..errors import ConfigError
+from ..status import ClientRights
+from ..tls import read_secret, stamp_of
 
 _TOKEN: Final = re.compile(rb"[A-Za-z0-9._~+/-]{16,256}=*", re.ASCII)
 _BEARER: Final = b"bearer "
@@ -23,12 +23,9 @@ _BEARER: Final = b"bearer "
 _log = Logger("zlayer_consensus.daemon")
 
 
-NOBODY: Final = Client("nobody", {})
-
-
 @attrs.define
 class _TokenFile:
-    client: Client
+    client: Principal
     path: str
     stamp: object
     digests: list[bytes]
@@ -46,8 +43,8 @@ class Clients:
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
         self._files: list[_TokenFile] = []
-        self._by_token: dict[bytes, Client] = {}
-        self._by_certificate: dict[str, Client] = {}
+        self._by_token: dict[bytes, Principal] = {}
+        self._by_certificate: dict[str, Principal] = {}
         self._subscribers: list[Callable[[], object]] = []
 
     def __bool__(self) -> bool:
@@ -56,7 +53,7 @@ class Clients:
     def __repr__(self) -> str:
         return f"Clients({', '.join(sorted(self.rights()))})"
 
-    def add(self, client: Client, token: str = "", certificate: str = "") -> None:
+    def add(self, client: Principal, token: str = "", certificate: str = "") -> None:
         """Add a client.
 
         :param token: path of a file with its token, or with two on two lines while one replaces the other. An empty
@@ -100,13 +97,13 @@ class Clients:
         best = max(files, key=lambda each: sum(map(each.client.may, Right)), default=None)
         return best.path if best else ""
 
-    def issue_token(self, client: Client) -> str:
+    def issue_token(self, client: Principal) -> str:
         """Return a new token for a client. It is valid as long as this process runs."""
         token = secrets.token_hex(32)
         self._by_token[self._digest(token.encode())] = client
         return token
 
-    def identify(self, authorization: bytes | None, certificate: Callable[[], str]) -> Client | None:
+    def identify(self, authorization: bytes | None, certificate: Callable[[], str]) -> Principal | None:
         """Return the client of a request, or None if it is unknown.
 
         :param authorization: the header ``Authorization``. If there is one, only its token counts.

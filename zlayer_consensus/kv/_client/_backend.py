@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from copy import copy
 from typing import Any, Final, Protocol, TypeVar
 
@@ -13,18 +13,14 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from .._util.backoff import backoff
-from ..errors import ClientClosed, ConsensusError, DomainError, RequestRefused, WrongCluster
-from ..kv import Changes, Command, DeleteResult, Range, RangeResult, Result, Revoke, Watch, validate
-from ._waiting import Ending, Slots
+from ...client import Ending, Slots, is_temporary, pauses
+from ...errors import ClientClosed, ConsensusError, DomainError, RequestRefused
+from .._model import Changes, Command, DeleteResult, Range, RangeResult, Result, Revoke, Watch
+from .._validation import validate
 
 _log = Logger()
 _T = TypeVar("_T")
 
-RETRY_STATUSES: Final = frozenset({421, 429, 502, 503, 504})
-"""The HTTP statuses of the errors after which another attempt may succeed."""
-SILENCE_TIMEOUT: Final = 3.0
-"""Seconds of silence after which a first attempt ends."""
 _CLOSE_SECONDS: Final = 1.0
 """How long closing waits for revocations."""
 _WAITER_KEEPALIVES: Final = 32
@@ -44,18 +40,6 @@ class OpenWatch(Protocol):
 _Execute = Callable[[Command, float, float | None], Awaitable[Result]]
 _Read = Callable[[Range, bool, float], Awaitable[RangeResult]]
 _Open = Callable[[Watch, float], Awaitable[OpenWatch]]
-
-
-def pauses() -> Iterator[float]:
-    """Iterate over the seconds between attempts. An election takes a few such pauses."""
-    return backoff(0.05, 0.5)
-
-
-def is_temporary(error: ConsensusError) -> bool:
-    """Return whether the same request may succeed later."""
-    if isinstance(error, RequestRefused):
-        return error.reason == "overloaded"
-    return error.http_status in RETRY_STATUSES and not isinstance(error, ClientClosed | WrongCluster)
 
 
 def refusal(error: DomainError) -> RequestRefused:

@@ -9,10 +9,10 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ..errors import RequestRefused
-from ..kv import KeyValue, Range, Watch
+from ...client import Ending
+from ...errors import RequestRefused
+from .._model import KeyValue, Range, Watch
 from ._backend import Backend
-from ._waiting import Ending
 from ._watch import WatchStream
 
 _REMEMBERED: Final = 1000

@@ -1,4 +1,4 @@
-"""Clients of the store, and their rights."""
+"""Who a client is, and what it may do."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Final
 import attrs
 
 from ..errors import RequestRefused
-from ._model import TO_THE_END, prefix_end
 
 
 class Right(Enum):
@@ -30,8 +29,13 @@ _VERBS: Final = {
 
 
 @attrs.frozen
-class Client:
-    """A client, and the prefixes of the keys for which it has each right. An empty prefix stands for everything."""
+class Principal:
+    """An authenticated client.
+
+    :param name: as in ``[clients.NAME]``.
+    :param rights: the prefixes of the keys for which it has each right. An empty prefix stands for everything, and is
+        what an application without keys asks for.
+    """
 
     name: str
     rights: Mapping[Right, tuple[bytes, ...]]
@@ -42,8 +46,8 @@ class Client:
             if not prefix:
                 return True
             if start.startswith(prefix):
-                bound = prefix_end(prefix)
-                if bound == TO_THE_END or (end is not None and end <= bound):  # no key comes after a prefix of 0xff
+                stem = prefix.rstrip(b"\xff")  # no key comes after a prefix that has only 0xff
+                if not stem or (end is not None and end <= stem[:-1] + bytes([stem[-1] + 1])):
                     return True
         return False
 
@@ -56,5 +60,7 @@ class Client:
         return RequestRefused("forbidden", f"the client {self.name} may not {_VERBS[right]}", {"right": right.value})
 
 
-ANYBODY: Final = Client("anybody", dict.fromkeys(Right, (b"",)))
+ANYBODY: Final = Principal("anybody", dict.fromkeys(Right, (b"",)))
 """Every client of a cluster that has none configured. Its sessions and leases have no owner."""
+NOBODY: Final = Principal("nobody", {})
+"""The client of a request that needs no authentication."""

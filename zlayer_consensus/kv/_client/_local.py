@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from twisted.internet.defer import Deferred
 
-from .. import kv
-from ..errors import (
+from ..._util.rights import ANYBODY
+from ...client import SILENCE_TIMEOUT, Ending, Sessions, is_temporary, pauses
+from ...errors import (
     ClientClosed,
     CommandRefused,
     ConsensusError,
@@ -17,14 +18,12 @@ from ..errors import (
     OutcomeUnknown,
     ResultUnavailable,
 )
-from ..kv import ANYBODY, Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
-from ._backend import SILENCE_TIMEOUT, OpenWatch, is_temporary, pauses
+from .._model import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
+from ._backend import OpenWatch
 from ._base import KeyValueClient
-from ._sessions import Sessions
-from ._waiting import Ending
 
 if TYPE_CHECKING:
-    from ..node import ConsensusNode
+    from ...node import ConsensusNode
 
 _T = TypeVar("_T")
 
@@ -41,10 +40,12 @@ class LocalClient(KeyValueClient):
     """
 
     def __init__(self, node: ConsensusNode, *, timeout: float = 10.0) -> None:
+        from .._service import KeyValueService  # only now, because it imports the node
+
         super().__init__(node.clock, timeout)
         self._backend.check_thread = node.check_thread
         self._node = node
-        self._service = kv.KeyValueService(node)  # loaded only now, because it imports the node
+        self._service = KeyValueService(node)
         self._sessions = Sessions(self.clock, self._register)
         self._disconnected = Ending()
         self._stopped = node.when_stopped()
