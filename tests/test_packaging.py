@@ -44,6 +44,19 @@ def imports(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
             yield from ((node.lineno, f"{origin}.{alias.name}") for alias in node.names)
 
 
+def public_interface() -> dict[str, set[str]]:
+    """Returns the public names of every module that has no underscore in its path. Three modules are programs."""
+    programs = ("daemon.service", "testing.pytest_plugin", "testing.simulate")
+    found = {}
+    for path in modules(PACKAGE):
+        name = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        if "._" not in name and not name.endswith(programs):
+            module = importlib.import_module(name)
+            own = (each for each, value in vars(module).items() if getattr(value, "__module__", "") == name)
+            found[name] = {each for each in getattr(module, "__all__", own) if not each.startswith("_")}
+    return found
+
+
 def is_inside(name: str, package: str) -> bool:
     """Says whether a dotted name is a package or something in it."""
     return name == package or name.startswith(package + ".")
@@ -128,6 +141,35 @@ class CommandImportTests(SynchronousTestCase):
         self.assertEqual([name for name in node_only if f"zlayer_consensus.{name}" in loaded], [])
 
 
+class ApplicationImportTests(SynchronousTestCase):
+    def test_node_and_client_of_another_application_import_nothing_of_the_store(self) -> None:
+        printed = run_python(
+            "import runpy, sys, tempfile\n"
+            "from zlayer_consensus import InitialMember, aio, blocking, testing\n"
+            "from zlayer_consensus.cli._demo._local_cluster import free_ports\n"
+            f"counter = runpy.run_path({str(ROOT / 'examples' / 'embedding.py')!r})['counter']\n"
+            "peer, client = (f'127.0.0.1:{port}' for port in free_ports(2))\n"
+            "with tempfile.TemporaryDirectory() as data:\n"
+            "    with blocking.Node(1, [InitialMember(1, peer, client)], data, counter) as node:\n"
+            "        print(node.propose(5), aio.Node.__name__, aio.ApplicationClient.__name__)\n"
+            "        blocking.ApplicationClient([client], 'app', counter.types).close()\n"
+            "print(*(name for name in sys.modules if name.startswith('zlayer_consensus.kv')))\n"
+        )
+        self.assertEqual(printed.split(), ["5", "Node", "ApplicationClient"])
+
+
+class PublicNameTests(SynchronousTestCase):
+    def test_public_names_are_those_of_the_list(self) -> None:
+        """Every public name has to be maintained, so adding one to ``tests/public_names.txt`` is a decision."""
+        listed: dict[str, set[str]] = {}
+        for block in (ROOT / "tests" / "public_names.txt").read_text(encoding="utf-8").split("\n\n"):
+            package, *names = block.split()
+            listed[package.removesuffix(":")] = set(names)
+        found = public_interface()
+        self.assertEqual(found.keys(), listed.keys())
+        self.assertEqual({package: wrong for package in found if (wrong := found[package] ^ listed[package])}, {})
+
+
 class ConventionTests(SynchronousTestCase):
     def test_documentation_never_installs_the_project_from_a_package_index(self) -> None:
         """The project is not on a package index, so anybody could register its name there."""
@@ -179,16 +221,25 @@ class PackageBoundaryTests(SynchronousTestCase):
         commands = {f"cli/_cluster/{name}.py" for name in ("_keys", "_lock", "_member")}
         self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", *commands}, set())
 
-    def test_key_value_store_imports_only_public_names(self) -> None:
-        hidden = [f"{PACKAGE.name}.{name}" for name in ("raft", "network")]
+    def test_no_package_imports_a_private_module_of_another(self) -> None:
         found = [
             f"{path}:{line} {name}"
-            for path, tree in modules(PACKAGE / "kv").items()
+            for path, tree in modules(PACKAGE).items()
             for line, name in imports(path, tree)
-            if is_inside(name, PACKAGE.name) and not is_inside(name, f"{PACKAGE.name}.kv")
-            if any(is_inside(name, each) for each in hidden) or "._" in name.removeprefix(f"{PACKAGE.name}._")
+            if (parts := name.split("."))[0] == PACKAGE.name and parts[1] != Path(path).parts[1]
+            if any(part.startswith("_") for part in parts[2:])
         ]
         self.assertEqual(found, [])
+
+    def test_key_value_store_imports_only_public_names_of_the_node_and_the_daemon(self) -> None:
+        public = {f"{package}.{name}" for package, names in public_interface().items() for name in names}
+        found = {
+            name
+            for path, tree in modules(PACKAGE / "kv").items()
+            for _, name in imports(path, tree)
+            if any(is_inside(name, f"{PACKAGE.name}.{each}") for each in ("daemon", "node", "storage"))
+        }
+        self.assertEqual(found - public, set())
 
 
 def is_overload(node: ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) -> bool:

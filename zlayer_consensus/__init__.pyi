@@ -4,11 +4,16 @@ from ._config.consensus import ConsensusConfig as ConsensusConfig
 from ._encoding.raft_types import declare_raft_types as declare_raft_types
 from ._encoding.raft_types import Query as Query
 from ._encoding.raft_types import RaftTypes as RaftTypes
+from ._http import HttpRequest as HttpRequest
+from ._http import HttpResponse as HttpResponse
+from ._http import Policy as Policy
+from ._util.admission import RequestKind as RequestKind
 from ._util.admission import TimeBudget as TimeBudget
 from ._util.clock import install_monotonic_clock as install_monotonic_clock
 from ._util.rights import ANYBODY as ANYBODY
 from ._util.rights import Principal as Principal
 from ._util.rights import Right as Right
+from .daemon import Host as Host
 from .daemon import node_service as node_service
 from .daemon import NodeService as NodeService
 from .daemon import run as run

@@ -7,6 +7,8 @@ not know are ignored, so a new field needs a default.
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec import Struct, field
 
 from ._util.histogram import Histogram
@@ -157,26 +159,6 @@ class DigestStatus(Struct, frozen=True):
     compared: int | None = None
 
 
-class StoreStatus(Struct, frozen=True, kw_only=True):
-    """The key-value store of a node, after the entry ``last_applied``.
-
-    :param compacted_revision: the oldest revision that can be read.
-    :param watches: the watches that are open at this node.
-    :param memory_bytes: the memory that counts towards ``quota_bytes``; see :ref:`quota`.
-    :param digest: a digest of the content, in hexadecimal. Nodes with the same ``last_applied`` have the same. It is
-        None for a client that may not read all keys.
-    """
-
-    revision: int
-    compacted_revision: int
-    keys: int
-    leases: int
-    watches: int
-    memory_bytes: int
-    quota_bytes: int
-    digest: str | None = None
-
-
 class CollectorStatus(Struct, frozen=True):
     """The garbage collector since the start. Its pauses, in seconds, are part of the event loop's delays.
 
@@ -290,7 +272,7 @@ class Status(Struct, frozen=True, kw_only=True):
     The remaining fields are filled only in the response to ``GET /v1/status``.
 
     :param time_ms: the node's clock, in milliseconds since 1970.
-    :param store: None with another application, and while a snapshot replaces the state.
+    :param application_status: the fields that the application adds; none while a snapshot replaces the state.
     :param collector: None if the node is embedded in another program.
     :param clients: None if the node has no listener for clients.
     :param open: whether the node serves all clients without authentication; see :doc:`/security`.
@@ -354,7 +336,7 @@ class Status(Struct, frozen=True, kw_only=True):
     digest: DigestStatus | None = None
 
     time_ms: int = 0
-    store: StoreStatus | None = None
+    application_status: dict[str, Any] = field(default_factory=dict)
     collector: CollectorStatus | None = None
     clients: ClientsStatus | None = None
     open: bool = False
@@ -400,7 +382,7 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     :param node: the id of the member that has collected it.
     :param seconds: that member's monotonic clock.
     :param quorums: the ids of the voters. While the voters change, there are two lists, and each needs a majority.
-    :param store: that member's store, without its digest.
+    :param application_status: as in that member's status, for a client without rights.
     """
 
     cluster: str
@@ -409,4 +391,4 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     seconds: float
     quorums: tuple[tuple[int, ...], ...]
     members: tuple[MemberReport, ...]
-    store: StoreStatus | None
+    application_status: dict[str, Any] = field(default_factory=dict)

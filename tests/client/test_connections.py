@@ -14,11 +14,11 @@ from twisted.trial.unittest import SynchronousTestCase, TestCase
 from twisted.web.server import Site
 
 from tests.kits.fake_node import FakeNode
+from tests.kits.hosts import client_resource
 from tests.kits.relay import Relay
 from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._caller import Caller, Request
-from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, OutcomeUnknown, PeerUnreachable
 from zlayer_consensus.kv import ConsensusClient, KeyValue, PutResult, RangeResult, Result
 from zlayer_consensus.kv._commands import dump_result

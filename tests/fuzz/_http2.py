@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any
 
 from h2.connection import H2Connection
 from hyperframe.frame import ContinuationFrame, HeadersFrame
@@ -16,9 +14,11 @@ from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 
 from tests.kits.grpc import framed, request_headers
+from zlayer_consensus import HttpRequest
 from zlayer_consensus._http import HTTP2_PREFACE, Head, HttpRefusal, Route, SiteLimits, limited_site
 from zlayer_consensus._util.admission import RequestKind
-from zlayer_consensus.kv._etcd import EtcdError
+from zlayer_consensus._util.rights import NOBODY
+from zlayer_consensus.kv._etcd._errors import EtcdError
 from zlayer_consensus.kv._etcd.grpc import Call, GrpcServer, Method
 
 _SLOTS = 4
@@ -30,10 +30,10 @@ class _Host:
     def not_ready(self) -> str:
         return self.reason
 
-    def admit(self, head: Head) -> tuple[Any, Route]:
-        return SimpleNamespace(client=None, is_revoked=False, log_forbidden=lambda failure: failure), Route(1000)
+    def admit(self, head: Head) -> tuple[HttpRequest, Route]:
+        return HttpRequest(head, NOBODY, lambda error: error), Route(1000)
 
-    def follow(self, head: Head, principal: Any, revoke: Callable[[], None]) -> Callable[[], object]:
+    def follow(self, request: HttpRequest, revoke: Callable[[], None]) -> Callable[[], object]:
         return lambda: None
 
     def explain(self, error: BaseException | None, head: Head) -> EtcdError:

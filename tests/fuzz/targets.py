@@ -39,6 +39,7 @@ from tests.kits.config_files import BOOTSTRAP, JOIN, parse
 from tests.kits.disasters import back_up_directory
 from tests.kits.etcd_messages import RPCS
 from tests.kits.fake_node import FakeNode
+from tests.kits.hosts import client_resource
 from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
@@ -49,7 +50,6 @@ from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus._http import LimitedSite, SiteLimits, limited_site
 from zlayer_consensus._util.admission import TimeBudget
-from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import (

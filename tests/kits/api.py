@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.fake_node import FakeNode
-from zlayer_consensus.daemon._api._resource import client_resource
+from tests.kits.hosts import client_resource
 from zlayer_consensus.kv import KeyValueMachine
 
 JSON = {"Content-Type": "application/json", "X-ZLayer-Errors": "native"}

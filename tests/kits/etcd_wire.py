@@ -15,7 +15,9 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 
 from tests.kits.config_files import BOOTSTRAP, parse
+from tests.kits.hosts import store_host
 from tests.kits.node_cluster import NodeCluster
+from zlayer_consensus import Host
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus.daemon._api._components import Components
@@ -120,6 +122,7 @@ class EtcdCase(SynchronousTestCase):
         self.lead = cluster.bootstrap(1, 2, 3)
         self.node = cluster.followers()[0]
         self.sites: dict[int, Any] = {}
+        self.hosts: dict[int, Host] = {}
         self.stores: dict[int, KeyValueService] = {}
         for node in cluster.nodes.values():
             self.serve(node)
@@ -128,14 +131,16 @@ class EtcdCase(SynchronousTestCase):
     def serve(self, node: ConsensusNode) -> None:
         clock, errors = self.cluster.clock, ErrorResponses(node)
         budget = TimeBudget(clock)
-        store = self.stores[node.node_id] = KeyValueService(node, budget)
         site = None if self.mounted else client_site(parse(BOOTSTRAP), clock, self.connections, budget, errors)
-        components = Components(errors=errors, store=store, site=site)
-        root = client_resource(node, node.machine, clock, components, clients=self.clients, budget=budget)
+        components = Components(errors=errors, site=site)
+        self.hosts[node.node_id], self.stores[node.node_id] = store_host(
+            node, clock, components, clients=self.clients, budget=budget
+        )
+        root = client_resource(self.hosts[node.node_id])
         if site is None:
-            host: Any = Resource()
-            host.putChild(b"store", MountedResource(root, errors))
-            self.sites[node.node_id] = Site(host, reactor=clock)
+            parent: Any = Resource()
+            parent.putChild(b"store", MountedResource(root, errors))
+            self.sites[node.node_id] = Site(parent, reactor=clock)
         else:
             self.sites[node.node_id] = site
             root.serve_at(site)

@@ -13,8 +13,8 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from tests.kits.fake_node import FakeNode
+from tests.kits.hosts import client_resource
 from zlayer_consensus.daemon._api._errors import ErrorResponses
-from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.errors import (
     ConsensusError,

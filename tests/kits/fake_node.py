@@ -9,6 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
 from twisted.internet.task import Clock
 
+from zlayer_consensus import ConsensusNode
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.errors import (
     DomainError,
@@ -103,6 +104,8 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         return waiting
 
     # --- the public interface
+
+    check_session = ConsensusNode.check_session
 
     @property
     def is_leader(self) -> bool:

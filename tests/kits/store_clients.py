@@ -18,8 +18,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.server import Site
 
+from tests.kits.hosts import client_resource
 from zlayer_consensus import ConsensusNode, MemStateMachine, kv
-from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.errors import OutcomeUnknown
 from zlayer_consensus.kv import ConsensusClient, KeyValueClient, LocalClient
 

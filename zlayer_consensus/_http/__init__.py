@@ -12,6 +12,10 @@ A route either gets the head and the body of a request directly, or passes the r
     what the connections of a listener share: limits, routes, slots, budgets and counters.
 ``_headers``
     the head of a request, and a complete response.
+``_policy``, ``_api``
+    what the daemon and applications need to write routes: policies, options, JSON bodies and errors.
+``_streams``
+    responses that are written in parts.
 ``_pool``
     outgoing connections: endpoints with or without TLS, and pools that keep connections alive.
 ``_resolver``

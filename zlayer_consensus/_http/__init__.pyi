@@ -1,41 +1,50 @@
 """The names that other packages use. Each is loaded when it is first used."""
 
-from ._channel import (
-    Channel as Channel,
-)
-from ._congestion import (
-    use_bbr as use_bbr,
-)
-from ._headers import (
-    BROWSER_HEADERS as BROWSER_HEADERS,
-    Head as Head,
-    HttpResponse as HttpResponse,
-    HttpRefusal as HttpRefusal,
-    Response as Response,
-    header_lines as header_lines,
-)
-from ._pool import (
-    Endpoints as Endpoints,
-    cause_of as cause_of,
-    make_pool as make_pool,
-    reason_of as reason_of,
-)
-from ._server import (
-    HTTP2_PREFACE as HTTP2_PREFACE,
-    Connection as Connection,
-    limited_site as limited_site,
-)
-from ._site import (
-    BATCH_LABEL as BATCH_LABEL,
-    LimitedSite as LimitedSite,
-    Route as Route,
-    SiteLimits as SiteLimits,
-)
-from ._treq import (
-    NO_COOKIES as NO_COOKIES,
-    BytesProducer as BytesProducer,
-    ReadyUrl as ReadyUrl,
-    base_url as base_url,
-    make_client as make_client,
-    ready_url as ready_url,
-)
+from ._api import ApiError as ApiError
+from ._api import bad as bad
+from ._api import has_broken_escape as has_broken_escape
+from ._api import invalid_field as invalid_field
+from ._api import MAX_JSON_BYTES as MAX_JSON_BYTES
+from ._api import NO_STORE as NO_STORE
+from ._api import not_found as not_found
+from ._api import Options as Options
+from ._api import read_json as read_json
+from ._api import read_options as read_options
+from ._api import reply as reply
+from ._api import reply_json as reply_json
+from ._api import text_of as text_of
+from ._api import to_json as to_json
+from ._api import write_options as write_options
+from ._channel import Channel as Channel
+from ._congestion import use_bbr as use_bbr
+from ._headers import BROWSER_HEADERS as BROWSER_HEADERS
+from ._headers import Head as Head
+from ._headers import header_lines as header_lines
+from ._headers import HttpRefusal as HttpRefusal
+from ._headers import HttpResponse as HttpResponse
+from ._headers import Response as Response
+from ._policy import ADMINISTER as ADMINISTER
+from ._policy import HEALTH as HEALTH
+from ._policy import HttpRequest as HttpRequest
+from ._policy import Policy as Policy
+from ._policy import STATUS as STATUS
+from ._pool import cause_of as cause_of
+from ._pool import Endpoints as Endpoints
+from ._pool import make_pool as make_pool
+from ._pool import reason_of as reason_of
+from ._server import Connection as Connection
+from ._server import HTTP2_PREFACE as HTTP2_PREFACE
+from ._server import limited_site as limited_site
+from ._site import BATCH_LABEL as BATCH_LABEL
+from ._site import LimitedSite as LimitedSite
+from ._site import Route as Route
+from ._site import SiteLimits as SiteLimits
+from ._streams import Outflow as Outflow
+from ._streams import STALL_TIMEOUT as STALL_TIMEOUT
+from ._streams import Stream as Stream
+from ._treq import base_url as base_url
+from ._treq import BytesProducer as BytesProducer
+from ._treq import make_client as make_client
+from ._treq import NO_COOKIES as NO_COOKIES
+from ._treq import ready_url as ready_url
+from ._treq import ReadyUrl as ReadyUrl

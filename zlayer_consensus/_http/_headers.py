@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -73,17 +74,39 @@ class HttpRefusal(Exception):
 
 
 class HttpResponse(NamedTuple):
-    """A complete response.
-
-    :param headers: complete lines, without ``Content-Length``; see :func:`header_lines`.
-    """
+    """A complete response. Create it with :meth:`of` or :meth:`of_json`."""
 
     status: int
-    headers: bytes
+    headers: bytes  # complete lines, without Content-Length; see header_lines
     body: bytes
 
+    @classmethod
+    def of(
+        cls, body: bytes, content_type: str, status: int = 200, headers: Mapping[str, str] | None = None
+    ) -> HttpResponse:
+        """Return a response with a body. Proxies and browsers do not cache it, unless ``headers`` says otherwise."""
+        if not isinstance(body, bytes):
+            raise TypeError(f"the body must be bytes, not {type(body).__qualname__}")
+        lines = Headers({"Content-Type": [content_type], "Cache-Control": ["no-store"]})
+        for name, value in (headers or {}).items():
+            if name.lower() in ("connection", "content-length", "transfer-encoding"):
+                raise ValueError(f"the header {name} is set by the server")
+            lines.setRawHeaders(name, [value])
+        return cls(status, header_lines(lines), body)
+
+    @classmethod
+    def of_json(cls, value: object, status: int = 200) -> HttpResponse:
+        """Return a response with a value as JSON.
+
+        :raises TypeError, ValueError: if JSON cannot represent it.
+        """
+        return cls.of(json.dumps(value, allow_nan=False).encode() + b"\n", "application/json", status)
+
     def set_up(self, request: IRequest) -> bytes:
-        """Set status and headers of the response to a twisted.web request, and return its body."""
+        """Set status and headers of the response to a twisted.web request, and return its body.
+
+        :meta private:
+        """
         request.setResponseCode(self.status)
         # Without a length the response is sent in chunks, which is slower on both sides.
         request.setHeader(b"Content-Length", b"%d" % len(self.body))

@@ -1,5 +1,6 @@
 """What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
+from ._api._host import Host as Host
 from ._application import application_named as application_named
 from ._config._advertised import bound_to as bound_to
 from ._config._effective import effective_config as effective_config

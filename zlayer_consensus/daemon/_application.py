@@ -1,11 +1,13 @@
-"""The application that a node runs: the key-value store, or one imported by its dotted name."""
+"""The application that a node runs, imported by its name."""
 
 from __future__ import annotations
 
 import importlib
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
 from twisted.web.resource import IResource
@@ -17,6 +19,9 @@ from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
     from ..node import ConsensusNode
+
+_BUNDLED: Final = {"kv": "zlayer_consensus.kv:APPLICATION"}
+"""The short names of the applications that come with the toolkit."""
 
 _log = Logger()
 
@@ -45,15 +50,11 @@ def application_named(name: str, source: str) -> Application:
     :param source: the file or option that has the name, for the error.
     :raises ConfigFileError: if it cannot be imported, or is not an application.
     """
-    if name == "kv":
-        from ..kv import APPLICATION
-
-        return APPLICATION
 
     def refuse(rule: str) -> ConfigFileError:
         return ConfigFileError(source, "node.application", name, rule)
 
-    module_name, _, attribute = name.partition(":")
+    module_name, _, attribute = _BUNDLED.get(name, name).partition(":")
     try:
         found: object = importlib.import_module(module_name)
     except Exception as error:
@@ -94,18 +95,28 @@ def application_resource(application: Application, node: ConsensusNode, source: 
     """
     if application.resource is None:
         return None
-    name = getattr(application.resource, "__qualname__", type(application.resource).__qualname__)
-    try:
+    with blamed_on(application.resource, "application.resource", source):
         made: Any = application.resource(node)
-    except Exception as error:
-        _log.failure("the application's web resource cannot be created")
-        raise ConfigFileError(source, "application.resource", name, f"fails with {_one_line(error)}") from error
     if IResource.providedBy(made):
         return IResource(made)
     rule = f"must return a web resource, not a {type(made).__qualname__}"
     if callable(getattr(made, "resource", None)):  # a Klein app
         rule += ": return its resource()"
-    raise ConfigFileError(source, "application.resource", name, rule)
+    raise ConfigFileError(source, "application.resource", _name_of(application.resource), rule)
+
+
+@contextmanager
+def blamed_on(function: object, key: str, source: str) -> Iterator[None]:
+    """Log an exception of one of the application's functions, and raise a ``ConfigFileError`` that names it."""
+    try:
+        yield
+    except Exception as error:
+        _log.failure("{key} has failed", key=key)
+        raise ConfigFileError(source, key, _name_of(function), f"fails with {_one_line(error)}") from error
+
+
+def _name_of(function: object) -> str:
+    return getattr(function, "__qualname__", type(function).__qualname__)
 
 
 def _one_line(error: Exception) -> str:

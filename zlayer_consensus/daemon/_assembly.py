@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from twisted.web.resource import Resource
 
 from .._config.clients import Clients
-from .._http import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
+from .._http import ApiError, Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from .._util.admission import RequestKind, TimeBudget
 from ..network import INetwork
 from ..node import Application, ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
 from ._api._components import Components
 from ._api._errors import ErrorResponses
-from ._api._http import ApiError
+from ._api._host import Host, Listener, make_host
 from ._api._page import PageResource
-from ._application import application_resource
+from ._application import blamed_on
 from ._config._model import NodeConfig
-
-if TYPE_CHECKING:
-    from ._api._resource import ClientResource
 
 _RECOVERING: Final = b'{"status":"recovering","health":"false","reason":"RECOVERING"}\n'
 
@@ -98,37 +95,26 @@ def client_site(
     return site
 
 
-def client_root(
-    node: ConsensusNode,
-    application: Application,
+def client_host(
     config: NodeConfig,
-    clients: Clients,
-    reactor: Any,
+    application: Application,
+    node: ConsensusNode,
     components: Components,
+    reactor: Any,
     budget: TimeBudget,
-) -> ClientResource:
-    """Return the resource of the clients' listener, with the application's own under ``/app``.
+) -> Host:
+    """Return the host of a node, with what the application's ``setup`` has added.
 
-    :param clients: the clients that the node knows.
     :param components: the other components that status and metrics report on.
     :param budget: divides the time of the event loop among everything that clients cause.
+    :raises ConfigFileError: if ``setup`` fails.
     """
-    from ._api._resource import client_resource
-
     addresses = [config.peer_address, config.client_address]
     addresses += [address for each in config.members for address in (each.peer_address, each.client_address)]
-    return client_resource(
-        node,
-        node.machine,
-        reactor,
-        components,
-        max_proposal_bytes=config.consensus.max_proposal_bytes,
-        allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)],
-        clients=clients,
-        application=application,
-        pages=application_resource(application, node, config.sources.of("node.application")),
-        budget=budget,
-    )
+    hosts = [*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)]
+    listener = Listener(node, config.consensus, components, config.clients or Clients(), hosts, reactor)
+    with blamed_on(application.setup, "application.setup", config.sources.of("node.application")):
+        return make_host(application, node, budget, listener)
 
 
 class Recovering(Resource):

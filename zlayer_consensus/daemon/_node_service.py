@@ -14,7 +14,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple
 
-import attrs
 from twisted.application.service import Service
 from twisted.internet.defer import CancelledError, Deferred, maybeDeferred, succeed
 from twisted.internet.interfaces import IAddress
@@ -23,14 +22,12 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 
-from .._config.clients import Clients
 from .._config.consensus import ConsensusConfig
 from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
 from .._util.admission import TimeBudget
 from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
-from ..kv import KeyValueMachine, KeyValueService
 from ..node import Application, ConsensusNode, InitialMember
 from ..storage import RealFileSystem, ThreadExecutor, read_identity
 from ._api._components import Components
@@ -38,7 +35,8 @@ from ._api._errors import ErrorResponses
 from ._api._history import record_history
 from ._api._mount import MountedResource
 from ._api._status import find_problems
-from ._assembly import Recovering, build_node, client_root, client_site, initial_members, make_stores
+from ._application import application_resource
+from ._assembly import Recovering, build_node, client_host, client_site, initial_members, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
 from ._config._advertised import loopback_warning
@@ -85,8 +83,9 @@ def node_service(
     cluster together with the other members, or joins it. Clients find the application's resource under ``/app``, and
     status, metrics and administration as :doc:`/http-api` describes them.
 
-    This call creates the application's state machine, and reads certificates, tokens and the data directory's identity.
-    It writes no file, binds no port and starts no thread. Relative paths refer to the current directory at this moment.
+    This call creates the application's state machine, calls its ``setup``, and reads certificates, tokens and the data
+    directory's identity. It writes no file, binds no port and starts no thread. Relative paths refer to the current
+    directory at this moment.
 
     :param node_id: the id of this member.
     :param members: the initial members; the same list at each of them. With ``join``, this node's own entry is enough.
@@ -150,17 +149,13 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._reactor = reactor
         # An embedded node leaves half of the descriptors to its host.
         limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
-        budget = self._budget = TimeBudget(reactor)
+        budget = TimeBudget(reactor)
         self._transport = make_transport(config, reactor, limits.peers)
         log_store, snapshots = make_stores(config, application, reactor)
         self.node: ConsensusNode[Request, Response, State] = build_node(
             config, application, (log_store, snapshots), self._transport.network, reactor, budget
         )
         """The node. You can subscribe to it and wait for it before the start. The service starts and stops it."""
-        self.store: KeyValueService | None = None
-        """Reads, writes and watches the key-value store within this process; None with another application."""
-        if isinstance(self.node.machine, KeyValueMachine):
-            self.store = KeyValueService(self.node, budget, config.consensus.effective_proposal_timeout)
         self.error: BaseException | None = None
         """The error that stops the service, or None."""
 
@@ -176,7 +171,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         if config.backup is not None:
             executor = ThreadExecutor(reactor, "backups")
             self._backups = ScheduledBackups(config.backup, config.data_dir, self.node, executor, reactor, time.time)
-        self._components = Components(
+        components = Components(
             collector_stats=None if owned is None else owned.collector_stats,
             site=None if self._listener is None else self._listener.site,
             errors=errors,
@@ -184,10 +179,9 @@ class NodeService(Service, Generic[Request, Response, State]):
             syncs={"log": log_store.syncs, "snapshots": snapshots.syncs},
             traffic=self._transport.traffic,
             backups=self._backups,
-            store=self.store,
-            quota_bytes=config.consensus.quota_bytes,
         )
-        self.node.add_check(partial(find_problems, self.node.machine, self._components))
+        self._host = client_host(config, application, self.node, components, reactor, budget)
+        self.node.add_check(partial(find_problems, self._host.listener.components))
 
         self._bound: dict[str, IAddress] = {}
         self._tasks: list[Deferred[None]] = []
@@ -271,15 +265,17 @@ class NodeService(Service, Generic[Request, Response, State]):
     # Starting
 
     async def _start(self) -> None:
-        config, node, clients = self._config, self.node, self._config.clients or Clients()
+        config, node, clients = self._config, self.node, self._host.listener.clients
         self._log_settings()
         await in_thread(self._reactor, _make_directory, config.data_dir)
         for name, tls in config.certificates.items():
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
-        components = attrs.evolve(self._components, history=record_history(node, self._reactor))
         # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
-        root = client_root(node, self._application, config, clients, self._reactor, components, self._budget)
+        from ._api._resource import client_resource
+
+        pages = application_resource(self._application, node, config.sources.of("node.application"))
+        root = client_resource(self._host, pages, record_history(node, self._reactor))
         await node.start()
         if clients:
             clients.refresh()

@@ -1,6 +1,6 @@
 """What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
-from ._calls import KeyValueCalls as KeyValueCalls
+from ._application import APPLICATION as APPLICATION
 from ._client._backend import OpenWatch as OpenWatch
 from ._client._base import KeyValueClient as KeyValueClient
 from ._client._lease import Lease as Lease
@@ -16,7 +16,6 @@ from ._commands import decode_result as decode_result
 from ._commands import encode as encode
 from ._commands import encode_query as encode_query
 from ._commands import load_result as load_result
-from ._machine import APPLICATION as APPLICATION
 from ._machine import KeyValueMachine as KeyValueMachine
 from ._machine import TYPES as TYPES
 from ._model import bounds as bounds
@@ -61,7 +60,6 @@ from ._model import TO_THE_END as TO_THE_END
 from ._model import Txn as Txn
 from ._model import TxnResult as TxnResult
 from ._model import Watch as Watch
-from ._service import check_session as check_session
 from ._service import KeyValueService as KeyValueService
 from ._snapshot import BLOCK_ITEMS as BLOCK_ITEMS
 from ._store import HISTORY_CHANGES as HISTORY_CHANGES

@@ -13,10 +13,8 @@ from zope.interface import implementer
 
 from .._encoding.raft_types import declare_raft_types
 from ..errors import DomainError, QuotaExceeded
-from ..node import Application
 from ..storage import ApplyContext, INewCluster, IRestoresInPlace, IStateMachine, IStateTimers, IStopsIfDiverged
 from ._commands import (
-    APPLICATION_NAME,
     COMPACT,
     DELETE,
     HISTORY,
@@ -486,9 +484,3 @@ def _holds(compare: Compare, record: bytes | None) -> bool:
         return holds(field_of(compare.target, record) if record else 0, operand)
     # The value may be large, so only a prefix is copied. One byte more than the operand shows whether it is longer.
     return record is not None and holds(record[RECORD_HEAD.size : RECORD_HEAD.size + len(operand) + 1], operand)
-
-
-APPLICATION = Application(
-    KeyValueMachine, name=APPLICATION_NAME, types=TYPES, check_command=KeyValueMachine.check_quota
-)
-"""The key-value store as an application."""

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 
 from .._util.admission import TimeBudget
 from .._util.rights import ANYBODY, Principal, Right
-from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
+from ..errors import ConsensusError
 from ..node import Applied, ConsensusNode
 from ._commands import AsClient, decode_result, encode, frees_space
 from ._machine import KeyValueMachine
@@ -133,7 +133,9 @@ class KeyValueService:
             )
 
         if session and client is not ANYBODY:
-            applied = check_session(self._node, client, session, timeout or self._timeout, forward).addCallback(propose)
+            applied = self._node.check_session(
+                session, client.name, timeout or self._timeout, forward=forward
+            ).addCallback(propose)
         else:
             applied = propose(timeout)
         return applied.addCallback(_decoded, client)
@@ -252,28 +254,6 @@ class KeyValueService:
             )
 
         return self.catch_up(timeout).addCallback(start)
-
-
-def check_session(
-    node: ConsensusNode, client: Principal, session: int, timeout: float, forward: bool | None = None
-) -> Deferred[float]:
-    """Check that a session belongs to a client; fires with what is left of the timeout.
-
-    :raises SessionExpired: if it does not.
-    """
-    started, waited = node.clock.seconds(), False
-
-    def check(owner: str | None) -> float:
-        if owner != client.name:
-            raise SessionExpired(session)
-        left = started + timeout - node.clock.seconds() if waited else timeout
-        if left <= 0:
-            raise DeadlineExceeded("the check of the session", timeout)
-        return left
-
-    checking = node.session_owner(session, timeout=timeout, forward=forward)
-    waited = not checking.called
-    return checking.addCallback(check)
 
 
 def _need(client: Principal, right: Right, part: Range | Compare | Delete | Put | Watch) -> None:

@@ -12,6 +12,7 @@ from ._members._self_check import until_right as until_right
 from ._node import ConsensusNode as ConsensusNode
 from ._problems import Found as Found
 from ._problems import ProblemKind as ProblemKind
+from ._problems import TASK_FAILED as TASK_FAILED
 from ._replies import describe as describe
 from ._replies import refusal_for as refusal_for
 from ._state._digests import digest_kind_of as digest_kind_of

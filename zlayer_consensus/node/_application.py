@@ -62,6 +62,8 @@ class Application(Generic[Request, Response, State]):
     :param command_version: ``command_version(command)`` returns the first version that knows a command, or raises an
         exception if this one does not. A command is refused until the cluster works at that version. Only needed for
         what the declared types do not show. It is called for every command, so it should take microseconds.
+    :param setup: ``setup(host)`` is called once for each node that runs as a service, before it starts. It can add
+        routes, status fields and metrics to the :class:`~zlayer_consensus.Host`; see :doc:`/extending`.
     :param resource: a function that is called with the node, and returns the web resource to serve under ``/app``. If
         the resource raises a :class:`~zlayer_consensus.ConsensusError`, the client gets the same response as from the
         node's own interface.
@@ -92,6 +94,7 @@ class Application(Generic[Request, Response, State]):
         on_timer: Callable[[State, ApplyContext], object] | None = None,
         version: int = 1,
         command_version: Callable[[Request], int] | None = None,
+        setup: Callable[[Any], None] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
         while_leader: _LeaderWork[Request, Response, State] | None = None,
@@ -110,6 +113,7 @@ class Application(Generic[Request, Response, State]):
         frees_space: Callable[[Request], bool] | None = None,
         version: int = 1,
         command_version: Callable[[Request], int] | None = None,
+        setup: Callable[[Any], None] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
         while_leader: _LeaderWork[Request, Response, State] | None = None,
@@ -132,6 +136,7 @@ class Application(Generic[Request, Response, State]):
         on_timer: Callable[[State, ApplyContext], object] | None = None,
         version: int = 1,
         command_version: Callable[[Request], int] | None = None,
+        setup: Callable[[Any], None] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
         while_leader: _LeaderWork[Request, Response, State] | None = None,
@@ -152,12 +157,16 @@ class Application(Generic[Request, Response, State]):
             "check_command": check_command,
             "check_client": check_client,
             "frees_space": frees_space,
+            "setup": setup,
         }
         for what, given in functions.items():
             if given is not None and (not callable(given) or inspect.iscoroutinefunction(given)):
                 raise TypeError(f"{what} must be a function, and not a coroutine function, but is {given!r}")
         if query is None and types is not None and types.client_queries is not None:
             raise TypeError("the types have client_queries, so the application needs a query function")
+        for what in ("check_client", "frees_space"):
+            if functions[what] is not None and (types is None or types.client_commands is None):
+                raise TypeError(f"{what} would never be called, because the types have no client_commands")
         if IStateMachine.providedBy(state):
             raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
         self._make: Callable[[], object]
@@ -187,6 +196,7 @@ class Application(Generic[Request, Response, State]):
         self.name = name
         self.version = version
         self.command_version = command_version
+        self.setup = setup
         self.resource = resource
         self.main = main
         self.while_leader = while_leader

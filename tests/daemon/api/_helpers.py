@@ -10,9 +10,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 
 from tests.kits.fake_node import FakeNode
+from tests.kits.hosts import client_resource
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._util.rights import Principal, Right
-from zlayer_consensus.daemon._api._resource import client_resource
 
 JSON = "application/json"
 

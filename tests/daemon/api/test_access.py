@@ -16,9 +16,10 @@ from twisted.web.server import Site
 
 from tests.daemon.api._helpers import ALL, JSON, AccessTestCase, Page
 from tests.kits.heads import head_for
+from tests.kits.hosts import client_resource
 from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon import _api as api
-from zlayer_consensus.daemon._api._resource import client_resource
+from zlayer_consensus.daemon._api._host import RESERVED
 from zlayer_consensus.daemon._api._routes import routes_of
 from zlayer_consensus.errors import ConfigError
 
@@ -67,11 +68,10 @@ class EveryRouteTests(AccessTestCase):
             (method, route.path.replace("<node_id>", "2"))
             for each in classes
             for _, route in routes_of(each)
-            if not route.is_direct
             for method in (route.methods + ["HEAD"] * ("GET" in route.methods))
         )
         found.remove(self.PREFLIGHT)
-        keys = [(method, "/v1/kv/key") for method in ("GET", "HEAD", "PUT", "DELETE")]
+        keys = [("GET", "/v1/kv"), *((method, "/v1/kv/key") for method in ("GET", "HEAD", "PUT", "DELETE"))]
         return [*found, *keys, ("GET", "/app/"), ("POST", "/app/")]
 
     def test_every_route_except_the_health_checks_gets_401_without_a_token(self) -> None:
@@ -93,9 +93,8 @@ class EveryRouteTests(AccessTestCase):
         status = json.loads(self.request("GET", "/v1/status", "monitor").body)
         self.assertEqual((status["store"]["digest"], status["open"], status["rights"]), (None, False, None))
 
-    def test_node_without_the_store_checks_token_and_rights_before_responding_404(self) -> None:
+    def test_node_without_the_store_checks_the_token_before_responding_404(self) -> None:
         self.add("writer", read=ALL, write=ALL)
-        self.add("monitor")
         http: Any = StubTreq(client_resource(self.node, None, self.clock, clients=self.clients))
 
         def code(method: str, path: str, name: str) -> int:
@@ -104,7 +103,10 @@ class EveryRouteTests(AccessTestCase):
 
         for method, path in (("GET", "/v1/kv"), ("PUT", "/v1/kv/key"), ("POST", "/v3/kv/put")):
             self.assertEqual((code(method, path, "unknown"), code(method, path, "writer")), (401, 404), path)
-        self.assertEqual(code("PUT", "/v1/kv/key", "monitor"), 403)
+
+    def test_no_route_of_the_daemon_can_be_replaced_by_an_application(self) -> None:
+        own = {path for _, path in self.routes() if not path.startswith("/v1/kv")}
+        self.assertEqual({path for path in (*own, "/v1/calls", "/ui") if not RESERVED.match(path)}, set())
 
     def test_root_path_serves_the_web_page_without_a_token(self) -> None:
         self.add("monitor")

@@ -61,14 +61,14 @@ class Board:
     """A one-node cluster that receives calls as they would arrive from clients."""
 
     def __init__(self, **open_to_clients: Any) -> None:
+        hooks: dict[str, Any] = {"check_client": check, "frees_space": lambda command: command.note == "less"}
         self.application: zc.Application = zc.Application(
             [],
             write,
             state_type=list[Write],
             types=zc.declare_raft_types(Write | Clear, int, **open_to_clients),
             query=lambda notes, query: notes[query.position].author,
-            check_client=check,
-            frees_space=lambda command: command.note == "less",
+            **(hooks if open_to_clients else {}),
         )
         self.cluster = Cluster(self.application, 1)
         self.calls = ApplicationCalls(self.cluster.node(), self.application)

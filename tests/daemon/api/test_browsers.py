@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.daemon.api._helpers import Page
 from tests.kits.fake_node import FakeNode
-from zlayer_consensus.daemon._api._resource import client_resource
+from tests.kits.hosts import client_resource
 from zlayer_consensus.raft import ChangeAddress
 
 

@@ -20,12 +20,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
+from tests.kits.hosts import client_resource
 from tests.kits.turns import turn
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon._api._components import Components
-from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
 

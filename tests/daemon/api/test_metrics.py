@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from msgspec import structs
@@ -22,19 +22,20 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests import DOCS
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
+from tests.kits.hosts import store_host
 from tests.kits.node_cluster import DiskCluster
+from zlayer_consensus._http._api import ApiError
 from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
 from zlayer_consensus._util.rights import ANYBODY
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._errors import ErrorResponses
-from zlayer_consensus.daemon._api._http import ApiError
 from zlayer_consensus.daemon._api._metrics import MetricsApi, NodeCollector
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
-from zlayer_consensus.kv import Compact, Grant, KeyValueMachine, KeyValueService, Put, Watch
+from zlayer_consensus.kv import Compact, Grant, KeyValueMachine, Put, Watch
 from zlayer_consensus.network import Traffic
 from zlayer_consensus.status import CallStatus, DigestStatus, LoopStatus, Problem
 
@@ -84,9 +85,8 @@ class ClusterTests(SynchronousTestCase):
         self.leader = self.cluster.bootstrap(1, 2, 3)
         self.others = [node.metrics().node_id for node in self.cluster.followers()]
         self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.leader._node.budget)
-        self.store = KeyValueService(self.leader)
-        components = Components(site=self.site, store=self.store)
-        client_resource(self.leader, self.leader.machine, self.cluster.clock, components=components).serve_at(self.site)
+        host, self.store = store_host(self.leader, self.cluster.clock, Components(site=self.site))
+        client_resource(host).serve_at(self.site)
 
     def request(self, line: bytes, body: bytes = b"") -> bytes:
         """Send a request on a new connection, and return the response."""
@@ -203,17 +203,16 @@ def families() -> list[Metric]:
         loop=LoopStatus(0.02, 0.0, 0.0, 0),
         digest=DigestStatus("kind", 0, 0, "", 0),
     )
-    machine: Any = KeyValueMachine()
-    machine.syncs = times
     site = client_site(parse(BOOTSTRAP), clock, 400, TimeBudget(clock))
     site.requests["get", "ok"] = times
     backups: Any = SimpleNamespace(last=None, interval_seconds=60, problem="")
     tls: Any = SimpleNamespace(expires=datetime.now(UTC), problem="")
     errors = ErrorResponses(None)
     errors.response(ApiError(404, "not_found", ""), None)
-    collector = NodeCollector(
-        cast(Any, SimpleNamespace(metrics=lambda: present, membership=node.membership)),
-        machine,
+    node.metrics = lambda: present  # type: ignore[method-assign]
+    host, _ = store_host(
+        node,
+        clock,
         Components(
             collector_stats=CollectorStats(),
             site=site,
@@ -222,9 +221,9 @@ def families() -> list[Metric]:
             syncs={"log": times, "snapshots": times},
             traffic=Traffic(),
             backups=backups,
-            store=KeyValueService(node),
         ),
     )
+    collector = NodeCollector(node, host.listener.components)
     return [*collector.collect(), *MetricsApi(collector, clock)._process.collect()]
 
 

@@ -15,15 +15,14 @@ from twisted.web.server import NOT_DONE_YET
 from tests.daemon.api._helpers import ALL, AccessTestCase, Page
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.heads import head_for
+from tests.kits.hosts import client_resource
 from tests.kits.site import ClosingTransport
 from tests.kits.turns import turn
-from zlayer_consensus._http import Route
+from zlayer_consensus._http import Policy, Route
 from zlayer_consensus._util.admission import ABORTS_PER_TURN, RequestKind, TimeBudget
-from zlayer_consensus.daemon._api._access import Policy
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.daemon._api._mount import MountedResource
-from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._assembly import client_site
 
 

@@ -10,55 +10,24 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.etcd_wire import EtcdCase
-from tests.kits.fake_node import FakeNode
-from tests.kits.kv_model import Replica
-from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon import _backups
 from zlayer_consensus.daemon._api import _status
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.errors import Overloaded
-from zlayer_consensus.kv import AsClient, Grant, KeepAlive, KeyValueMachine, KeyValueService, Revoke, Watch
+from zlayer_consensus.kv import _reports
 from zlayer_consensus.node import _problems
 from zlayer_consensus.status import Problem, Status
 
 TROUBLESHOOTING = Path(__file__).absolute().parents[3] / "docs" / "troubleshooting.rst"
 
 
-def problems(role: str = "leader", machine: Any = None, **components: Any) -> list[Problem]:
-    status = Status(node_id=1, name="anna", role=role)
-    return [each.problem() for each in _status.find_problems(machine, Components(**components), status)]
+def problems(**components: Any) -> list[Problem]:
+    status = Status(node_id=1, name="anna", role="leader")
+    return [each.problem() for each in _status.find_problems(Components(**components), status)]
 
 
 class ProblemTests(SynchronousTestCase):
-    def test_full_store_is_an_error_on_the_leader_and_a_warning_on_followers(self) -> None:
-        self.patch(KeyValueMachine, "memory_bytes", 900)
-        node = FakeNode()
-        for role, quota, expected in (
-            ("leader", 2000, []),
-            ("leader", 1000, [("quota_near", "warning")]),
-            ("follower", 900, [("quota_near", "warning")]),
-            ("leader", 900, [("quota_reached", "error")]),
-        ):
-            found = problems(role, node.machine, store=KeyValueService(node), quota_bytes=quota)
-            self.assertEqual([(each.kind, each.severity) for each in found], expected)
-
-    def test_lease_limit_warning_names_the_client_with_the_most_leases(self) -> None:
-        self.patch(_status, "MAX_LEASES", 5)
-        replica, store = Replica(), KeyValueService(FakeNode())
-        for lease, name in enumerate(("mail", "shop", "shop", "shop", "shop"), 1):
-            replica.apply(AsClient(name, Grant(60, lease)))
-        replica.reload()
-        replica.apply(KeepAlive(2))
-        self.assertEqual([each.kind for each in problems("follower", replica.machine, store=store)], ["leases_near"])
-        [found] = problems("leader", replica.machine, store=store)
-        self.assertEqual((found.kind, found.severity), ("leases_reached", "error"))
-        replica.apply(Revoke(2))
-        [found] = problems("leader", replica.machine, store=store)
-        self.assertEqual(found.text, "has 4 of 5 possible leases; the client shop has the most, 3")
-        replica.apply(Revoke(3))
-        self.assertEqual(problems("leader", replica.machine, store=store), [])
-
     def test_certificate_is_a_warning_before_it_expires_and_an_error_after(self) -> None:
         self.assertEqual(problems(certificates={"peer": SimpleNamespace(warning="", valid=True)}), [])
         for valid, severity in ((True, "warning"), (False, "error")):
@@ -73,7 +42,7 @@ class ProblemTests(SynchronousTestCase):
             self.assertEqual([each.text for each in problems(site=site)], expected)
 
     def test_documentation_lists_every_problem_kind_with_its_exit_code(self) -> None:
-        values = (value for module in (_problems, _status, _backups) for value in vars(module).values())
+        values = (value for module in (_problems, _status, _backups, _reports) for value in vars(module).values())
         kinds = {each.name: int(each.exit_code) for each in values if isinstance(each, _problems.ProblemKind)}
         rows = re.findall(r"   \* - ``(\w+)``\n     - (\d+)\n", TROUBLESHOOTING.read_text(encoding="utf-8"))
         self.assertEqual({name: int(code) for name, code in rows}, kinds)
@@ -83,21 +52,7 @@ class SharedLimitTests(EtcdCase):
     connections = 16
 
     def texts(self, **components: Any) -> dict[str, str]:
-        return {each.kind: each.text for each in problems("follower", self.node.machine, **components)}
-
-    def test_watch_limit_warning_names_the_client_with_the_most_watches(self) -> None:
-        site, store = self.sites[self.node.node_id], self.stores[self.node.node_id]
-        for _ in range(7):
-            self.watch("a")
-        self.assertEqual(self.texts(site=site, store=store), {})
-        self.watch("a")
-        text = "serves 8 of 9 possible requests for watches"
-        self.assertEqual(self.texts(site=site, store=store), {"many_watches": text})
-        shop = Principal("shop", {Right.READ: (b"",)})
-        watchers = [self.successResultOf(store.watch(shop, Watch(b"a"))) for _ in range(10)]
-        watchers[0].close()
-        text += "; the client shop has the most, 9"
-        self.assertEqual(self.texts(site=site, store=store), {"many_watches": text})
+        return {each.kind: each.text for each in problems(**components)}
 
     def test_overload_is_reported_as_a_problem_for_one_minute(self) -> None:
         errors: ErrorResponses = self.sites[self.node.node_id].render_error.__self__

@@ -23,11 +23,11 @@ from zope.interface.verify import verifyObject
 from tests.kits.api import ApiTestCase
 from tests.kits.backups import POINT, Parts, real_snapshot
 from tests.kits.crashes import power_failures
+from tests.kits.hosts import client_resource
 from tests.kits.log_store import result
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus._encoding import cbor
-from zlayer_consensus.daemon._api._resource import client_resource
-from zlayer_consensus.daemon._api._streams import Outflow
+from zlayer_consensus._http import Outflow
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull
 from zlayer_consensus.node import InitialMember, encode_members
 from zlayer_consensus.node._state._recovery import recover

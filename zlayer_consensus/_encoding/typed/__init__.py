@@ -14,10 +14,10 @@ from ...errors import ConversionError
 from .. import cbor
 from ..plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
 from ..shapes import Shape
-from ._compare import compare
 from ._declared import Configure, declared_name, form_of, is_class_type, members_of
 from ._forms import ANY, form_of_shape, path_of_problem, shape_of, type_name
 from ._state import StateCodec
+from .compare import compare
 
 __all__ = ["Codec", "Configure", "StateCodec", "codec_for", "is_class_type", "members_of"]
 

@@ -40,8 +40,8 @@ from ..plain import (
     wrap_items,
     wrap_pairs,
 )
-from ._compare import compare
 from ._forms import ANY, Container, FixedTuple, Form, Optional, Record, Union, type_name
+from .compare import compare
 
 MAX_STEP_VALUES = 4000
 """The most values that are converted in one step; see :attr:`~.Walk.size`. Runs aim at a quarter of this."""

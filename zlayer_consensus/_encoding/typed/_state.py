@@ -11,10 +11,10 @@ from typing import Any
 from ...errors import ConversionError
 from ..plain import MAPPINGS, SCALARS, Problem, shown
 from ..shapes import Shape
-from ._compare import contents
 from ._declared import declared_name, form_of, is_class_type
 from ._forms import form_of_shape, path_of_problem, shape_of
 from ._slices import MAX_STEP_VALUES, Loader, Shared, Writer
+from .compare import contents
 
 _MAGIC = b"zstate\x00\x02"
 _CHUNK = 256 << 10

@@ -11,102 +11,19 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
-import attrs
 from cryptography.x509.oid import NameOID
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger, LogLevel
-from twisted.python.failure import Failure
 
 from ..._config.clients import Clients
-from ..._http import Head
-from ..._util.admission import WITHOUT_SLOT, RefusalLog, RequestKind, abort_all
-from ..._util.rights import NOBODY, Principal, Right
-from ...errors import DomainError, RequestRefused, WrongCluster
+from ..._http import ApiError, Head, HttpRequest, Policy, bad
+from ..._util.admission import RefusalLog, RequestKind, abort_all
+from ..._util.rights import NOBODY, Principal
+from ...errors import WrongCluster
 from ...node import ConsensusNode
 from ._browsers import BrowserRules
-from ._http import ApiError, bad, is_etcd
 
 _CLUSTER_ID: Final = re.compile(rb"[0-9a-f]{32}")
-
-
-@attrs.define
-class HttpRequest:
-    """The client behind a request.
-
-    :param refused: logs a refusal, and returns it.
-    :param is_revoked: whether the token was revoked while the request was open. The request is about to be aborted.
-    """
-
-    client: Principal
-    refused: Callable[[ApiError], ApiError]
-    is_revoked: bool = False
-
-    def need(self, right: Right) -> None:
-        """Check that the client has a right for all keys.
-
-        :raises ApiError: 403.
-        """
-        if not self.client.may(right):
-            raise self._forbidden(right)
-
-    def need_somewhere(self, right: Right) -> None:
-        """Check that the client has a right for any keys.
-
-        :raises ApiError: 403.
-        """
-        if not self.client.may_somewhere(right):
-            raise self._forbidden(right)
-
-    def _forbidden(self, right: Right) -> ApiError:
-        return self._refuse(self.client.forbidden(right))
-
-    def _refuse(self, error: RequestRefused | DomainError) -> ApiError:
-        return self.refused(ApiError(403, error.reason, error.message, **error.details))
-
-    def log_forbidden(self, failure: Failure) -> Failure:
-        """An errback for calls of the key-value service, which logs it if the client lacks a right."""
-        error = failure.value
-        if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
-            return Failure(self._refuse(error))
-        return failure
-
-
-@attrs.frozen
-class Policy:
-    """What a route declares about its requests. All of it applies as soon as the head of a request has arrived.
-
-    :param right: the right that a client needs for all keys; None if it only has to be authenticated.
-    :param kind: the kind of slot that a request takes, once it has passed this check.
-    :param label: the ``operation`` in the metrics.
-    :param body: the longest body in bytes.
-    :param public: whether unauthenticated clients are served, too.
-    :param some_keys: whether it is enough to have the right for some keys. The key-value service then checks each key.
-    :param proposes_body: whether a body may also have the size of a proposal, if that is more.
-    :param in_base64: whether the body has that proposal in base64, and so may be larger by a third, and by ``body``.
-    :param for_members_pages: whether the web pages of other members may send requests.
-    """
-
-    right: Right | None
-    kind: RequestKind
-    label: str
-    body: int = 0
-    public: bool = False
-    some_keys: bool = False
-    proposes_body: bool = False
-    in_base64: bool = False
-    for_members_pages: bool = False
-
-    def __attrs_post_init__(self) -> None:
-        if self.public and self.kind not in WITHOUT_SLOT:
-            raise ValueError(f"a public route must not take a slot for {self.kind.value}")
-
-    def body_limit(self, max_proposal_bytes: int, principal: HttpRequest | None = None) -> int:
-        """Return the longest body in bytes."""
-        if not self.proposes_body:
-            return self.body
-        if self.in_base64 and principal is not None and not principal.client.may_somewhere(Right.WRITE):
-            return self.body  # a transaction that only reads
-        return self.body + max_proposal_bytes * 4 // 3 if self.in_base64 else max(self.body, max_proposal_bytes)
 
 
 class Gate:
@@ -127,7 +44,9 @@ class Gate:
         self._clients = clients
         self._clock = clock
         self._refusals = RefusalLog(self._log, clock.seconds)
-        self._open: dict[Any, tuple[Head, HttpRequest, Callable[[], object]]] = {}
+        self.plain_token_paths: set[bytes] = set()
+        """The first segments of the paths at which a token need not follow the word ``Bearer``."""
+        self._open: dict[Any, tuple[HttpRequest, Callable[[], object]]] = {}
         """The unfinished requests and calls that are followed, with their clients and what aborts them."""
         self.revocations = 0
         """Counts token revocations. An earlier admission stays valid as long as this is unchanged."""
@@ -148,7 +67,7 @@ class Gate:
         except ApiError as error:
             raise refused(error) from None
         if policy.public:
-            return HttpRequest(NOBODY, refused)
+            return HttpRequest(head, NOBODY, refused)
         client = self.identify(head)
         if client is None:
             message = (
@@ -156,37 +75,33 @@ class Gate:
             )
             headers = {b"www-authenticate": b'Bearer realm="zconsensus"'}
             raise refused(ApiError(401, "unauthorized", message, headers))
-        principal = HttpRequest(client, refused)
-        if policy.right is not None:
-            check = principal.need_somewhere if policy.some_keys else principal.need
-            check(policy.right)
-        return principal
+        admitted, right = HttpRequest(head, client, refused), policy.right
+        if right is not None and not (client.may_somewhere(right) if policy.some_keys else client.may(right)):
+            raise admitted.forbid(client.forbidden(right))
+        return admitted
 
-    def follow(self, request: Any, head: Head, principal: HttpRequest) -> None:
-        """Abort an admitted request if its token is revoked before it ends, as a stream or a backup may take long."""
-        if self._clients and principal.client is not NOBODY:
-            unfollow = self.follow_call(request, head, principal, lambda: request.channel.transport.abortConnection())
+    def follow(self, request: Any, admitted: HttpRequest) -> None:
+        """Abort a twisted.web request if its token is revoked before it ends, as a stream or a backup may take long."""
+        if self._clients and admitted.principal is not NOBODY:
+            unfollow = self.follow_call(request, admitted, lambda: request.channel.transport.abortConnection())
             _ = request.notifyFinish().addBoth(lambda _: unfollow())
 
-    def follow_call(
-        self, call: object, head: Head, principal: HttpRequest, abort: Callable[[], object]
-    ) -> Callable[[], object]:
+    def follow_call(self, call: object, admitted: HttpRequest, abort: Callable[[], object]) -> Callable[[], object]:
         """Call ``abort`` if the token of an admitted call is revoked, until the returned function is called."""
-        if principal.client is not NOBODY:
-            self._open[call] = head, principal, abort
+        if admitted.principal is not NOBODY:
+            self._open[call] = admitted, abort
         return partial(self._open.pop, call, None)
 
-    def follow_stream(self, head: Head, principal: HttpRequest, request: Any) -> None:
+    def follow_stream(self, admitted: HttpRequest, request: Any) -> None:
         """:meth:`follow` a request whose response is starting, some time after it was admitted."""
         if request not in self._open:
-            self.follow(request, head, principal)
-            if request in self._open and self.identify(head) is not principal.client:
-                self._refusals.log(
-                    "Aborted a request of client {name}, whose token is revoked", name=principal.client.name
-                )
+            self.follow(request, admitted)
+            if request in self._open and self.identify(admitted.head) is not admitted.principal:
+                name = admitted.principal.name
+                self._refusals.log("Aborted a request of client {name}, whose token is revoked", name=name)
                 self._abort(request)
 
-    def check_password(self, principal: HttpRequest, name: str, password: str) -> None:
+    def check_password(self, admitted: HttpRequest, name: str, password: str) -> None:
         """Check that a password is a token of the client with this name.
 
         :raises ApiError: 400 if the node has no clients; 401.
@@ -196,19 +111,19 @@ class Gate:
         client = self._clients.identify(b"Bearer " + password.encode("ascii", "replace"), str)
         if client is None or client.name != name:
             message = "the password is not a token of the client with this name"
-            raise principal.refused(ApiError(401, "authentication_failed", message))
+            raise admitted.refused(ApiError(401, "authentication_failed", message))
 
     def _abort_revoked(self) -> None:
         self.revocations += 1
         owners: dict[bytes, Principal | None] = {}  # thousands of requests may have the same token
         revoked: dict[Any, str] = {}
-        for request, (head, principal, _) in self._open.items():
-            if authorization := head.header(b"authorization"):
+        for request, (admitted, _) in self._open.items():
+            if authorization := admitted.head.header(b"authorization"):
                 if authorization not in owners:
-                    owners[authorization] = self.identify(head)
-                if owners[authorization] is not principal.client:
-                    principal.is_revoked = True
-                    revoked[request] = principal.client.name
+                    owners[authorization] = self.identify(admitted.head)
+                if owners[authorization] is not admitted.principal:
+                    admitted.is_revoked = True
+                    revoked[request] = admitted.principal.name
         for name, count in Counter(revoked.values()).items():
             text = "Aborting {count} open requests of client {name}, whose token is revoked"
             self._log.warn(text, count=count, name=name)
@@ -216,14 +131,14 @@ class Gate:
 
     def _abort(self, request: Any) -> None:
         if request in self._open:
-            _, _, abort = self._open[request]
+            _, abort = self._open[request]
             abort()
 
     def identify(self, head: Head) -> Principal | None:
         """Return the client of a request, or None if it is unknown."""
         authorization = head.header(b"authorization")
-        if authorization is not None and b" " not in authorization and is_etcd(head):
-            authorization = b"Bearer " + authorization  # clients of etcd send only the token
+        if authorization is not None and b" " not in authorization and self.plain_token_paths & set(head.segments[:1]):
+            authorization = b"Bearer " + authorization
         return self._clients.identify(authorization, lambda: _certified(head.transport))
 
     def _check_cluster(self, wanted: bytes, policy: Policy) -> None:
@@ -249,9 +164,9 @@ class Gate:
         return error
 
 
-def principal_of(request: Any) -> HttpRequest:
+def principal_of(request: Any) -> Principal:
     """Return who has sent a twisted.web request that was admitted."""
-    principal: HttpRequest = request.getComponent(HttpRequest)
+    principal: Principal = request.getComponent(Principal)
     return principal
 
 

@@ -10,16 +10,28 @@ from msgspec import Meta, Struct, to_builtins
 from twisted.web.iweb import IRequest
 
 from ..._config.clients import Clients
+from ..._http import (
+    ADMINISTER,
+    HEALTH,
+    MAX_JSON_BYTES,
+    STATUS,
+    ApiError,
+    Options,
+    Policy,
+    bad,
+    invalid_field,
+    read_json,
+    reply_json,
+)
 from ..._util.addresses import address_rule, name_rule
 from ..._util.admission import RequestKind
 from ..._util.rights import Right
 from ...errors import TargetMismatch
 from ...node import ConsensusNode, members_of
-from ._access import Policy, principal_of
+from ._access import principal_of
 from ._components import Components
-from ._http import MAX_JSON_BYTES, ApiError, Options, bad, invalid_field, read_json, reply_json
-from ._routes import ADMINISTER, HEALTH, STATUS, route
-from ._status import full_status
+from ._routes import route
+from ._status import as_json, full_status
 
 _ID: Final = re.compile(r"[0-9]{1,19}", re.ASCII)
 _OPTIONS: Final = ("forward", "timeout")
@@ -106,8 +118,8 @@ class AdminApi:
     def status(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/status``."""
         Options(request.uri, ())
-        status = full_status(self._node, self._components, self._clients, principal_of(request).client)
-        return reply_json(request, to_builtins(status))
+        status = full_status(self._node, self._components, self._clients, principal_of(request))
+        return reply_json(request, as_json(status))
 
     @route("GET", "/v1/members", Policy(None, RequestKind.ADMINISTRATION, "administration"))
     def members(self, request: IRequest) -> bytes:
@@ -212,7 +224,7 @@ class AdminApi:
         """Serve ``POST /v1/sessions``."""
         keywords = Options(request.uri, _OPTIONS).keywords
         read_json(request, _NoFields)
-        session = await self._node.register_session(owner=principal_of(request).client.name, **keywords)
+        session = await self._node.register_session(owner=principal_of(request).name, **keywords)
         return reply_json(request, {"session": session})
 
 

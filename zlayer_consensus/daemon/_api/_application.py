@@ -12,7 +12,6 @@ from twisted.python.failure import Failure
 from ..._util.admission import RefusalLog
 from ..._util.rights import ANYBODY, Principal, Right
 from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused, ResultUnavailable
-from ...kv import check_session
 from ...node import Application, Applied, ConsensusNode, describe
 
 
@@ -49,7 +48,7 @@ class ApplicationCalls:
             )
 
         if session and client is not ANYBODY:
-            applied = check_session(self._node, client, session, timeout).addCallback(propose)
+            applied = self._node.check_session(session, client.name, timeout).addCallback(propose)
         else:
             applied = propose(timeout)
         return applied.addCallback(self._encode_result)

@@ -8,16 +8,15 @@ from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.web.iweb import IRequest
 
+from ..._http import Options, Outflow, Policy
 from ..._util.admission import RequestKind
 from ..._util.rights import Right
 from ...errors import Overloaded
 from ...node import ConsensusNode
 from ...storage import BACKUP_DIGEST_BYTES, BackupHeader, ISnapshotReader, encode_backup_head
 from .._backups import copy_backup
-from ._access import Policy, principal_of
-from ._http import Options
+from ._access import principal_of
 from ._routes import route
-from ._streams import Outflow
 
 _OPTIONS: Final = ("consistency", "forward", "timeout")
 _log = Logger()
@@ -41,7 +40,7 @@ class BackupApi:
         """Serve ``GET /v1/backup``. An error after the first byte aborts the connection."""
         options = Options(request.uri, _OPTIONS)
         stale = options.choice("consistency", ("linearizable", "stale")) == "stale"
-        client = principal_of(request).client.name
+        client = principal_of(request).name
         if client in self._served:
             raise Overloaded("backups", 1)
         self._served.add(client)

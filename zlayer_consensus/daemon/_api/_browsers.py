@@ -13,9 +13,8 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from ..._encoding.calls import CONTENT_TYPE
-from ..._http import Head
+from ..._http import ApiError, Head
 from ...node import ConsensusNode
-from ._http import ApiError, is_etcd
 
 
 class BrowserRules:
@@ -58,8 +57,10 @@ class BrowserRules:
         # no form sends them, and for a script the browser asks with OPTIONS first (CORS), which nothing here permits.
         if head.method != b"POST":
             return
-        # Clients of etcd send any content type, so there the rule applies only to those that call themselves browsers.
-        if head.segments[0] != b"v1" and not (is_etcd(head) and (header(b"user-agent") or b"").startswith(b"Mozilla/")):
+        # Clients of other systems send any content type, so outside /v1 the rule applies only to those that call
+        # themselves browsers. The application's pages may have forms.
+        first, is_browser = head.segments[0], (header(b"user-agent") or b"").startswith(b"Mozilla/")
+        if first != b"v1" and (first == b"app" or not is_browser):
             return
         wanted = CONTENT_TYPE if head.segments == (b"v1", b"calls") else "application/json"
         if _media_type(header(b"content-type")) != wanted.encode():

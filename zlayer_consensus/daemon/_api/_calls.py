@@ -20,21 +20,21 @@ from ..._encoding.calls import (
     encode_error,
     encode_frame,
 )
-from ..._http import BATCH_LABEL, Head, LimitedSite, Response
+from ..._http import BATCH_LABEL, ApiError, HttpRequest, LimitedSite, Options, Policy, Response, Stream, text_of
 from ..._util.admission import RequestKind, TimeBudget
 from ..._util.rights import Principal
 from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused
 from ...node import Applied, ConsensusNode
-from ._access import Gate, HttpRequest, Policy
 from ._errors import ErrorResponses
-from ._http import ApiError, Options, text_of
-from ._routes import direct
-from ._streams import Stream, Streams
+from ._streams import Streams
 
 _FRAME_BYTES: Final = 256 << 10
 """Replies of this size together are sent at once. No further call of the batch starts until that is possible."""
 _FRAME_SECONDS: Final = 0.01
 """How long a reply waits for the others of its batch."""
+
+CALLS: Final = Policy(None, RequestKind.DATA, BATCH_LABEL, 256 << 10, proposes_body=True, in_base64=True)
+"""The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write."""
 
 OnPart = Callable[[bytes], Awaitable[object]]
 
@@ -67,7 +67,7 @@ class CallsApi:
         self,
         node: ConsensusNode,
         handler: CallHandler,
-        gate: Gate,
+        streams: Streams,
         errors: ErrorResponses,
         clock: IReactorTime,
         budget: TimeBudget,
@@ -75,18 +75,15 @@ class CallsApi:
     ) -> None:
         self._node = node
         self._handler = handler
-        self._streams = Streams(gate, errors, clock)
+        self._streams = streams
         self._errors = errors
         self._clock = clock
         self._budget = budget
         self._site = site
 
-    # The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write.
-    @direct(
-        "POST", "/v1/calls", Policy(None, RequestKind.DATA, BATCH_LABEL, 256 << 10, proposes_body=True, in_base64=True)
-    )
-    def serve(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[Response]:
+    def serve(self, request: HttpRequest) -> Deferred[Response]:
         """Serve ``POST /v1/calls``."""
+        head = request.head
         if b"?" in head.target:
             Options(head.target, ())
         wanted, name = head.header(b"x-zlayer-application") or b"", self._handler.name
@@ -94,18 +91,16 @@ class CallsApi:
             message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"
             raise ApiError(409, "other_application", message, application=name)
         try:
-            calls = decode_calls(body)
+            calls = decode_calls(request.body)
         except ValueError as error:
             raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
-        stream = self._streams.create(head, principal, content_type=CONTENT_TYPE.encode())
+        stream = self._streams.create(request, content_type=CONTENT_TYPE.encode())
         replies = _Replies(len(calls), self._clock, self._site)
         for position, call in enumerate(calls):
-            replies.calls.append(Deferred.fromCoroutine(self._serve_call(head, principal, replies, position, call)))
+            replies.calls.append(Deferred.fromCoroutine(self._serve_call(request, replies, position, call)))
         return stream.respond(replies.send(stream))
 
-    async def _serve_call(
-        self, head: Head, principal: HttpRequest, replies: _Replies, position: int, call: Call
-    ) -> None:
+    async def _serve_call(self, request: HttpRequest, replies: _Replies, position: int, call: Call) -> None:
         started, site = self._clock.seconds(), self._site
         admission = site.admission if site is not None and position else None  # the first has the request's slot
         try:
@@ -113,7 +108,7 @@ class CallsApi:
                 assert site is not None
                 raise Overloaded("calls", site.limits.slots()[RequestKind.DATA])
             try:
-                log_index, data = await self._execute(principal.client, replies, position, call)
+                log_index, data = await self._execute(request.principal, replies, position, call)
             finally:
                 if admission is not None:
                     admission.leave(RequestKind.DATA)
@@ -121,7 +116,7 @@ class CallsApi:
         except Exception as error:  # a defect, too, fails only this call
             if isinstance(error, CancelledError) and replies.has_ended:
                 return
-            reply = Reply(position, *self._encode_error(head, principal, error), 0)
+            reply = Reply(position, *self._encode_error(request, error), 0)
         if site is not None:
             label = "propose" if call.kind is CallKind.COMMAND else "query"
             site.count_request(label, reply.status, self._clock.seconds() - started)
@@ -154,11 +149,11 @@ class CallsApi:
             await replies.room()
             await self._budget.wait(client.name)
 
-    def _encode_error(self, head: Head, principal: HttpRequest, error: Exception) -> tuple[int, bytes]:
-        described = self._errors.describe(error, head)
+    def _encode_error(self, request: HttpRequest, error: Exception) -> tuple[int, bytes]:
+        described = self._errors.describe(error, request.head)
         code, attributes = described.code, described.attributes
         if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
-            principal.refused(described)
+            request.refused(described)
         if isinstance(error, DomainError):  # its class tells the client whether the command was applied
             code, attributes = error.code, {"reason": error.reason, "message": error.message, "details": error.details}
         try:

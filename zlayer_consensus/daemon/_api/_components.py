@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from ..._config.tables import StorageConfig
 from ..._http import LimitedSite
 from ..._util.histogram import Histogram
-from ...kv import KeyValueService
 from ...network import Traffic
 from .._backups import ScheduledBackups
 from .._process._gc import CollectorStats
 from ._errors import ErrorResponses
+from ._reports import Reports
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls
@@ -31,8 +30,7 @@ class Components:
     :param syncs: the durations of syncs, by ``log`` and ``snapshots``.
     :param traffic: the bytes to and from each peer.
     :param backups: takes backups on a schedule.
-    :param store: the service of the key-value store, if the node runs that.
-    :param quota_bytes: the quota of the key-value store.
+    :param reports: what the application adds to the status and the metrics.
     :param history: the samples for the plots of the web page, oldest first.
     """
 
@@ -43,6 +41,5 @@ class Components:
     syncs: Mapping[str, Histogram] = attrs.field(factory=dict)
     traffic: Traffic | None = None
     backups: ScheduledBackups | None = None
-    store: KeyValueService | None = None
-    quota_bytes: int = StorageConfig().quota_bytes
+    reports: Reports | None = None
     history: Sequence[Mapping[str, Any]] = ()

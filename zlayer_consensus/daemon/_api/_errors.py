@@ -1,4 +1,4 @@
-"""Maps errors to HTTP: a status, and a JSON body with a stable code, a message and attributes; or etcd's form of it."""
+"""Maps errors to HTTP: a status, and a JSON body with a stable code, a message and attributes."""
 
 from __future__ import annotations
 
@@ -14,40 +14,11 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from ... import errors
-from ..._http import Head, HttpRefusal, HttpResponse, Response, header_lines
-from ...kv._etcd import EtcdError, translate_error
+from ..._http import ApiError, Head, HttpRefusal, HttpResponse, Response, to_json
 from ...node import ConsensusNode
-from ._http import ApiError, is_etcd, to_json, wants_native
 
 _log = Logger()
 
-_REFUSED: Final = {
-    "key_too_long": 413,
-    "too_many_keys": 413,
-    "too_many_operations": 413,
-    "result_too_large": 413,
-    "compacted": 410,
-    "future_revision": 400,
-    "empty_key": 400,
-    "invalid_range": 400,
-    "invalid_limit": 400,
-    "invalid_revision": 400,
-    "invalid_compare": 400,
-    "invalid_command": 400,
-    "duplicate_key": 400,
-    "value_provided": 400,
-    "lease_provided": 400,
-    "invalid_lease": 400,
-    "invalid_ttl": 400,
-    "too_many_values": 413,
-    "too_many_lease_keys": 413,
-    "forbidden": 403,
-    "key_not_found": 404,
-    "lease_not_found": 404,
-}
-"""HTTP statuses for the key-value store's refusals, by reason. Others, such as ``lease_exists``, get 409."""
-_ETCD_STREAMS: Final = ((b"watch",), (b"lease", b"keepalive"))
-"""The paths that are streams in etcd. Their errors have a form of their own."""
 _SITE_CODES: Final = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
 """Error codes for the site's refusals, by status. All other statuses have the code ``invalid_http``."""
 
@@ -63,6 +34,10 @@ class ErrorResponses:
         self.counts: Counter[str] = Counter()
         """The number of responses by error code. All refusals by the application count under one code, since their
         reasons are unbounded."""
+        self.statuses: dict[str, int] = {"forbidden": 403}
+        """The HTTP statuses of the application's refusals, by reason. Others get 409."""
+        self.renderers: dict[bytes, Callable[[ApiError, Head], HttpResponse | None]] = {}
+        """For the protocols of other systems, by the first segment of the path. They return None for our own form."""
         self._overload = (float("-inf"), "")
         """The time and the description of the latest request that was refused as ``overloaded``."""
 
@@ -82,15 +57,9 @@ class ErrorResponses:
             response, and is logged if the error is a bug.
         """
         described = self.describe(error, head)
-        if head is None or not is_etcd(head) or wants_native(head):
-            return _native(described)
-        translated = _for_etcd(described, head)
-        body = translated.body(of_stream=head.segments[1:] in _ETCD_STREAMS)
-        return HttpResponse(translated.status, _header_lines(described), body)
-
-    def translate(self, error: BaseException | None, head: Head) -> EtcdError:
-        """Return etcd's form of an error, for gRPC."""
-        return _for_etcd(self.describe(error, head), head)
+        if head is not None and head.segments and (render := self.renderers.get(head.segments[0])):
+            return render(described, head) or _native(described)
+        return _native(described)
 
     def describe(self, error: BaseException | None, head: Head | None) -> ApiError:
         """Count an error, log it if it is a bug, and return what the client is told."""
@@ -106,7 +75,7 @@ class ErrorResponses:
         if error.code == "overloaded" and self._node is not None:
             reason = error.message if isinstance(error, ApiError) else str(error)
             self._overload = self._node.clock.seconds(), reason if head is None else f"{reason} (from {head.caller})"
-        return error if isinstance(error, ApiError) else _api_error(error, self._node)
+        return error if isinstance(error, ApiError) else _api_error(error, self._node, self.statuses)
 
     def resource(self, error: Exception, head: Head | None = None) -> Resource:
         """Return a resource that responds to every request with one error; see :class:`DirectResource`."""
@@ -152,11 +121,11 @@ class DirectResource(Resource):
         return NOT_DONE_YET
 
 
-def _api_error(error: errors.ConsensusError, node: ConsensusNode | None) -> ApiError:
+def _api_error(error: errors.ConsensusError, node: ConsensusNode | None, statuses: Mapping[str, int]) -> ApiError:
     if isinstance(error, errors.NotLeader):
         return _not_leader(node, error)
     if isinstance(error, errors.DomainError | errors.RequestRefused):
-        status = _REFUSED.get(error.reason, error.http_status)
+        status = statuses.get(error.reason, error.http_status)
         return _with_attributes(ApiError(status, error.reason, str(error)), error.details)
     headers = {b"retry-after": b"1"} if error.http_status in (429, 503) else {}
     return _with_attributes(ApiError(error.http_status, error.code, str(error), headers), error.attributes())
@@ -181,14 +150,6 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError
     return ApiError(error.http_status, error.code, message, headers, **attributes)
 
 
-def _for_etcd(error: ApiError, head: Head) -> EtcdError:
-    return translate_error(error.status, error.code, error.message, has_token=bool(head.header(b"authorization")))
-
-
 def _native(error: ApiError) -> HttpResponse:
     value = {"code": error.code, "message": error.message, "attributes": error.attributes}
-    return HttpResponse(error.status, _header_lines(error), to_json(value))
-
-
-def _header_lines(error: ApiError) -> bytes:
-    return header_lines({b"content-type": b"application/json", **error.headers})
+    return HttpResponse(error.status, error.header_lines, to_json(value))

@@ -12,22 +12,21 @@ from typing import Any, Final
 
 import attrs
 from attrs import evolve
-from msgspec import to_builtins
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 
+from ..._http import HEALTH, STATUS, Options, Outflow, reply_json, to_json
+from ..._util.rights import NOBODY
 from ...errors import IncarnationMismatch, Overloaded
 from ...network import Event
 from ...node import ConsensusNode
 from ...status import ClusterStatus, MemberReport, Status
 from ._components import Components
 from ._history import NO_EVENTS
-from ._http import Options, reply_json, to_json
-from ._routes import HEALTH, STATUS, route
-from ._status import store_status
-from ._streams import Outflow
+from ._routes import route
+from ._status import application_status, as_json
 
 _INTERVAL: Final = 1.0
 """Seconds between polls of the members."""
@@ -44,7 +43,7 @@ class EventsApi:
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param clock: an ``IReactorTime``.
-    :param components: has this node's history and store. Members do not report theirs.
+    :param components: has this node's history and application's fields. Members do not report theirs.
     :param slots: maximum number of concurrent watchers.
     """
 
@@ -178,9 +177,9 @@ class EventsApi:
             seconds=round(now, 3),
             quorums=tuple(tuple(sorted(ids)) for ids in (node.membership.outgoing, node.membership.voters) if ids),
             members=tuple(self._member(node_id, known, now) for node_id, known in members.items()),
-            store=store_status(node.machine, self._components, node.metrics()),
+            application_status=application_status(self._components, node.metrics(), NOBODY),
         )
-        return to_builtins(state)
+        return as_json(state)
 
     def _member(self, node_id: int, known: _MemberState, now: float) -> MemberReport:
         member = self._node.member(node_id)

@@ -20,9 +20,8 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IReactorThreads
 from twisted.web.iweb import IRequest
 
-from ..._http import LimitedSite
+from ..._http import STATUS, LimitedSite, Options, reply
 from ..._util.histogram import BOUNDS, Histogram
-from ...kv import KeyValueMachine, KeyValueService
 from ...network import Traffic
 from ...node import ConsensusNode
 from ...raft import Role
@@ -31,8 +30,7 @@ from .._backups import ScheduledBackups
 from .._process._gc import CollectorStats
 from .._threads import in_thread
 from ._components import Components
-from ._http import Options, reply
-from ._routes import STATUS, route
+from ._routes import route
 
 _TEXT: Final = b"text/plain; version=0.0.4; charset=utf-8"
 _FRESH_SECONDS: Final = 1.0
@@ -98,17 +96,21 @@ class NodeCollector:
     """Reads the metrics of a node and of the other components in its process.
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
-    :param machine: its state machine.
     """
 
-    def __init__(self, node: ConsensusNode, machine: Any, components: Components) -> None:
+    def __init__(self, node: ConsensusNode, components: Components) -> None:
         self._node = node
-        self._machine = machine
         self._components = components
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
-        now: Status = self._node.metrics()
+        now, reports = self._node.metrics(), self._components.reports
+        own = list(self._own(now))
+        yield from own
+        if reports is not None:
+            yield from reports.metrics(now, {each.name for each in own})
+
+    def _own(self, now: Status) -> Iterator[Metric]:
         yield from _member(now)
         yield _problems(now)
         yield from _log(now)
@@ -119,11 +121,6 @@ class NodeCollector:
         yield from _sync_times(self._components.syncs)
         yield from _loop(now, self._components.collector_stats)
         yield from _agreement(now)
-        if isinstance(self._machine, KeyValueMachine) and not now.replacing:
-            yield from _store(self._machine, now, self._components.site)
-            yield from _quota(self._machine, self._components.quota_bytes)
-        if self._components.store is not None:
-            yield from _watches(self._components.store)
         if self._components.site is not None:
             yield from _requests(self._components.site)
         if self._components.errors is not None:
@@ -370,56 +367,6 @@ def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:
         backups.last.time_ms / 1000 if backups.last else 0,
     )
     yield _gauge("zconsensus_backup_interval_seconds", "The time between scheduled backups.", backups.interval_seconds)
-
-
-def _quota(machine: KeyValueMachine, limit: int) -> Iterator[Metric]:
-    yield _gauge(
-        "zconsensus_store_memory_bytes", "Approximate memory of the store's keys and values.", machine.memory_bytes
-    )
-    yield _gauge("zconsensus_store_quota_bytes", "The memory use at which this node, as leader, refuses puts.", limit)
-
-
-def _store(machine: KeyValueMachine, m: Status, site: LimitedSite | None) -> Iterator[Metric]:
-    served = {} if site is None else site.requests
-    read = sum(sum(times.counts) for what, times in served.items() if what in (("get", "ok"), ("range", "ok")))
-    yield _counter(
-        "etcd_mvcc_put_total", "Puts that the node has applied, those in transactions included.", machine.puts
-    )
-    yield _counter(
-        "etcd_mvcc_delete_total", "Deletions that the node has applied, of a key or a range.", machine.deletes
-    )
-    yield _counter("etcd_mvcc_txn_total", "Transactions that the node has applied.", machine.txns)
-    yield _counter(
-        "etcd_mvcc_range_total",
-        "Reads of a key or a range, by the node's clients and in transactions.",
-        machine.ranges + read,
-    )
-    yield _gauge(
-        "etcd_mvcc_db_total_size_in_bytes",
-        "The size of the newest snapshot, which holds all keys and values; 0 if there is none.",
-        m.snapshot_bytes,
-    )
-    yield _gauge("etcd_debugging_mvcc_keys_total", "The number of keys.", len(machine))
-    yield _gauge("etcd_debugging_mvcc_current_revision", "The revision of the store.", machine.revision)
-    yield _gauge(
-        "etcd_debugging_mvcc_compact_revision", "The oldest revision that can be read.", machine.compacted_revision
-    )
-    yield _gauge("zconsensus_leases", "The number of leases in the store.", machine.leases)
-    yield _counter(
-        "etcd_debugging_server_lease_expired_total",
-        "Leases that ended because nobody kept them alive. Every node counts those in the entries that it applies.",
-        machine.expired_leases,
-    )
-
-
-def _watches(store: KeyValueService) -> Iterator[Metric]:
-    yield _gauge("etcd_debugging_mvcc_watcher_total", "Watches that are open at the node.", store.watches)
-    yield _counter("etcd_debugging_mvcc_events_total", "Events that the node has sent to watches.", store.watch_events)
-    yield _counter(
-        "zconsensus_watches_compacted_total",
-        "Watches that ended because the history no longer had their next revision. Their clients have missed events.",
-        store.compacted_watches,
-    )
 
 
 def _requests(site: LimitedSite) -> Iterator[Metric]:

@@ -9,8 +9,8 @@ from typing import Any, Final
 from twisted.web.http import CACHED
 from twisted.web.resource import Resource
 
+from ..._http import ApiError, not_found, reply
 from ._errors import ErrorResponses
-from ._http import ApiError, not_found, reply
 
 _TYPES: Final = {
     "html": b"text/html; charset=utf-8",

@@ -6,15 +6,13 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from klein import Klein
-from twisted.internet.defer import Deferred, fail
+from twisted.internet.defer import fail
 from twisted.web.resource import IResource
 from werkzeug.exceptions import MethodNotAllowed, NotFound
 
-from ..._http import Head, Response
+from ..._http import MAX_JSON_BYTES, ApiError, Head, HttpRequest, Policy
 from ..._util.admission import RequestKind
-from ._access import HttpRequest, Policy
 from ._errors import ErrorResponses
-from ._http import MAX_JSON_BYTES, ApiError, not_found
 from ._routes import routes_of
 
 _UNKNOWN: Final = Policy(None, RequestKind.DATA, "other", MAX_JSON_BYTES)
@@ -22,22 +20,24 @@ _OTHERS: Final = "*"
 """Stands for all methods that have no route of their own."""
 _REST: Final = b"..."
 """As the last segment of a path, stands for one or more segments."""
-_REST_DEPTH: Final = 2
-"""How many segments may come before it."""
 
 
 class Endpoint(NamedTuple):
     """What serves a request, and under which policy. Exactly one of the two functions is set."""
 
     policy: Policy
-    serve: Callable[[Head, HttpRequest, bytes], Deferred[Response]] | None = None
+    serve: Callable[[HttpRequest], object] | None = None
     resource: Callable[[Any], IResource] | None = None
 
 
 class Router:
-    """The routes of one client listener."""
+    """The routes of one client listener.
 
-    def __init__(self, errors: ErrorResponses) -> None:
+    :param not_found: returns the error for a path without a route.
+    """
+
+    def __init__(self, errors: ErrorResponses, not_found: Callable[[], ApiError]) -> None:
+        self._not_found = not_found
         self._app = Klein()
         self._app.handle_errors(Exception)(lambda request, failure: errors.reply(request, failure.value))
         self._klein_paths = self._app.url_map.bind("localhost")
@@ -45,18 +45,22 @@ class Router:
         """By the name of Klein's endpoint."""
         self._outside_klein: dict[tuple[bytes, ...], dict[str, Endpoint]] = {}
         """By the segments of the path, and by the method."""
+        self._rest_depth = 0
+        """The most segments that come before ``...`` in a route."""
 
     def add(self, api: object) -> None:
         """Serve the routes that an object's methods declare."""
-        self._add(type(api), lambda name: getattr(api, name))
+        for name, (methods, path, policy) in routes_of(type(api)):
+            endpoint = f"{methods} {path}"
+            self._app.route(path, methods=methods, endpoint=endpoint)(getattr(api, name))
+            self._in_klein[endpoint] = Endpoint(policy, resource=self._enter_klein)
 
-    def refuse(self, api: type, message: str) -> None:
-        """Respond with 404 to the routes that a class declares. Their policies still apply."""
+    def add_direct(self, methods: str, path: str, policy: Policy, serve: Callable[[HttpRequest], object]) -> None:
+        """Serve a path without twisted.web's request and Klein; see :meth:`Host.add_route`.
 
-        def refuse(*_: object, **__: object) -> Deferred[Response]:
-            return fail(ApiError(404, "not_found", message))
-
-        self._add(api, lambda _name: refuse)
+        That saves most of the processor time, and works for paths that are not UTF-8.
+        """
+        self._add_outside_klein(methods.split(), path, Endpoint(policy, serve=serve))
 
     def mount(self, methods: str, path: str, policy: Policy, resource: IResource) -> None:
         """Serve a path with a resource; also all paths below it, unless it is the root.
@@ -66,25 +70,17 @@ class Router:
         for each in (path,) if path == "/" else (path, f"{path}/..."):
             self._add_outside_klein(methods.split(), each, Endpoint(policy, resource=lambda _request: resource))
 
-    def _add(self, api: type, handler: Callable[[str], Any]) -> None:
-        for name, (methods, path, policy, is_direct) in routes_of(api):
-            if is_direct:
-                self._add_outside_klein(methods, path, Endpoint(policy, serve=handler(name)))
-            else:
-                endpoint = f"{methods} {path}"
-                self._app.route(path, methods=methods, endpoint=endpoint)(handler(name))
-                self._in_klein[endpoint] = Endpoint(policy, resource=self._enter_klein)
-
     def _add_outside_klein(self, methods: list[str], path: str, endpoint: Endpoint) -> None:
         segments = tuple(path.encode().split(b"/")[1:])
-        assert _REST not in segments[_REST_DEPTH + 1 :], path
+        if segments[-1] == _REST:
+            self._rest_depth = max(self._rest_depth, len(segments) - 1)
         self._outside_klein.setdefault(segments, {}).update(dict.fromkeys(methods, endpoint))
 
     def find(self, head: Head) -> Endpoint:
         """Return the endpoint of a request. For an unknown path or method, it responds with 404 or 405."""
         segments, method = head.segments, head.method.decode()
         found = self._outside_klein.get(segments)
-        depth = min(len(segments) - 1, _REST_DEPTH)
+        depth = min(len(segments) - 1, self._rest_depth)
         while found is None and depth:
             found = self._outside_klein.get((*segments[:depth], _REST))
             depth -= 1
@@ -92,13 +88,13 @@ class Router:
             return found.get(method) or found.get(_OTHERS) or _refusal(_not_allowed(found))
         # Klein rejoins the segments, so refuse any that would change meaning when joined.
         if not all(segments) or any(b"/" in segment for segment in segments):
-            return _refusal(not_found())
+            return _refusal(self._not_found())
         try:
             name, _ = self._klein_paths.match("/" + b"/".join(segments).decode(), method)
         except MethodNotAllowed as error:
             return _refusal(_not_allowed(sorted(error.valid_methods or ())))
         except (NotFound, UnicodeDecodeError):
-            return _refusal(not_found())
+            return _refusal(self._not_found())
         return self._in_klein[name]
 
     def _enter_klein(self, request: Any) -> IResource:

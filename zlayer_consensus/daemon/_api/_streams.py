@@ -1,87 +1,18 @@
-"""Responses that are written in parts, at the pace at which the client reads them."""
+"""Ties the streamed responses of a node to its clients' tokens and to its log."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IPushProducer, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
-from twisted.python.failure import Failure
-from twisted.web.resource import Resource
-from twisted.web.server import NOT_DONE_YET
-from zope.interface import implementer
 
-from ..._http import Head, HttpResponse, Response, header_lines
+from ..._http import STALL_TIMEOUT, Head, HttpRequest, Stream
 from ..._util.admission import RefusalLog
-from ._access import Gate, HttpRequest
+from ._access import Gate
 from ._errors import ErrorResponses
-from ._http import NO_STORE
-
-STALL_TIMEOUT: Final = 60.0
-"""Seconds without progress after which a client is disconnected, if its response holds resources of the node."""
-JSON_HEADERS: Final = header_lines({b"Content-Type": b"application/json"})
-_STREAM_HEADERS: Final = {
-    b"X-Accel-Buffering": b"no",  # nginx would buffer the stream
-    **NO_STORE,
-}
 
 _log = Logger()
-
-
-@implementer(IPushProducer)
-class Outflow:
-    """Knows whether the connection of a twisted.web request accepts more data. It has to be closed."""
-
-    def __init__(self, request: Any, clock: IReactorTime) -> None:
-        self.paused = False
-        """Whether the connection's buffer is full."""
-        self._request = request
-        self._clock = clock
-        self._waiting: Deferred[None] | None = None
-        request.registerProducer(self, True)
-
-    async def write(self, data: bytes) -> None:
-        """Write some bytes, after waiting for room in the buffer.
-
-        :raises TimeoutError: if the client reads nothing for :data:`STALL_TIMEOUT` seconds.
-        """
-        await self.drained(STALL_TIMEOUT)
-        self._request.write(data)
-
-    async def drained(self, timeout: float | None) -> None:
-        """Wait while the buffer is full.
-
-        :raises TimeoutError: if that takes more than ``timeout`` seconds.
-        """
-
-        def too_late(result: object, seconds: float) -> None:
-            raise TimeoutError(f"the client has read nothing for {seconds:g} s")
-
-        if self.paused:
-            waiting = self._waiting = Deferred[None]()
-            await (waiting if timeout is None else waiting.addTimeout(timeout, self._clock, too_late))
-
-    def pauseProducing(self) -> None:
-        """Note that the buffer is full."""
-        self.paused = True
-
-    def resumeProducing(self) -> None:
-        """Resume writing: the buffer is empty."""
-        self.paused = False
-        waiting, self._waiting = self._waiting, None
-        if waiting is not None and not waiting.called:
-            waiting.callback(None)
-
-    def stopProducing(self) -> None:
-        """Do nothing: the request reports that the client has disconnected."""
-
-    def close(self) -> None:
-        """Unregister from the request."""
-        if self._request.channel is not None:  # otherwise the connection is closed already
-            self._request.unregisterProducer()
 
 
 class Streams:
@@ -95,115 +26,16 @@ class Streams:
 
     def create(
         self,
-        head: Head,
-        principal: HttpRequest,
+        request: HttpRequest,
         timeout: float | None = STALL_TIMEOUT,
         content_type: bytes = b"application/json",
     ) -> Stream:
         """Return the stream for a request."""
-        on_start, on_abort = partial(self._gate.follow_stream, head, principal), partial(self._aborted, head)
-        return Stream(self._clock, on_start, on_abort, lambda: principal.is_revoked, timeout, content_type)
+        on_start, on_abort = partial(self._gate.follow_stream, request), partial(self._aborted, request.head)
+        return Stream(self._clock, on_start, on_abort, lambda: request.is_revoked, timeout, content_type)
 
     def _aborted(self, head: Head, error: BaseException | None) -> None:
         if not isinstance(error, TimeoutError):
             self._errors.response(error, head)  # counts the error, and logs a bug
         text = "Aborted a long response to {client}, who has to ask again: {reason}"
         self._aborts.log(text, client=head.caller, reason=str(error))
-
-
-class Stream(Resource):
-    """The response of a direct route that may turn out to be long.
-
-    Until :meth:`write` is called, nothing is sent, and the route can still respond as a whole, or with an error.
-
-    :param on_start: called with the twisted.web request before the first part is written.
-    :param on_abort: called with an error that came after the first part. The connection is aborted then, since only an
-        incomplete body can still tell the client.
-    :param is_revoked: returns whether the client must get no more data, because its connection is about to be aborted.
-    :param timeout: seconds for which the client may read nothing; None for no limit.
-    """
-
-    isLeaf = True
-
-    def __init__(
-        self,
-        clock: IReactorTime,
-        on_start: Callable[[Any], object],
-        on_abort: Callable[[BaseException | None], object],
-        is_revoked: Callable[[], bool],
-        timeout: float | None,
-        content_type: bytes,
-    ) -> None:
-        super().__init__()
-        self.started = False
-        """Whether :meth:`write` was called."""
-        self._clock = clock
-        self._on_start = on_start
-        self._on_abort = on_abort
-        self._is_revoked = is_revoked
-        self._timeout = timeout
-        self._headers = {b"Content-Type": content_type}
-        self._response: Deferred[Response] = Deferred(self._cancel)
-        self._task: Deferred[bytes] | None = None
-        self._rendered: Deferred[None] | None = None
-        self._request: Any = None
-        self._outflow: Outflow | None = None
-
-    def respond(self, task: Deferred[bytes]) -> Deferred[Response]:
-        """Return the route's result.
-
-        :param task: may call :meth:`write`, and fires with the rest of the body. It is cancelled if the client
-            disconnects.
-        """
-        self._task = task
-        _ = task.addBoth(self._finish)
-        return self._response
-
-    async def write(self, data: bytes) -> None:
-        """Send one chunk, and then wait until the connection accepts more."""
-        if not self.started:
-            self.started, self._rendered = True, Deferred()
-            self._response.callback(self)
-            await self._rendered
-        if self._is_revoked():
-            await Deferred[None]()  # until the abort cancels the task
-        assert self._outflow is not None
-        self._request.write(data)
-        del data  # the connection has a copy, which counts towards the site's limit on memory
-        await self._outflow.drained(self._timeout)
-
-    def render(self, request: Any) -> int:
-        """Start the response, and let the first :meth:`write` continue."""
-        for name, value in (self._headers | _STREAM_HEADERS).items():
-            request.setHeader(name, value)
-        self._request, self._outflow = request, Outflow(request, self._clock)
-        request.notifyFinish().addErrback(self._cancel)
-        self._on_start(request)
-        assert self._rendered is not None
-        self._rendered.callback(None)
-        return NOT_DONE_YET
-
-    def _cancel(self, _reason: object) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    def _finish(self, result: bytes | Failure) -> None:
-        self._task = None
-        if not self.started:
-            if isinstance(result, Failure):
-                self._response.errback(result)
-            else:
-                self._response.callback(HttpResponse(200, header_lines(self._headers), result))
-            return
-        # The request refers to this resource. The cycle would keep the connection's buffer until a full collection.
-        request, outflow, self._request, self._outflow = self._request, self._outflow, None, None
-        if outflow is None or request.channel is None:  # the client has disconnected
-            return
-        outflow.close()
-        if not isinstance(result, Failure):
-            request.write(result)
-            request.finish()
-            return
-        if not result.check(CancelledError):
-            self._on_abort(result.value)
-        request.channel.transport.abortConnection()

@@ -21,7 +21,7 @@ from attrs import evolve
 
 from ..._encoding.json import STRICT_NUMBERS
 from ...errors import RequestRefused
-from .. import MAX_TXN_DEPTH, Watch
+from .._model import MAX_TXN_DEPTH, Watch
 from .requests import WatchCreateRequest, fields_of, invalid
 
 _Request = TypeVar("_Request", bound=msgspec.Struct)

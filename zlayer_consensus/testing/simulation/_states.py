@@ -6,7 +6,7 @@ from collections import deque
 from typing import Any, NamedTuple
 
 from ..._encoding.plain import MAPPINGS, shown
-from ..._encoding.typed._compare import contents
+from ..._encoding.typed.compare import contents
 from ...storage import FunctionStateMachine, IStateDigest, IStateTimers
 from .._contracts._state_machine import digest_of
 

@@ -209,13 +209,24 @@ function since({ age, silence }) {
   return age < 90 ? `for ${Math.round(age)} s` : `for ${Math.round(age / 60)} min`;
 }
 
-// The store, as the node that serves the stream has it.
+// The fields that the application adds to the status, as the node that serves the stream has them.
 
-function showStore({ store, node }) {
-  find("store").hidden = !store;
-  if (!store) return;
-  for (const name of ["keys", "revision", "leases", "watches"]) write(find(name), number.format(store[name] ?? 0));
-  write(find("watches-title"), `Watches at ${names.get(node)}`);
+function showApplication({ application_status: added = {}, node }) {
+  const fields = Object.entries(added)
+    .flatMap(([name, value]) => (value?.constructor === Object ? Object.entries(value) : [[name, value]]))
+    .filter(([, value]) => typeof value !== "object");
+  const list = find("application-fields");
+  find("application").hidden = !fields.length;
+  write(find("application-title"), `Application at ${names.get(node)}`);
+  if (list.children.length !== fields.length) {
+    list.replaceChildren(...fields.map(() => make("div", "", make("dt"), make("dd", "value"))));
+  }
+  fields.forEach(([name, value], position) => {
+    const [title, text] = list.children[position].children;
+    const format = name.endsWith("_bytes") ? bytes : number.format;
+    write(title, name.replace(/_bytes$/, "").replaceAll("_", " ").replace(/^./, (first) => first.toUpperCase()));
+    write(text, typeof value === "number" ? format(value) : String(value));
+  });
 }
 
 // The events.
@@ -288,7 +299,7 @@ const login = follow({
     find("plots").hidden = !data.members.some((each) => each.votes); // a node alone has nothing to plot
     showPlots(data);
     showMembers(data);
-    showStore(data);
+    showApplication(data);
   },
   live(address) {
     find("login").hidden = true;

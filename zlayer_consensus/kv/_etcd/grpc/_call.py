@@ -5,15 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
-from twisted.python.failure import Failure
 
-from ...._http import Head, Route
+from ...._http import HttpRequest, Route
 from ...._util.admission import WITHOUT_SLOT, RequestKind
-from ...._util.rights import Principal
 from .._errors import Code
 from ._connection import Http2Connection
 
@@ -60,17 +58,6 @@ class Method(NamedTuple):
     endless: bool = False
 
 
-class HttpRequest(Protocol):
-    """The client behind a call."""
-
-    client: Principal
-    is_revoked: bool
-    """Whether its token was revoked. The call is about to be ended."""
-
-    def log_forbidden(self, failure: Failure) -> Failure:
-        """Log an error if it says that the client lacks a right, and return it."""
-
-
 class Call:
     """An admitted call. It owns the slot that was taken for it, until :meth:`release`.
 
@@ -79,12 +66,10 @@ class Call:
     :param route: its slot, its label, and the size limit for each request message.
     """
 
-    def __init__(
-        self, connection: Http2Connection, stream_id: int, head: Head, principal: HttpRequest, route: Route
-    ) -> None:
-        self.head = head
-        self.principal = principal
-        self.client = principal.client
+    def __init__(self, connection: Http2Connection, stream_id: int, admitted: HttpRequest, route: Route) -> None:
+        self.admitted = admitted
+        self.head = head = admitted.head
+        self.client = admitted.principal
         self.endless = route.kind is RequestKind.WATCH
         self.has_slot = route.kind not in WITHOUT_SLOT
         self.task: Deferred[Any] | None = None
@@ -230,7 +215,7 @@ class Call:
         if not now and self._admission.budget.over:
             self._account()
             await self._admission.budget.wait(self._connection.network)
-        if self.principal.is_revoked:
+        if self.admitted.is_revoked:
             self.revoke()
         if self._connection.closed:
             self.cancel()

@@ -9,8 +9,10 @@ from typing import Any, Final, get_type_hints
 import attrs
 from msgspec import Struct
 
+from ...._http import HttpRequest
 from ...._util.admission import TimeBudget
-from ... import KeyValueService, Range, RangeResult
+from ..._model import Range, RangeResult
+from ..._service import KeyValueService
 from .. import requests, responses
 from .._errors import Code
 from ._call import Call, GrpcError, Method
@@ -54,13 +56,13 @@ class AlarmRequest(Struct):
 class Services:
     """Serves etcd's services for one node.
 
-    :param check_password: takes the principal of a call, a name and a password. It raises if they do not match.
+    :param check_password: takes an admitted call, a name and a password. It raises if they do not match.
     """
 
     _store: KeyValueService
     _responder: responses.Responder
     _budget: TimeBudget
-    _check_password: Callable[[Any, str, str], None]
+    _check_password: Callable[[HttpRequest, str, str], None]
 
     def methods(self) -> dict[bytes, Method]:
         """Return the methods by their paths."""
@@ -174,7 +176,7 @@ class Services:
 
     async def _authenticate(self, call: Call) -> bytes:
         request = decode(requests.AuthenticateRequest, await call.request())
-        self._check_password(call.principal, request.name, request.password)
+        self._check_password(call.admitted, request.name, request.password)
         return encode(responses.AuthenticateResponse, self._responder.authenticated(request.password))
 
 

@@ -14,11 +14,11 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ...._http import Connection, Head, HttpRefusal, LimitedSite, Route
+from ...._http import Connection, Head, HttpRefusal, HttpRequest, LimitedSite, Route
 from ...._util.admission import RequestKind
 from ....errors import DomainError
 from .._errors import Code, EtcdError
-from ._call import Call, GrpcError, HttpRequest, Method
+from ._call import Call, GrpcError, Method
 from ._connection import Http2Connection
 
 _CHECK_SECONDS: Final = 1.0
@@ -42,7 +42,7 @@ class Host(Protocol):
     def admit(self, head: Head) -> tuple[HttpRequest, Route]:
         """Identify the client of a call, and raise if it lacks the right."""
 
-    def follow(self, head: Head, principal: HttpRequest, revoke: Callable[[], None]) -> Callable[[], object]:
+    def follow(self, request: HttpRequest, revoke: Callable[[], None]) -> Callable[[], object]:
         """Call ``revoke`` if the client's token is revoked, until the returned function is called."""
 
     def explain(self, error: BaseException | None, head: Head) -> EtcdError:
@@ -100,7 +100,7 @@ class GrpcServer:
             headers[b"authorization"] = headers[b"token"]
         head = Head(b"POST", path, (b"v3", *method.like.encode().split(b"/")), headers, transport, transport.getPeer())
         try:
-            principal, route = self._host.admit(head)
+            admitted, route = self._host.admit(head)
         except Exception as error:  # explain distinguishes refusals from bugs
             refusal = self._host.explain(error, head)
             self._site.count_request("other", refusal.status, 0.0)
@@ -114,12 +114,12 @@ class GrpcServer:
             self._host.explain(HttpRefusal(503, reason), head)  # so that the status reports the overload
             connection.refuse(stream_id)
             return
-        call = Call(connection, stream_id, head, principal, route)
+        call = Call(connection, stream_id, admitted, route)
         connection.add(stream_id, call)
         self._site.calls += 1
-        unfollow = self._host.follow(head, principal, call.revoke)
+        unfollow = self._host.follow(admitted, call.revoke)
         call.task = task = Deferred.fromCoroutine(_run(call, method))
-        _ = task.addErrback(principal.log_forbidden).addBoth(self._call_ended, call, unfollow)
+        _ = task.addErrback(admitted.log_forbidden).addBoth(self._call_ended, call, unfollow)
         if call.ended:
             task.cancel()
 

@@ -14,7 +14,9 @@ from twisted.python.failure import Failure
 
 from ...._util.admission import TimeBudget
 from ....errors import DomainError, RequestRefused
-from ... import Changes, KeepAlive, KeyValueService, Watcher
+from ..._model import Changes, KeepAlive
+from ..._service import KeyValueService
+from ..._watches import Watcher
 from ..requests import EmptyRequest, LeaseKeepAliveRequest, WatchCreateRequest
 from ..responses import EMPTY_RANGE, LeaseResponse, Responder, WatchResponse, of_lease
 from ._call import Call
@@ -149,7 +151,7 @@ class WatchStream(_Stream):
         try:
             watcher = await self._store.watch(self._call.client, request.translate(_PROGRESS_NOTIFY_SECONDS))
         except (DomainError, RequestRefused) as error:
-            self._call.principal.log_forbidden(Failure(error))
+            self._call.admitted.log_forbidden(Failure(error))
             return await self._refuse(_REFUSALS.get(error.reason, str(error)))
         if self._watchers and not self._call.add_watch():
             watcher.close()

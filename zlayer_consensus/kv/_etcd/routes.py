@@ -8,96 +8,111 @@ from typing import Any, Final
 
 from attrs import evolve
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock, FirstError, gatherResults, succeed
-from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from ..._http import Head, HttpResponse, Response
-from ..._util.admission import RequestKind, TimeBudget
-from ..._util.rights import Right
+from ..._http import (
+    ADMINISTER,
+    HEALTH,
+    MAX_JSON_BYTES,
+    STATUS,
+    ApiError,
+    Head,
+    HttpRequest,
+    HttpResponse,
+    Policy,
+    Response,
+    Stream,
+    header_lines,
+    read_options,
+    to_json,
+    write_options,
+)
+from ..._util.admission import RequestKind
+from ..._util.rights import Principal, Right
+from ...daemon import Host
 from ...errors import ConsensusError, DomainError, Overloaded
-from ...kv import Changes, KeyValue, KeyValueService, Range, RangeResult, Watch, Watcher
-from ...kv._etcd import json, requests, responses
-from ...node import Applied, ConsensusNode
-from ._access import Gate, HttpRequest, Policy
-from ._errors import ErrorResponses
-from ._http import MAX_JSON_BYTES, ApiError, read_options, to_json, wants_native, write_options
-from ._routes import ADMINISTER, HEALTH, STATUS, direct, v3
-from ._streams import JSON_HEADERS, Stream, Streams
+from ...node import Applied
+from .._model import Changes, KeyValue, Range, RangeResult, Watch
+from .._service import KeyValueService
+from .._watches import Watcher
+from . import json, requests, responses
 
 _VERSIONS: Final = to_json({"etcdserver": responses.SERVER_VERSION, "etcdcluster": responses.CLUSTER_VERSION})
 _TINY: Final = 1 << 10
 """Longest body of a request that needs no token, or no slot."""
 _MAX_WATCHES: Final = 20_000
 """With so many watches open at a node, a request may open only one. The others take no slot that would limit them."""
+JSON_HEADERS: Final = header_lines({b"Content-Type": b"application/json"})
+VERSION_POLICY: Final = evolve(HEALTH, body=_TINY)  # Patroni sends "{}"
 _LEASE: Final = Policy(None, RequestKind.DATA, "lease", MAX_JSON_BYTES)
 _TXN: Final = Policy(None, RequestKind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
 
 
 class EtcdApi:
-    """Serves ``/v3`` for one node.
+    """Serves ``/v3`` for one node."""
 
-    :param budget: the event loop's time budget for clients.
-    """
-
-    def __init__(
-        self,
-        node: ConsensusNode,
-        store: KeyValueService,
-        gate: Gate,
-        errors: ErrorResponses,
-        clock: IReactorTime,
-        budget: TimeBudget,
-        responder: responses.Responder,
-    ) -> None:
-        self._node = node
+    def __init__(self, host: Host, store: KeyValueService, responder: responses.Responder) -> None:
+        self._node = host.node
         self._store = store
-        self._gate = gate
-        self._errors = errors
-        self._budget = budget
+        self._gate = host.listener.gate
+        self._errors = host.listener.errors
+        self._budget = host.budget
         self._responder = responder
-        self._streams = Streams(gate, errors, clock)
+        self._streams = host.listener.streams
+
+    def routes(self) -> dict[str, tuple[Policy, Callable[[HttpRequest], Any]]]:
+        """Return the policy and the method for each path below ``/v3/``."""
+        table = (
+            ("kv/put", evolve(_TXN, right=Right.WRITE, some_keys=True, label="put"), self._put),
+            (
+                "kv/deleterange",
+                Policy(Right.WRITE, RequestKind.DATA, "delete", MAX_JSON_BYTES, some_keys=True),
+                self._delete,
+            ),
+            ("kv/txn", _TXN, self._txn),
+            ("kv/compaction", evolve(ADMINISTER, right=None), self._compact),
+            ("lease/grant", _LEASE, self._grant),
+            ("lease/keepalive", _LEASE, self._keep_alive),
+            ("lease/revoke kv/lease/revoke", _LEASE, self._revoke),
+            ("lease/timetolive kv/lease/timetolive", _LEASE, self._time_to_live),
+            ("kv/range", Policy(None, RequestKind.DATA, "range", MAX_JSON_BYTES), self.range),
+            ("lease/leases kv/lease/leases", _LEASE, self.leases),
+            ("watch", Policy(Right.READ, RequestKind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True), self.watch),
+            ("cluster/member/list", evolve(HEALTH, body=_TINY), self.members),
+            ("maintenance/status", evolve(STATUS, body=_TINY), self.status),
+            ("auth/authenticate", Policy(None, RequestKind.PUBLIC, "other", _TINY, public=True), self.authenticate),
+        )
+        return {path: (policy, serve) for paths, policy, serve in table for path in paths.split()}
 
     # Keys and leases
 
-    @v3("kv/put", evolve(_TXN, right=Right.WRITE, some_keys=True, label="put"))
-    def _put(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, body, requests.PutRequest, responses.of_put)
+    def _put(self, request: HttpRequest) -> Deferred[HttpResponse]:
+        return self._execute(request, requests.PutRequest, responses.of_put)
 
-    @v3("kv/deleterange", Policy(Right.WRITE, RequestKind.DATA, "delete", MAX_JSON_BYTES, some_keys=True))
-    def _delete(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, body, requests.DeleteRangeRequest, responses.of_delete)
+    def _delete(self, request: HttpRequest) -> Deferred[HttpResponse]:
+        return self._execute(request, requests.DeleteRangeRequest, responses.of_delete)
 
-    @v3("kv/txn", _TXN)
-    def _txn(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, body, requests.TxnRequest, responses.of_txn)
+    def _txn(self, request: HttpRequest) -> Deferred[HttpResponse]:
+        return self._execute(request, requests.TxnRequest, responses.of_txn)
 
-    @v3("kv/compaction", evolve(ADMINISTER, right=None))
-    def _compact(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, body, requests.CompactionRequest, responses.header_only)
+    def _compact(self, request: HttpRequest) -> Deferred[HttpResponse]:
+        return self._execute(request, requests.CompactionRequest, responses.header_only)
 
-    @v3("lease/grant", _LEASE)
-    def _grant(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, body, requests.LeaseGrantRequest, responses.of_lease)
+    def _grant(self, request: HttpRequest) -> Deferred[HttpResponse]:
+        return self._execute(request, requests.LeaseGrantRequest, responses.of_lease)
 
-    @v3("lease/keepalive", _LEASE)
-    def _keep_alive(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(
-            head, principal, body, requests.LeaseKeepAliveRequest, responses.of_lease, json.encode_line
-        )
+    def _keep_alive(self, request: HttpRequest) -> Deferred[HttpResponse]:
+        return self._execute(request, requests.LeaseKeepAliveRequest, responses.of_lease, json.encode_line)
 
-    @v3("lease/revoke kv/lease/revoke", _LEASE)
-    def _revoke(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, body, requests.LeaseRevokeRequest, responses.header_only)
+    def _revoke(self, request: HttpRequest) -> Deferred[HttpResponse]:
+        return self._execute(request, requests.LeaseRevokeRequest, responses.header_only)
 
-    @v3("lease/timetolive kv/lease/timetolive", _LEASE)
-    def _time_to_live(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, body, requests.LeaseTimeToLiveRequest, responses.of_time_to_live)
+    def _time_to_live(self, request: HttpRequest) -> Deferred[HttpResponse]:
+        return self._execute(request, requests.LeaseTimeToLiveRequest, responses.of_time_to_live)
 
     def _execute(
         self,
-        head: Head,
-        principal: HttpRequest,
-        body: bytes,
+        request: HttpRequest,
         kind: type[requests.CommandRequest],
         response_of: Callable[[responses.Header, Any], Mapping[str, object]],
         encode: Callable[[Mapping[str, object]], bytes] = json.encode,
@@ -108,17 +123,16 @@ class EtcdApi:
             response = response_of(self._responder.header(applied.result.revision), applied.result)
             return HttpResponse(200, JSON_HEADERS, encode(response))
 
-        executing = self._store.execute(principal.client, json.decode(kind, body).translate(), **write_options(head))
-        return executing.addCallbacks(respond, principal.log_forbidden)
+        command = json.decode(kind, request.body).translate()
+        return self._store.execute(request.principal, command, **write_options(request.head)).addCallback(respond)
 
-    @v3("kv/range", Policy(None, RequestKind.DATA, "range", MAX_JSON_BYTES))
-    def range(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[Response]:
+    def range(self, request: HttpRequest) -> Deferred[Response]:
         """Serve ``kv/range``. Only a large response is sent in chunks."""
-        message, options = json.decode(requests.RangeRequest, body), read_options(head)
-        request, stale = message.translate(), message.serializable
-        if request == Range(request.key) and not stale:
-            return self._get(head, principal, request.key, options)
-        stream = self._streams.create(head, principal)
+        message, options = json.decode(requests.RangeRequest, request.body), read_options(request.head)
+        wanted, stale = message.translate(), message.serializable
+        if wanted == Range(wanted.key) and not stale:
+            return self._get(request.principal, wanted.key, options)
+        stream = self._streams.create(request)
         stale_header: responses.Header | None = None
 
         def encode(part: RangeResult, *, is_last: bool) -> bytes:
@@ -133,27 +147,26 @@ class EtcdApi:
             nonlocal stale_header
             if stale:  # before the read, so that the term is not newer than the data
                 stale_header = self._responder.header(stale=True)
-            return self._store.range(principal.client, request, stale=stale, on_part=on_part, **options)
+            return self._store.range(request.principal, wanted, stale=stale, on_part=on_part, **options)
 
         def finish(applied: Applied[RangeResult]) -> bytes:
             return encode(applied.result, is_last=True)
 
         reading = self._store.catch_up(options.get("timeout")).addCallback(read) if stale else read()
-        return stream.respond(reading.addCallbacks(finish, principal.log_forbidden))
+        return stream.respond(reading.addCallback(finish))
 
-    def _get(self, head: Head, principal: HttpRequest, key: bytes, options: dict[str, Any]) -> Deferred[Response]:
+    def _get(self, principal: Principal, key: bytes, options: dict[str, Any]) -> Deferred[Response]:
         def respond(found: tuple[KeyValue | None, int, int]) -> Response:
             kv, revision, _ = found
             result = RangeResult(revision, () if kv is None else (kv,))
             return _response(responses.of_range(self._responder.header(revision), result))
 
-        return self._store.get(principal.client, key, **options).addCallbacks(respond, principal.log_forbidden)
+        return self._store.get(principal, key, **options).addCallback(respond)
 
-    @v3("lease/leases kv/lease/leases", _LEASE)
-    def leases(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[Response]:
+    def leases(self, request: HttpRequest) -> Deferred[Response]:
         """Serve ``lease/leases``."""
-        json.decode(requests.EmptyRequest, body)
-        options, stream = read_options(head), self._streams.create(head, principal)
+        json.decode(requests.EmptyRequest, request.body)
+        options, stream = read_options(request.head), self._streams.create(request)
 
         async def write() -> bytes:
             revision, ids = await self._store.leases(**options)
@@ -161,7 +174,7 @@ class EtcdApi:
             part = next(parts)
             for following in parts:
                 await stream.write(json.encode_part(part, "leases", is_first=not stream.started, is_last=False))
-                await self._budget.wait(principal.client.name)
+                await self._budget.wait(request.principal.name)
                 part = following
             return json.encode_part(part, "leases", is_first=not stream.started, is_last=True)
 
@@ -169,27 +182,25 @@ class EtcdApi:
 
     # Watches
 
-    @v3("watch", Policy(Right.READ, RequestKind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True))
-    def watch(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[Response]:
+    def watch(self, request: HttpRequest) -> Deferred[Response]:
         """Serve ``watch``, until the client disconnects or a watch fails."""
-        watches, timeout = json.decode_watches(body), read_options(head).get("timeout")
-        stream = self._streams.create(head, principal, timeout=None)
-        watching = Deferred.fromCoroutine(self._watch(head, principal, watches, timeout, stream))
-        return stream.respond(watching.addErrback(principal.log_forbidden))
+        watches, timeout = json.decode_watches(request.body), read_options(request.head).get("timeout")
+        stream = self._streams.create(request, timeout=None)
+        return stream.respond(Deferred.fromCoroutine(self._watch(request, watches, timeout, stream)))
 
     async def _watch(
-        self, head: Head, principal: HttpRequest, watches: dict[int, Watch], timeout: float | None, stream: Stream
+        self, request: HttpRequest, watches: dict[int, Watch], timeout: float | None, stream: Stream
     ) -> bytes:
         """Write the messages of some watches, and return the last one. Either all watches are opened, or none."""
-        responder = self._responder
+        responder, head = self._responder, request.head
         with ExitStack() as cleanup:
             watchers: dict[int, Watcher] = {}
             first_messages: list[responses.WatchResponse] = []
-            for watch_id, request in watches.items():
+            for watch_id, wanted in watches.items():
                 if first_messages and self._store.watches >= _MAX_WATCHES:
                     raise Overloaded("watches", _MAX_WATCHES)
                 try:
-                    watcher = watchers[watch_id] = await self._store.watch(principal.client, request, timeout=timeout)
+                    watcher = watchers[watch_id] = await self._store.watch(request.principal, wanted, timeout=timeout)
                 except DomainError as error:
                     if error.reason != "invalid_range" or wants_native(head):
                         raise
@@ -215,39 +226,35 @@ class EtcdApi:
 
     # The cluster
 
-    @direct("GET HEAD", "/version", evolve(HEALTH, body=_TINY))  # Patroni sends "{}"
-    def version(self, _head: Head, _principal: HttpRequest, _body: bytes) -> Deferred[HttpResponse]:
+    def version(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``GET /version``."""
         return succeed(HttpResponse(200, JSON_HEADERS, _VERSIONS))
 
-    @v3("cluster/member/list", evolve(HEALTH, body=_TINY))
-    def members(self, head: Head, _principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
+    def members(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``cluster/member/list``.
 
         Patroni asks for the list before it authenticates. So an unknown client gets the URLs for clients, and nothing
         else.
         """
-        json.decode(requests.EmptyRequest, body)
+        json.decode(requests.EmptyRequest, request.body)
         response = self._responder.members()
         if not response["members"]:
             raise ApiError(503, "not_ready", self._node.metrics().not_ready, {b"retry-after": b"1"})
-        if self._gate.identify(head) is None:
+        if self._gate.identify(request.head) is None:
             urls = [member["clientURLs"] for member in response["members"]]
             response = {"header": {}, "members": [{"clientURLs": each} for each in urls if each]}
         return succeed(_response(response))
 
-    @v3("maintenance/status", evolve(STATUS, body=_TINY))
-    def status(self, head: Head, _principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
+    def status(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``maintenance/status``."""
-        json.decode(requests.EmptyRequest, body)
-        return self._responder.status(read_options(head).get("timeout")).addCallback(_response)
+        json.decode(requests.EmptyRequest, request.body)
+        return self._responder.status(read_options(request.head).get("timeout")).addCallback(_response)
 
-    @v3("auth/authenticate", Policy(None, RequestKind.PUBLIC, "other", _TINY, public=True))
-    def authenticate(self, head: Head, principal: HttpRequest, body: bytes) -> Deferred[HttpResponse]:
+    def authenticate(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``auth/authenticate``."""
-        request = json.decode(requests.AuthenticateRequest, body)
-        self._gate.check_password(principal, request.name, request.password)
-        return succeed(_response(self._responder.authenticated(request.password)))
+        login = json.decode(requests.AuthenticateRequest, request.body)
+        self._gate.check_password(request, login.name, login.password)
+        return succeed(_response(self._responder.authenticated(login.password)))
 
 
 async def _follow(
@@ -268,6 +275,11 @@ async def _follow(
             raise
         async with lock:
             await stream.write(json.encode_line(responder.watch_canceled(watch_id, error.details["oldest"])))
+
+
+def wants_native(head: Head) -> bool:
+    """Return whether a request for etcd's protocol asks for the errors of ``/v1``, and for additional fields."""
+    return head.header(b"x-zlayer-errors") == b"native"
 
 
 def _first_error(failure: Failure) -> Failure:

@@ -13,15 +13,13 @@ from msgspec import Struct
 from twisted.web.http import parse_qs
 from twisted.web.iweb import IRequest
 
-from ..._encoding.checked import InvalidValue, convert
-from ..._encoding.json import STRICT_NUMBERS
-from ..._http import Head
+from .._encoding.checked import InvalidValue, convert
+from .._encoding.json import STRICT_NUMBERS
+from ._headers import Head, header_lines
 
 Headers = Mapping[bytes, bytes]
 _Body = TypeVar("_Body", bound=Struct)
 
-ETCD_PREFIXES: Final = (b"v3", b"v3beta", b"v3alpha")
-"""The first segments of the paths of etcd's protocol. All three have the same routes."""
 NO_STORE: Final = {b"Cache-Control": b"no-store"}
 """Without this header, a caching proxy may serve a linearizable read with an old value."""
 MAX_JSON_BYTES: Final = 16 << 10
@@ -47,6 +45,11 @@ class ApiError(Exception):
         self.message = message
         self.headers = dict(headers or {})
         self.attributes = attributes
+
+    @property
+    def header_lines(self) -> bytes:
+        """The headers of a response with this error in JSON."""
+        return header_lines({b"content-type": b"application/json", **self.headers})
 
 
 def reply(request: IRequest, status: int, body: bytes, content_type: bytes, headers: Headers | None = None) -> bytes:
@@ -183,16 +186,6 @@ def _header_number(name: str, values: Sequence[bytes]) -> int:
     if not _NUMBER.fullmatch(value) or not 0 < int(value) < 1 << 63:
         raise bad(name, f"{name} is a number from 1 to 2^63 - 1", "invalid_header")
     return int(value)
-
-
-def is_etcd(head: Head) -> bool:
-    """Return whether a request is for etcd's protocol."""
-    return bool(head.segments) and head.segments[0] in ETCD_PREFIXES
-
-
-def wants_native(head: Head) -> bool:
-    """Return whether a request for etcd's protocol asks for the errors of ``/v1``, and for additional fields."""
-    return head.header(b"x-zlayer-errors") == b"native"
 
 
 def bad(field: str, message: str, code: str = "invalid_option") -> ApiError:

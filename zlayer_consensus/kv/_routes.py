@@ -7,28 +7,37 @@ from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
-from twisted.web.iweb import IRequest
 
-from ..._http import Head, HttpResponse, header_lines
-from ..._util.admission import RequestKind
-from ..._util.rights import Right
-from ...kv import (
+from .._http import (
+    NO_STORE,
+    ApiError,
+    Head,
+    HttpRequest,
+    HttpResponse,
+    Options,
+    Policy,
+    bad,
+    has_broken_escape,
+    header_lines,
+    to_json,
+    write_options,
+)
+from .._util.rights import Right
+from ..daemon import Host
+from ..node import Applied
+from ._model import (
     MAX_RANGE_KEYS,
     TO_THE_END,
     Delete,
     DeleteResult,
     KeyValue,
-    KeyValueService,
     Put,
     PutResult,
     Range,
     RangeResult,
     prefix_end,
 )
-from ...node import Applied
-from ._access import HttpRequest, Policy, principal_of
-from ._http import NO_STORE, ApiError, Options, bad, has_broken_escape, reply, to_json, write_options
-from ._routes import direct, route
+from ._service import KeyValueService
 
 _NO_KEY: Final = to_json({"code": "key_not_found", "message": "there is no such key", "attributes": {}})
 _JSON: Final = b"application/json"
@@ -61,46 +70,49 @@ class KeyValueApi:
     def __init__(self, store: KeyValueService) -> None:
         self._store = store
 
-    @direct("GET HEAD", "/v1/kv/...", Policy(None, RequestKind.DATA, "get"))
-    def get(self, head: Head, principal: HttpRequest, _body: bytes) -> Deferred[HttpResponse]:
+    def add_to(self, host: Host) -> None:
+        """Add the routes."""
+        write = partial(Policy, Right.WRITE, some_keys=True)
+        host.add_route("GET HEAD", "/v1/kv/...", Policy(None, label="get"), self.get)
+        host.add_route("PUT", "/v1/kv/...", write(label="put", proposes_body=True), self.put)
+        host.add_route("DELETE", "/v1/kv/...", write(label="delete"), self.delete)
+        host.add_route("GET HEAD", "/v1/kv", Policy(None, label="range"), self.range)
+
+    def get(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``GET /v1/kv/{key}``."""
-        key = _key_of(head)
+        head, key = request.head, _key_of(request.head)
         if b"?" not in head.target:
-            return self._store.get(principal.client, key).addCallbacks(_show_key, principal.log_forbidden)
+            return self._store.get(request.principal, key).addCallback(_show_key)
         options = Options(head.target, _READ_OPTIONS)
         revision = options.number("revision")
-        reading = self._store.get(principal.client, key, revision=revision, **_read_keywords(options))
-        return reading.addCallbacks(partial(_show_key, at=revision), principal.log_forbidden)
+        reading = self._store.get(request.principal, key, revision=revision, **_read_keywords(options))
+        return reading.addCallback(_show_key, at=revision)
 
-    @direct("PUT", "/v1/kv/...", Policy(Right.WRITE, RequestKind.DATA, "put", proposes_body=True, some_keys=True))
-    def put(self, head: Head, principal: HttpRequest, value: bytes) -> Deferred[HttpResponse]:
+    def put(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``PUT /v1/kv/{key}``."""
-        executing = self._store.execute(principal.client, Put(_key_of(head), value), **write_options(head))
-        return executing.addCallbacks(_show_put, principal.log_forbidden)
+        command = Put(_key_of(request.head), request.body)
+        return self._store.execute(request.principal, command, **write_options(request.head)).addCallback(_show_put)
 
-    @direct("DELETE", "/v1/kv/...", Policy(Right.WRITE, RequestKind.DATA, "delete", some_keys=True))
-    def delete(self, head: Head, principal: HttpRequest, _body: bytes) -> Deferred[HttpResponse]:
+    def delete(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``DELETE /v1/kv/{key}``."""
-        executing = self._store.execute(principal.client, Delete(_key_of(head)), **write_options(head))
-        return executing.addCallbacks(_show_delete, principal.log_forbidden)
+        command = Delete(_key_of(request.head))
+        return self._store.execute(request.principal, command, **write_options(request.head)).addCallback(_show_delete)
 
-    @route("GET", "/v1/kv", Policy(None, RequestKind.DATA, "range"))
-    async def range(self, request: IRequest) -> bytes:
+    async def range(self, request: HttpRequest) -> HttpResponse:
         """Serve ``GET /v1/kv``: one page of a range."""
-        options = Options(request.uri, (*_READ_OPTIONS, "prefix", "start", "end", "limit"))
+        options = Options(request.head.target, (*_READ_OPTIONS, "prefix", "start", "end", "limit"))
         limit = min(options.number("limit") or MAX_RANGE_KEYS, MAX_RANGE_KEYS)
-        wanted, principal = Range(*_bounds(options), limit, options.number("revision")), principal_of(request)
+        wanted = Range(*_bounds(options), limit, options.number("revision"))
 
         def stop(part: RangeResult) -> None:
             raise _PageIsFull(part)
 
-        reading = self._store.range(principal.client, wanted, on_part=stop, **_read_keywords(options))
         try:
-            page = (await reading.addErrback(principal.log_forbidden)).result
+            page = (await self._store.range(request.principal, wanted, on_part=stop, **_read_keywords(options))).result
         except _PageIsFull as full:
             page = full.page
         revision = wanted.revision or page.revision
-        return reply(request, 200, _encode_page(page, revision), _JSON, {b"x-zlayer-revision": b"%d" % revision})
+        return HttpResponse(200, _numbered(_JSON, b"Revision") % revision, _encode_page(page, revision))
 
 
 def _key_of(head: Head) -> bytes:

@@ -1,0 +1,182 @@
+"""What an application adds to its node with ``setup``."""
+
+from __future__ import annotations
+
+import json
+import runpy
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from prometheus_client.core import GaugeMetricFamily
+from treq.testing import StubTreq
+from twisted.logger import LogLevel
+
+import zlayer_consensus as zc
+from tests import ROOT
+from tests.daemon.api._helpers import ALL, JSON, AccessTestCase
+from tests.kits.hosts import host_of
+from zlayer_consensus import kv
+from zlayer_consensus.daemon._api._resource import client_resource
+from zlayer_consensus.daemon._api._status import find_problems
+from zlayer_consensus.errors import ExitCode
+from zlayer_consensus.node import Found, ProblemKind
+from zlayer_consensus.testing import Cluster
+
+NOTES = runpy.run_path(str(ROOT / "examples" / "notes.py"))["notes"]
+OPEN = zc.Policy(None)
+
+
+def hello(request: zc.HttpRequest) -> zc.HttpResponse:
+    return zc.HttpResponse.of_json([request.principal.name, request.method, request.segments[-1].decode()])
+
+
+class HostTestCase(AccessTestCase):
+    def start(self, application: zc.Application, **settings: Any) -> None:
+        self.add("writer", read=ALL, write=ALL)
+        self.add("monitor")
+        config = zc.ConsensusConfig(**settings)
+        self.cluster = cluster = Cluster(application, config=config)
+        self.addCleanup(cluster.close)
+        follower = cluster.node(cluster.leader() % 3 + 1)
+        self.host = host_of(follower, application, cluster.clock, config=config, clients=self.clients)
+        follower.add_check(partial(find_problems, self.host.listener.components))
+        self.http: Any = StubTreq(client_resource(self.host))
+
+    def start_with(self, setup: Callable[[zc.Host], None]) -> None:
+        self.start(NOTES.replace(setup=setup))
+
+    def send(self, method: str, path: str, name: str = "writer", body: bytes = b"") -> tuple[int, bytes]:
+        headers = {"Authorization": f"Bearer {self.token(name)}", "Content-Type": JSON}
+        pending = self.http.request(method, f"http://127.0.0.1{path}", data=body, headers=headers)
+        self.cluster.advance(1.5)  # longer than metrics are cached
+        self.http.flush()
+        response = self.successResultOf(pending)
+        return response.code, self.successResultOf(response.content())
+
+    def json(self, method: str, path: str, name: str = "writer", body: bytes = b"") -> Any:
+        return json.loads(self.send(method, path, name, body)[1])
+
+
+class ExampleTests(HostTestCase):
+    def test_application_has_a_route_a_status_field_a_metric_and_a_quota(self) -> None:
+        self.start(NOTES, quota_bytes=5)
+        self.assertEqual(self.json("PUT", "/v1/notes", body=b"hello"), {"number": 1})
+        self.assertEqual(self.send("GET", "/v1/notes"), (200, b"hello"))
+        for path in ("/v1/status", "/v1/cluster"):
+            self.assertEqual(self.json("GET", path)["application_status"], {"notes": 1})
+        self.assertIn(b"\nnotes_bytes 5.0\n", self.send("GET", "/metrics")[1])
+        status, body = self.send("PUT", "/v1/notes", body=b"more")
+        self.assertEqual((status, json.loads(body)["attributes"]), (507, {"size": 5, "limit": 5}))
+
+    def test_policy_of_a_route_is_enforced(self) -> None:
+        self.start(NOTES)
+        self.assertEqual(self.send("GET", "/v1/notes", "unknown")[0], 401)
+        self.assertEqual(self.send("GET", "/v1/notes", "monitor")[0], 403)
+        self.assertEqual(self.send("PUT", "/v1/notes", body=bytes(1001))[0], 413)
+        self.assertEqual(self.send("DELETE", "/v1/notes")[0], 405)
+
+    def test_path_of_the_store_gets_404_with_the_name_of_the_application(self) -> None:
+        self.start(NOTES)
+        self.assertIn("runs the application notes", self.json("GET", "/v1/kv/key")["message"])
+
+    def test_cluster_status_has_the_field_that_clients_of_version_0_1_0_require(self) -> None:
+        self.start(NOTES)
+        self.assertIsNone(self.json("GET", "/v1/cluster")["store"])
+
+
+class RouteTests(HostTestCase):
+    def test_route_for_a_subtree_gets_the_client_and_the_segments(self) -> None:
+        self.start_with(lambda host: host.add_route("GET POST", "/a/b/c/...", OPEN, hello))
+        self.assertEqual(self.json("POST", "/a/b/c/d/e%2Ff", "monitor"), ["monitor", "POST", "e/f"])
+        self.assertEqual(self.send("GET", "/a/b/c")[0], 404)
+
+    def test_refusal_gets_the_status_that_the_application_has_chosen(self) -> None:
+        def refuse(request: zc.HttpRequest) -> zc.HttpResponse:
+            raise zc.DomainError(request.query.decode(), "no")
+
+        def setup(host: zc.Host) -> None:
+            host.add_route("GET", "/refuse", OPEN, refuse)
+            host.add_http_statuses({"missing": 404})
+
+        self.start_with(setup)
+        statuses = [self.send("GET", f"/refuse?{reason}")[0] for reason in ("missing", "forbidden", "other")]
+        self.assertEqual(statuses, [404, 403, 409])
+
+    def test_route_that_returns_no_response_gets_500_and_is_logged(self) -> None:
+        wrong: Any = lambda request: b"text"  # noqa: E731
+        self.start_with(lambda host: host.add_route("GET", "/wrong", OPEN, wrong))
+        self.assertEqual(self.send("GET", "/wrong")[0], 500)
+        self.assertIn("must return an HttpResponse", str(self.flushLoggedErrors(TypeError)[0].value))
+
+    def test_route_that_would_never_be_served_or_would_replace_another_is_refused(self) -> None:
+        def setup(host: zc.Host) -> None:
+            host.add_route("GET", "/taken", OPEN, hello)
+            paths = ("/taken", "/health", "/v1/members/1", "/v1/...", "/app/x", "/...", "/", "a", "/a/", "/a/.../b")
+            for path in (*paths, "/a/<name>"):
+                self.assertRaises(ValueError, host.add_route, "GET", path, OPEN, hello)
+            self.assertRaises(ValueError, host.add_route, "get", "/a", OPEN, hello)
+
+        self.start_with(setup)
+        self.assertRaises(RuntimeError, self.host.add_route, "GET", "/late", OPEN, hello)
+
+    def test_public_route_cannot_declare_a_right_that_would_not_be_checked(self) -> None:
+        self.assertRaises(ValueError, zc.Policy, zc.Right.READ, zc.RequestKind.PUBLIC, public=True)
+
+
+class ReportTests(HostTestCase):
+    def test_status_field_gets_the_caller_but_no_rights_for_the_cluster_status(self) -> None:
+        self.start_with(lambda host: host.add_status_field("reads", lambda _, client: client.may(zc.Right.READ)))
+        asked = (("/v1/status", "writer"), ("/v1/status", "monitor"), ("/v1/cluster", "writer"))
+        self.assertEqual(
+            [self.json("GET", *each)["application_status"]["reads"] for each in asked], [True, False, False]
+        )
+
+    def test_problem_of_the_application_is_in_the_status(self) -> None:
+        empty = ProblemKind("no_notes", ExitCode.HARMLESS, LogLevel.info, "", "write one")
+        self.start_with(lambda host: host.add_problems(lambda state, _: [] if state["notes"] else [Found(empty, "")]))
+        self.assertEqual([each["kind"] for each in self.json("GET", "/v1/status")["problems"]], ["no_notes"])
+        self.cluster.propose(b"one")
+        self.cluster.advance(1)
+        self.assertEqual(self.json("GET", "/v1/status")["problems"], [])
+
+    def test_failing_functions_are_left_out_and_reported_until_they_work_again(self) -> None:
+        def collect(state: Any) -> Iterator[GaugeMetricFamily]:
+            yield GaugeMetricFamily("first" if state["notes"] else "zconsensus_term", "", 1)
+
+        def setup(host: zc.Host) -> None:
+            host.add_status_field("first", lambda state, _: len(state["notes"][0]))
+            host.add_status_field("good", lambda *_: 1)
+            host.add_metrics(collect)
+            host.add_problems(lambda state, _: state["notes"][0][:0])
+
+        self.start_with(setup)
+        self.patch(self.host.listener.reports, "problems", self.without_tracebacks(self.host.listener.reports.problems))
+        self.assertEqual(self.json("GET", "/v1/status")["application_status"], {"good": 1})
+        self.assertEqual(self.send("GET", "/metrics")[1].count(b"\nzconsensus_term "), 1)
+        texts = " ".join(each["text"] for each in self.json("GET", "/v1/status")["problems"])
+        self.assertRegex(texts, r"check \(1\): IndexError.*field first: IndexError.*metric zconsensus_term already")
+        self.cluster.propose(b"one")
+        self.cluster.advance(1)
+        self.assertIn(b"\nfirst 1.0\n", self.send("GET", "/metrics")[1])
+        self.assertEqual(self.json("GET", "/v1/status")["application_status"], {"first": 3, "good": 1})
+        self.assertEqual(self.json("GET", "/v1/status")["problems"], [])
+
+    @staticmethod
+    def without_tracebacks(find: Callable[[zc.Status], Iterator[Found]]) -> Callable[[zc.Status], list[Found]]:
+        """``Cluster`` would raise an exception that is logged with its traceback."""
+        return lambda status: [each._replace(failure=None) for each in find(status)]
+
+
+class UnusedArgumentTests(HostTestCase):
+    def test_check_of_clients_is_refused_for_the_store_which_would_never_call_it(self) -> None:
+        def deny(client: str, command: object) -> None:
+            raise zc.DomainError("denied", "no")
+
+        for make in (partial(zc.Application, kv.KeyValueMachine, types=kv.TYPES), kv.APPLICATION.replace):
+            self.assertIn("would never be called", str(self.assertRaises(TypeError, make, check_client=deny)))
+            self.assertIn("would never be called", str(self.assertRaises(TypeError, make, frees_space=bool)))
+
+    def test_own_handler_of_calls_is_refused_if_it_would_bypass_the_declared_ones(self) -> None:
+        application = kv.APPLICATION.replace(types=zc.declare_raft_types(bytes, client_commands=bytes))
+        self.assertIn("served already", str(self.assertRaises(ValueError, self.start, application)))

@@ -1,0 +1,112 @@
+"""What a route of the client listener declares about its requests, and a request that has passed these checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+from twisted.python.failure import Failure
+
+from .._util.admission import WITHOUT_SLOT, RequestKind
+from .._util.rights import Principal, Right
+from ..errors import DomainError, RequestRefused
+from ._api import MAX_JSON_BYTES, ApiError
+from ._headers import Head
+
+
+@attrs.frozen
+class Policy:
+    """What a route declares about its requests. All of it applies as soon as the head of a request has arrived.
+
+    :param right: the right that a client needs for all keys; None if it only has to be authenticated.
+    :param kind: the kind of slot that a request takes, once it has passed this check.
+    :param label: the ``operation`` in the metrics.
+    :param body: the longest body in bytes.
+    :param public: whether unauthenticated clients are served, too. The kind must be ``PUBLIC`` or ``PROBE`` then.
+    :param some_keys: whether it is enough to have the right for some keys. The route then has to check each key.
+    :param proposes_body: whether a body may also have the size of a proposal, if that is more.
+    :param in_base64: whether the body has that proposal in base64, and so may be larger by a third, and by ``body``.
+    :param for_members_pages: whether the web pages of other members may send requests.
+    """
+
+    right: Right | None
+    kind: RequestKind = RequestKind.DATA
+    label: str = "app"
+    body: int = 0
+    public: bool = False
+    some_keys: bool = False
+    proposes_body: bool = False
+    in_base64: bool = False
+    for_members_pages: bool = False
+
+    def __attrs_post_init__(self) -> None:
+        if self.public and self.right is not None:
+            raise ValueError(f"a public route cannot need the right {self.right.value}")
+        if self.public and self.kind not in WITHOUT_SLOT:
+            raise ValueError(f"a public route must not take a slot for {self.kind.value}")
+
+    def body_limit(self, max_proposal_bytes: int, principal: Principal | None = None) -> int:
+        """Return the longest body in bytes.
+
+        :meta private:
+        """
+        if not self.proposes_body:
+            return self.body
+        if self.in_base64 and principal is not None and not principal.may_somewhere(Right.WRITE):
+            return self.body  # a transaction that only reads
+        return self.body + max_proposal_bytes * 4 // 3 if self.in_base64 else max(self.body, max_proposal_bytes)
+
+
+HEALTH: Final = Policy(None, RequestKind.PROBE, "probe", public=True)
+STATUS: Final = Policy(None, RequestKind.PROBE, "probe")
+ADMINISTER: Final = Policy(Right.ADMINISTER, RequestKind.ADMINISTRATION, "administration", MAX_JSON_BYTES)
+
+
+@attrs.define(eq=False)
+class HttpRequest:
+    """A request that the :class:`Policy` of its route has admitted."""
+
+    head: Head
+    principal: Principal
+    """The client. On a public route it has no rights, whoever has sent the request."""
+    refused: Callable[[ApiError], ApiError]  # logs a refusal, and returns it
+    body: bytes = b""
+    """The whole body."""
+    is_revoked: bool = False  # the token was revoked, and the request is about to be aborted
+
+    @property
+    def method(self) -> str:
+        """The HTTP method, such as ``GET``."""
+        return self.head.method.decode()
+
+    @property
+    def segments(self) -> tuple[bytes, ...]:
+        """The path, split at its slashes and then percent-decoded: ``/a/b%2Fc`` is ``(b"a", b"b/c")``."""
+        return self.head.segments
+
+    @property
+    def query(self) -> bytes:
+        """What follows the ``?`` in the URL, not yet decoded."""
+        return self.head.target.partition(b"?")[2]
+
+    def header(self, name: str) -> bytes | None:
+        """Return the last value of a header, or None if it is missing. The case of the name does not matter."""
+        return self.head.header(name.lower().encode())
+
+    def forbid(self, error: RequestRefused | DomainError) -> ApiError:
+        """Log that the client lacks a right, and return the error for it.
+
+        :meta private:
+        """
+        return self.refused(ApiError(403, error.reason, error.message, **error.details))
+
+    def log_forbidden(self, failure: Failure) -> Failure:
+        """An errback that calls :meth:`forbid` if the reason of the failure is ``forbidden``.
+
+        :meta private:
+        """
+        error = failure.value
+        if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
+            return Failure(self.forbid(error))
+        return failure
