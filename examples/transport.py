@@ -1,7 +1,7 @@
 """A transport over TCP. Every call has a connection of its own, which carries one netstring in each direction."""
 
 from twisted.internet.defer import CancelledError, Deferred, fail
-from twisted.internet.endpoints import clientFromString, connectProtocol
+from twisted.internet.endpoints import clientFromString, connectProtocol, serverFromString
 from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -11,7 +11,7 @@ from zope.interface import implementer
 from zlayer_consensus import ConsensusError, PeerUnreachable
 from zlayer_consensus.network import (
     MAX_BODY_BYTES,
-    INetwork,
+    ITransport,
     decode_request,
     decode_response,
     encode_error,
@@ -50,8 +50,6 @@ class ServerConnection(Netstrings):
 
 
 class NodeFactory(Factory):
-    """Serves a node: ``endpoint.listen(NodeFactory(node))``."""
-
     protocol = ServerConnection
 
     def __init__(self, service):
@@ -72,14 +70,25 @@ class ClientConnection(Netstrings):
             self.response.errback(reason)
 
 
-@implementer(INetwork)
+@implementer(ITransport)
 class TcpNetwork:
-    """Calls nodes whose addresses are ``host:port``."""
+    """Calls nodes whose addresses are ``host:port``, and receives their calls."""
 
     def __init__(self, reactor):
         self.reactor = reactor
         self.calls = set()
         self.stopped = False
+
+    async def listen(self, service, endpoint):
+        self.factory = NodeFactory(service)
+        self.port = await serverFromString(self.reactor, endpoint).listen(self.factory)
+
+    async def stop_listening(self):
+        await self.port.stopListening()
+        for connection in list(self.factory.connections):
+            connection.transport.abortConnection()
+        while self.factory.connections:
+            await deferLater(self.reactor, 0)
 
     def call(self, address, envelope, request, timeout, progress=None):
         if self.stopped:

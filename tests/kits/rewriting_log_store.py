@@ -6,7 +6,9 @@ explorer detects the omission.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -20,9 +22,6 @@ from zlayer_consensus.storage import DiskSpace, Identity, IExecutor, IFileSystem
 
 __all__ = ["RewritingLogStore"]
 
-_HOME = "/simple"
-_FILE, _NEW = f"{_HOME}/log", f"{_HOME}/log.new"
-
 
 @implementer(ILogStore)
 class RewritingLogStore:
@@ -31,11 +30,13 @@ class RewritingLogStore:
     :param without: the step that is left out: ``sync``, ``sync_dir``, ``replace``, ``truncate`` or ``wait``.
     """
 
-    location = _HOME
     full = needs_purge = False
 
-    def __init__(self, files: IFileSystem, executor: IExecutor, without: str = "") -> None:
-        self.identity = Identity(1, b"i" * 16)
+    def __init__(
+        self, files: IFileSystem, executor: IExecutor, without: str = "", directory: str = "/simple", node_id: int = 1
+    ) -> None:
+        self.location, self._file, self._new = directory, f"{directory}/log", f"{directory}/log.new"
+        self.identity = Identity(node_id, bytes([node_id]) * 16)
         self.run_id = NO_RUN_ID
         self.known_run_ids: Mapping[bytes, RunId] = {}
         self._files = files
@@ -52,13 +53,13 @@ class RewritingLogStore:
 
     def _open(self) -> RecoveredState:
         files = self._files
-        files.mkdir(_HOME)
-        files.sync_dir("/")
-        if files.exists(_FILE):
-            plain = cbor.loads(files.read(_FILE, 0, files.size(_FILE)))
+        files.mkdir(self.location)
+        files.sync_dir(os.path.dirname(self.location))
+        if files.exists(self._file):
+            plain = cbor.loads(files.read(self._file, 0, files.size(self._file)))
             self._entries = {entry.index: entry for entry in map(Entry.decode, plain["entries"])}
             self._state, self._purged = HardState(*plain["state"]), LogId(*plain["purged"])
-            self.identity = Identity(1, b"i" * 16, plain["cluster"], plain["origin"])
+            self.identity = replace(self.identity, cluster_id=plain["cluster"], origin=plain["origin"])
             self.run_id = RunId(*plain["run_id"])
             self.known_run_ids = {incarnation: RunId(*run_id) for incarnation, run_id in plain["known"].items()}
         # A real store would use a random id.
@@ -87,20 +88,20 @@ class RewritingLogStore:
             "run_id": list(self.run_id),
             "known": {incarnation: list(run_id) for incarnation, run_id in self.known_run_ids.items()},
         }
-        if self._without == "replace" and files.exists(_FILE):
-            file = files.open(_FILE)
+        if self._without == "replace" and files.exists(self._file):
+            file = files.open(self._file)
         else:
-            if files.exists(_NEW):
-                files.remove(_NEW)
-            file = files.create(_NEW)
+            if files.exists(self._new):
+                files.remove(self._new)
+            file = files.create(self._new)
         file.write(0, cbor.dumps(plain))
         if self._without != "sync":
             file.sync()
         file.close()
-        if files.exists(_NEW):
-            files.rename(_NEW, _FILE)
+        if files.exists(self._new):
+            files.rename(self._new, self._file)
         if self._without != "sync_dir":
-            files.sync_dir(_HOME)
+            files.sync_dir(self.location)
 
     def adopt(self, identity: Identity) -> Deferred[None]:
         """See ILogStore."""
@@ -128,7 +129,7 @@ class RewritingLogStore:
 
     def space(self, keep: int) -> Deferred[DiskSpace]:
         """See ILogStore. This store reserves no space, and fails when the disk is full."""
-        return self._executor.run(self._files.free, _HOME).addCallback(DiskSpace)
+        return self._executor.run(self._files.free, self.location).addCallback(DiskSpace)
 
     def purge(self, upto: LogId) -> Deferred[None]:
         """See ILogStore."""

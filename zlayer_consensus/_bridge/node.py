@@ -19,8 +19,9 @@ from .._encoding.raft_types import Request, Response, State
 from ..client import Ending
 from ..daemon import NodeService, node_service
 from ..errors import DomainError, NodeNotStarted, NodeStopped
+from ..network import ITransport
 from ..node import Application, Change, CommandApplied, ConsensusNode, InitialMember, Leadership, SnapshotRestored
-from ..storage import IPlainState
+from ..storage import ILogStore, IPlainState, IStateMachineStore
 from .methods import Attribute
 from .reactor import private_reactor
 
@@ -57,7 +58,9 @@ class BaseNode(Generic[Request, Response, State]):
         tls: Mapping[str, Mapping[str, Any]] | None = None,
         clients: Mapping[str, Mapping[str, Any]] | None = None,
         backup: Mapping[str, Any] | None = None,
-        transport: str = "stream",
+        transport: str | Callable[[Any], ITransport] = "stream",
+        log_store: Callable[..., ILogStore] | None = None,
+        state_machine: Callable[..., IStateMachineStore] | None = None,
         wait: bool = True,
     ) -> None:
         tables: dict[str, Any] = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
@@ -70,6 +73,8 @@ class BaseNode(Generic[Request, Response, State]):
             config=config,
             join=join,
             transport=transport,
+            log_store=log_store,
+            state_machine=state_machine,
             **tables,
         )
         self._wait = wait

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from twisted.web.resource import Resource
+from zope.interface.interfaces import IMethod
 
 from .._config.clients import Clients
 from .._http import ApiError, Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from .._util.admission import RequestKind, TimeBudget
-from ..network import INetwork
+from ..network import INetwork, ITransport
 from ..node import Application, ConsensusNode, InitialMember
-from ..storage import FileLogStore, FileStateMachine
+from ..storage import FileLogStore, FileStateMachine, ILogStore, IStateMachineStore
 from ._api._components import Components
 from ._api._errors import ErrorResponses
 from ._api._host import Host, Listener, make_host
@@ -24,25 +26,65 @@ from ._config._model import NodeConfig
 _RECOVERING: Final = b'{"status":"recovering","health":"false","reason":"RECOVERING"}\n'
 
 
-def make_stores(config: NodeConfig, application: Application, reactor: Any) -> tuple[FileLogStore, FileStateMachine]:
+class Replacements(NamedTuple):
+    """The functions with which a program creates parts of its own; see :func:`node_service`."""
+
+    log_store: Callable[..., ILogStore] | None = None
+    state_machine: Callable[..., IStateMachineStore] | None = None
+    transport: Callable[[Any], ITransport] | None = None
+
+    @classmethod
+    def of(cls, log_store: Any, state_machine: Any, transport: Any) -> Replacements:
+        """Return those among the arguments of a call. The name of a transport is no replacement.
+
+        :raises TypeError: if one is not a function.
+        """
+        replacements = cls(log_store, state_machine, None if isinstance(transport, str) else transport)
+        for name, make in replacements._asdict().items():
+            if make is not None and not callable(make):
+                raise TypeError(f"{name} must be a class, or a function that creates one, not {make!r}")
+        return replacements
+
+
+def make_stores(
+    config: NodeConfig, application: Application, reactor: Any, own: Replacements
+) -> tuple[ILogStore, IStateMachineStore]:
     """Return the stores of the log and of the snapshots. Nothing is opened yet.
 
-    Both use the data directory. The log store owns its lock and identity file.
+    Both use the data directory. Our log store owns its lock and identity file.
+
+    :raises TypeError: if a store of the program does not keep to its interface.
     """
-    log_store = FileLogStore(
-        config.data_dir,
-        node_id=config.node_id,
-        reactor=reactor,
-        segment_bytes=config.storage.segment_bytes,
-        reserve_bytes=config.storage.reserve_bytes,
-    )
-    return log_store, FileStateMachine(config.data_dir, application.make_machine(), reactor=reactor)
+    storage = config.storage
+    ours = partial(FileLogStore, segment_bytes=storage.segment_bytes, reserve_bytes=storage.reserve_bytes)
+    make_log: Callable[..., ILogStore] = own.log_store or ours
+    log_store = make_log(config.data_dir, config.node_id, reactor=reactor)
+    machine = application.make_machine()
+    snapshots = (own.state_machine or FileStateMachine)(config.data_dir, machine, reactor=reactor)
+    check_part("log_store", ILogStore, log_store)
+    check_part("state_machine", IStateMachineStore, snapshots)
+    if snapshots.machine is not machine:
+        raise TypeError("state_machine must return a store for the machine that it is given")
+    return log_store, snapshots
+
+
+def check_part(argument: str, contract: Any, part: object) -> None:
+    """Check that a part declares an interface, and has its methods. Some attributes exist only once it is open.
+
+    :raises TypeError: if it does not.
+    """
+    name = contract.__name__
+    if not contract.providedBy(part):
+        raise TypeError(f"{argument} must return an object that provides {name}, not {part!r}")
+    for member, description in contract.namesAndDescriptions(all=True):
+        if IMethod.providedBy(description) and not callable(getattr(part, member, None)):
+            raise TypeError(f"{argument} has returned an {name} without the method {member}")
 
 
 def build_node(
     config: NodeConfig,
     application: Application,
-    stores: tuple[FileLogStore, FileStateMachine],
+    stores: tuple[ILogStore, IStateMachineStore],
     network: INetwork,
     reactor: Any,
     budget: TimeBudget,

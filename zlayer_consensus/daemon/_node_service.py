@@ -27,16 +27,34 @@ from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
 from .._util.admission import TimeBudget
-from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
+from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed, WrongIdentity
+from ..network import ITransport
 from ..node import Application, ConsensusNode, InitialMember
-from ..storage import RealFileSystem, ThreadExecutor, read_identity
+from ..storage import (
+    FileLogStore,
+    FileStateMachine,
+    ILogStore,
+    IStateMachineStore,
+    RealFileSystem,
+    ThreadExecutor,
+    read_identity,
+)
 from ._api._components import Components
 from ._api._errors import ErrorResponses
 from ._api._history import record_history
 from ._api._mount import MountedResource
 from ._api._status import find_problems
 from ._application import application_resource
-from ._assembly import Recovering, build_node, client_host, client_site, initial_members, make_stores
+from ._assembly import (
+    Recovering,
+    Replacements,
+    build_node,
+    check_part,
+    client_host,
+    client_site,
+    initial_members,
+    make_stores,
+)
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
 from ._config._advertised import loopback_warning
@@ -47,7 +65,7 @@ from ._process._descriptors import connection_limits, descriptor_limit
 from ._process._gc import CollectorStats
 from ._process._listen import SiteListener
 from ._threads import in_thread
-from ._transport import make_transport
+from ._transport import OwnTransport, PeerTransport, make_transport
 
 _REFRESH_SECONDS = 10.0
 """How often the files of certificates are checked for changes."""
@@ -75,7 +93,9 @@ def node_service(
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
     backup: Mapping[str, Any] | None = None,
-    transport: str = "stream",
+    transport: str | Callable[[Any], ITransport] = "stream",
+    log_store: Callable[..., ILogStore] | None = None,
+    state_machine: Callable[..., IStateMachineStore] | None = None,
 ) -> NodeService[Request, Response, State]:
     """Return a Twisted service that runs one node of a cluster inside your program.
 
@@ -102,18 +122,26 @@ def node_service(
     :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. Without any, everybody may do
         anything; a listener that other machines can reach then needs ``allow_anonymous`` in ``listen``.
     :param backup: the schedule of backups, as in the table ``[backup]`` (:doc:`/backup`).
-    :param transport: how the node calls its peers: ``stream``, ``http`` or ``quic`` (:doc:`/regions`).
-    :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`.
+    :param transport: how the node calls its peers: ``stream``, ``http`` or ``quic`` (:doc:`/regions`). Or
+        ``transport(reactor)`` returns an :class:`~zlayer_consensus.network.ITransport` of your own
+        (:doc:`/transports`). It has to authenticate the peers itself, and ``tls`` must have no ``peer``.
+    :param log_store: ``log_store(directory, node_id, reactor=reactor)`` returns a log store of your own
+        (:doc:`/storage`). By default it is a :class:`~zlayer_consensus.FileLogStore`.
+    :param state_machine: ``state_machine(directory, machine, reactor=reactor)`` returns a store of your own for the
+        snapshots of ``machine``. By default it is a :class:`~zlayer_consensus.FileStateMachine`.
+    :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`, or a part of your own does
+        not provide its interface.
     :raises ConfigError: if a setting is wrong. Its text names the setting.
     :raises StorageError: if the data directory belongs to another node, or its identity cannot be read.
     """
     if not isinstance(application, Application):
         raise TypeError(f"wrap it in an Application(...): {application!r}")
+    replacements = Replacements.of(log_store, state_machine, transport)
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
     settings = config_from_arguments(
         node_id, members, directory, config, join, tables, embedded=True, transport=transport
     )
-    return NodeService(settings, application, reactor)
+    return NodeService(settings, application, reactor, replacements=replacements)
 
 
 class OwnedProcess(NamedTuple):
@@ -142,16 +170,24 @@ class NodeService(Service, Generic[Request, Response, State]):
         application: Application[Request, Response, State],
         reactor: Any,
         owned: OwnedProcess | None = None,
+        replacements: Replacements = Replacements(),
     ) -> None:
-        config, _cluster_id, self._ignored = effective_config(config)
+        config, self._cluster_in_files, self._ignored = effective_config(config)
         self._config = config
         self._application = application
         self._reactor = reactor
         # An embedded node leaves half of the descriptors to its host.
         limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
         budget = TimeBudget(reactor)
-        self._transport = make_transport(config, reactor, limits.peers)
-        log_store, snapshots = make_stores(config, application, reactor)
+        self._transport: PeerTransport
+        if replacements.transport is None:
+            self._transport = make_transport(config, reactor, limits.peers)
+        else:
+            check_part("transport", ITransport, transport := replacements.transport(reactor))
+            self._transport = OwnTransport(transport, config, reactor)
+        log_store, snapshots = make_stores(config, application, reactor, replacements)
+        self._has_identity_file = isinstance(log_store, FileLogStore)
+        stores = {"log": log_store, "snapshots": snapshots}
         self.node: ConsensusNode[Request, Response, State] = build_node(
             config, application, (log_store, snapshots), self._transport.network, reactor, budget
         )
@@ -176,14 +212,16 @@ class NodeService(Service, Generic[Request, Response, State]):
             site=None if self._listener is None else self._listener.site,
             errors=errors,
             certificates=config.certificates,
-            syncs={"log": log_store.syncs, "snapshots": snapshots.syncs},
+            syncs={
+                name: each.syncs for name, each in stores.items() if isinstance(each, FileLogStore | FileStateMachine)
+            },
             traffic=self._transport.traffic,
             backups=self._backups,
         )
         self._host = client_host(config, application, self.node, components, reactor, budget)
         self.node.add_check(partial(find_problems, self._host.listener.components))
 
-        self._bound: dict[str, IAddress] = {}
+        self._bound: dict[str, IAddress | None] = {}
         self._tasks: list[Deferred[None]] = []
         """Cancelled when the service stops."""
         self._main: Deferred[None] | None = None
@@ -266,6 +304,7 @@ class NodeService(Service, Generic[Request, Response, State]):
 
     async def _start(self) -> None:
         config, node, clients = self._config, self.node, self._host.listener.clients
+        await self._transport.listening()
         self._log_settings()
         await in_thread(self._reactor, _make_directory, config.data_dir)
         for name, tls in config.certificates.items():
@@ -277,6 +316,9 @@ class NodeService(Service, Generic[Request, Response, State]):
         pages = application_resource(self._application, node, config.sources.of("node.application"))
         root = client_resource(self._host, pages, record_history(node, self._reactor))
         await node.start()
+        if self._cluster_in_files not in (b"", node.cluster_id):  # a store of the program's own has ignored the files
+            found = f"the log of cluster {self._cluster_in_files.hex()}; move the directory away, or drop log_store"
+            raise WrongIdentity(config.data_dir, "log store", "no log in files", found)
         if clients:
             clients.refresh()
             node.repeat("reloading tokens", clients.refresh, _TOKEN_SECONDS)
@@ -292,7 +334,8 @@ class NodeService(Service, Generic[Request, Response, State]):
             peer=config.peer_address,
             client=config.client_address,
         )
-        self._tasks.append(Deferred.fromCoroutine(self._watch_for_volume()).addErrback(self._fail))
+        if self._has_identity_file:
+            self._tasks.append(Deferred.fromCoroutine(self._watch_for_volume()).addErrback(self._fail))
         joins = bool(config.join) or config.existing
         if node.cluster_id or not joins:
             # A node that belongs to a cluster creates none; it only takes the members' addresses from the list.

@@ -11,6 +11,7 @@ from twisted.logger import ILogObserver, Logger
 from twisted.python.components import Componentized
 
 from ..node import Application
+from ._assembly import Replacements
 from ._config._model import NodeConfig
 from ._node_service import NodeService, OwnedProcess
 from ._process._descriptors import raise_descriptor_limit
@@ -41,6 +42,7 @@ class ProcessService(MultiService):
         reactor: Any,
         process: ProcessExit,
         twistd: Mapping[str, Any] | None = None,
+        replacements: Replacements = Replacements(),
     ) -> None:
         super().__init__()
         self.setName("zconsensus")
@@ -49,7 +51,7 @@ class ProcessService(MultiService):
         self._process = process
         self._twistd = twistd
         self._owned = OwnedProcess(raise_descriptor_limit(reactor), CollectorStats(), [])
-        self._service = NodeService(config, application, reactor, self._owned)
+        self._service = NodeService(config, application, reactor, self._owned, replacements)
         self._service.setServiceParent(self)
         _ = self._service.when_stopped().addCallback(self._exit)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from .._config.consensus import ConsensusConfig
@@ -11,7 +11,9 @@ from .._util.clock import install_monotonic_clock
 from ..node import Application
 
 if TYPE_CHECKING:
+    from ..network import ITransport
     from ..node import InitialMember
+    from ..storage import ILogStore, IStateMachineStore
 
 
 def run(
@@ -26,7 +28,9 @@ def run(
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
     backup: Mapping[str, Any] | None = None,
-    transport: str = "stream",
+    transport: str | Callable[[Any], ITransport] = "stream",
+    log_store: Callable[..., ILogStore] | None = None,
+    state_machine: Callable[..., IStateMachineStore] | None = None,
     log_level: str | None = "info",
     log_format: str = "text",
 ) -> None:
@@ -49,11 +53,15 @@ def run(
     from twisted.internet import reactor
     from twisted.logger import globalLogBeginner
 
+    from ._assembly import Replacements
     from ._config._arguments import config_from_arguments
     from ._process._exit import ProcessExit, exit_on_error, stop_on_signals
     from ._process._log import observer_for
     from ._process_service import ProcessService
 
+    replacements = Replacements.of(log_store, state_machine, transport)
+    if log_level is None and log_format != "text":
+        raise TypeError("log_format has no effect with log_level=None, which leaves logging to the program")
     log = {"format": log_format} | ({} if log_level is None else {"level": log_level})
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup, "log": log}
     foreground = None if log_level is None else {"nodaemon": True}
@@ -63,7 +71,7 @@ def run(
             node_id, members, directory, config, join, tables, embedded=False, transport=transport
         )
         install_monotonic_clock(reactor)
-        service = ProcessService(settings, application, reactor, process, foreground)
+        service = ProcessService(settings, application, reactor, process, foreground, replacements)
     observer = observer_for(foreground, settings.log, reactor)
     if observer is not None:
         globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)

@@ -22,6 +22,7 @@ __all__ = [
     "HttpNetwork",
     "INetwork",
     "IRaftService",
+    "ITransport",
     "StreamNetwork",
     "decode_request",
     "decode_response",

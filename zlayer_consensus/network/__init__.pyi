@@ -17,6 +17,7 @@ from ._http._stream_network import StreamNetwork as StreamNetwork
 from ._interfaces import Envelope as Envelope
 from ._interfaces import INetwork as INetwork
 from ._interfaces import IRaftService as IRaftService
+from ._interfaces import ITransport as ITransport
 from ._interfaces import Progress as Progress
 from ._interfaces import RpcReply as RpcReply
 from ._interfaces import RpcRequest as RpcRequest

@@ -7,7 +7,7 @@ refuse the same requests. ``docs/transports.rst`` shows how to write one.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -32,8 +32,6 @@ from ._messages import (
     StatusReply,
     StatusRequest,
 )
-
-__all__ = ["Envelope", "INetwork", "IRaftService", "Progress", "RpcReply", "RpcRequest"]
 
 RpcRequest = (
     Request
@@ -165,4 +163,26 @@ class INetwork(Interface):
         """Fail all pending calls with ``PeerUnreachable``, and close the connections; fires when they are closed.
 
         Later calls fail with ``sent`` False. May be called more than once.
+        """
+
+
+class ITransport(INetwork):
+    """An :class:`INetwork` that also receives calls, which is what :func:`~zlayer_consensus.node_service` needs.
+
+    Creating it must open nothing. Authenticating the peers is up to the transport.
+    """
+
+    def listen(service: IRaftService, endpoint: str) -> Awaitable[object]:
+        """Start passing the peers' calls to a node; done when they can reach it. Called once, before the node starts.
+
+        If this fails, or takes longer than ``rpc_timeout``, the service stops with ``AddressInUse``.
+
+        :param endpoint: ``listen.peer``, a Twisted endpoint description. By default it is the member's address.
+        """
+
+    def stop_listening() -> Awaitable[object]:
+        """Stop receiving calls, and close the connections that peers have opened.
+
+        Called once, after the node has stopped, if :meth:`listen` has succeeded. The service waits for it for
+        ``rpc_timeout`` at most.
         """

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import attrs
+from msgspec import UNSET
 from twisted.internet.endpoints import quoteStringArgument
 
 from ..._config.consensus import ConsensusConfig
@@ -26,7 +27,7 @@ def config_from_arguments(
     tables: Mapping[str, Mapping[str, Any] | None],
     *,
     embedded: bool,
-    transport: str = "stream",
+    transport: object = "stream",
 ) -> NodeConfig:
     """Return the configuration for the arguments of ``node_service`` or ``run``.
 
@@ -44,6 +45,8 @@ def config_from_arguments(
     if node_id not in ids:
         raise ConfigFileError(source, "members", ids, f"lacks this node itself (id {node_id})")
     own = members[ids.index(node_id)]
+    if config is not None and not isinstance(config, ConsensusConfig):
+        raise ConfigFileError(source, "config", config, "must be a zlayer_consensus.ConsensusConfig")
     document: dict[str, Any] = {name: dict(table or {}) for name, table in tables.items()}
     listen = document.setdefault("listen", {})
     addresses = _addresses(own)
@@ -54,6 +57,10 @@ def config_from_arguments(
             raise ConfigFileError(source, f"{name}_address of member {node_id}", address, rule)
         host, _, port = address.rpartition(":")
         listen.setdefault(name, f"tcp:{port}:interface={quoteStringArgument(host.strip('[]'))}")
+    if callable(transport):
+        if "peer" in (tls := document.setdefault("tls", {})):
+            raise ConfigFileError(source, "tls.peer", UNSET, "would have no effect on a transport of your own")
+        transport, tls["peer"] = "stream", {"insecure": True}  # ours is not created, so it exposes nothing
     document["advertise"] = addresses
     document["node"] = {"id": node_id, "data_dir": os.fspath(directory), "transport": transport}
     document["cluster"] = {"members": [{"id": each.node_id, "name": each.name} | _addresses(each) for each in members]}

@@ -1,0 +1,96 @@
+"""A complete node on stores and a transport that the program supplies."""
+
+from __future__ import annotations
+
+import runpy
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+from twisted.internet.defer import Deferred
+
+import zlayer_consensus as zc
+from tests import ROOT
+from tests.kits.rewriting_log_store import RewritingLogStore
+from zlayer_consensus import blocking
+from zlayer_consensus.cli._demo._local_cluster import free_ports
+from zlayer_consensus.storage import InlineExecutor, RealFileSystem
+
+TcpNetwork = runpy.run_path(str(ROOT / "examples" / "transport.py"))["TcpNetwork"]
+NOTES = zc.Application(list[str](), list.append, name="notes", types=zc.declare_raft_types(str, client_commands=str))
+QUICK = zc.ConsensusConfig(election_timeout_min_ms=400, election_timeout_max_ms=800, heartbeat_interval_ms=50)
+
+
+def members(count: int) -> list[zc.InitialMember]:
+    ports = iter(free_ports(2 * count))
+    return [zc.InitialMember(n, f"127.0.0.1:{next(ports)}", f"127.0.0.1:{next(ports)}") for n in range(1, count + 1)]
+
+
+def own_log(directory: str, node_id: int, reactor: object) -> RewritingLogStore:
+    return RewritingLogStore(RealFileSystem(), InlineExecutor(), directory=f"{directory}/own", node_id=node_id)
+
+
+def in_memory(directory: str, machine: zc.IStateMachine, reactor: object) -> zc.MemStateMachine:
+    return zc.MemStateMachine(machine)
+
+
+def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_and_restarts(tmp_path: Path) -> None:
+    three = members(3)
+    addresses = [each.client_address for each in three]
+    parts: dict[str, Any] = {"log_store": own_log, "state_machine": in_memory, "transport": TcpNetwork}
+    for written in (["first"], ["first", "second"]):
+        with ExitStack() as stack:
+            nodes = [
+                blocking.Node(n, three, tmp_path / str(n), NOTES, config=QUICK, wait=False, **parts) for n in (1, 2, 3)
+            ]
+            for node in nodes:
+                stack.enter_context(node)
+            with blocking.ApplicationClient(addresses, "notes", NOTES.types, timeout=30) as client:
+                client.propose(written[-1])
+            command = [sys.executable, "-m", "zlayer_consensus.cli", "status", "--wait", "--endpoints", addresses[0]]
+            status = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
+            assert all(word in status for word in ("node-1", "node-2", "node-3", "leader")), status
+            with urlopen(f"http://{addresses[0]}/metrics") as metrics:
+                assert b"etcd_server_has_leader 1.0" in metrics.read()
+            assert nodes[2].read_state(list) == written
+    assert {path.name for path in (tmp_path / "1").iterdir()} == {"own"}
+
+
+def test_own_log_store_is_refused_for_a_directory_with_our_log(tmp_path: Path) -> None:
+    one = members(1)
+    with blocking.Node(1, one, tmp_path, NOTES, config=QUICK) as node:
+        node.propose("kept")
+    with pytest.raises(zc.ConsensusError, match="belongs to another log store"):
+        blocking.Node(1, one, tmp_path, NOTES, config=QUICK, log_store=own_log, state_machine=in_memory).start()
+    with blocking.Node(1, one, tmp_path, NOTES, config=QUICK) as node:
+        assert node.read_state(list) == ["kept"]
+
+
+@pytest.mark.parametrize(
+    ("listen", "text"), [(lambda *_: 1 / 0, "ZeroDivisionError"), (lambda *_: Deferred(), "not ended within 0.05 s")]
+)
+def test_node_stops_before_it_writes_if_its_transport_cannot_listen(tmp_path: Path, listen: Any, text: str) -> None:
+    broken, config = type("Broken", (TcpNetwork,), {"listen": listen}), zc.ConsensusConfig(rpc_timeout=0.05)
+    with pytest.raises(zc.AddressInUse, match=text):
+        blocking.Node(1, members(1), tmp_path / "data", NOTES, config=config, transport=broken).start()
+    assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ({"log_store": zc.MemLogStore(1)}, "log_store must be a class, or a function"),
+        ({"log_store": lambda *_, **__: {}}, "provides ILogStore"),
+        ({"state_machine": lambda *_, **__: zc.MemStateMachine([], list.append)}, "for the machine that it is given"),
+        ({"transport": zc.HttpNetwork}, "provides ITransport"),
+        ({"transport": type("Half", (TcpNetwork,), {"stop_listening": None})}, "without the method stop_listening"),
+        ({"transport": TcpNetwork, "tls": {"peer": {"insecure": True}}}, "tls.peer: would have no effect"),
+    ],
+)
+def test_unusable_part_is_refused_by_its_name(tmp_path: Path, arguments: dict[str, Any], text: str) -> None:
+    with pytest.raises((TypeError, zc.ConfigError), match=text):
+        blocking.Node(1, members(1), tmp_path, NOTES, **arguments).start()
