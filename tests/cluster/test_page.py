@@ -218,9 +218,9 @@ class PageTests(ProcessesTestCase):
         self.assertEqual(self.text("members").count("follower"), 2)
         self.assertEqual([each.text for each in self.browser.find_elements("css selector", "td.version")], ["1"] * 3)
         shown = (
-            "Application at node-1 Revision 1 Compacted revision 0 Keys 0 Leases 0 Watches 0 Memory 0 B Quota 1.1 GB"
+            "Application at node-1 Revision 1 Compacted revision 1 Keys 0 Leases 0 Watches 0 Memory 0 B Quota 1.1 GB"
         )
-        self.assertEqual(" ".join(self.text("application").split()), shown)
+        self.assertEqual(" ".join(self.text("application-status").split()), shown)
         # A slow start has more events than the page shows at first.
         self.browser.execute_script("document.getElementById('more-events').click()")
         self.wait_until(lambda: f"node-{leader} is leader in term" in self.text("events"))

@@ -10,12 +10,12 @@ import os
 import subprocess
 import sys
 import typing
-from pathlib import Path
 from typing import Any, Literal
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests import ROOT
 from tests.kits.declared_types import KINDS_AND_VALUES, Delete, Put, record
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._encoding.shapes import Change, changes
@@ -77,8 +77,7 @@ class ShapeTests(SynchronousTestCase):
     def test_shape_is_the_same_in_another_process(self) -> None:
         program = "from tests.encoding.test_shapes import *; print(every_shape())"
         environment = {**os.environ, "PYTHONHASHSEED": "4711"}
-        root = Path(__file__).parent.parent
-        output = subprocess.check_output([sys.executable, "-c", program], env=environment, cwd=root, text=True)
+        output = subprocess.check_output([sys.executable, "-c", program], env=environment, cwd=ROOT, text=True)
         self.assertEqual(output.strip(), every_shape())
 
     def test_shape_is_unchanged_by_type_changes_that_do_not_affect_the_encoding(self) -> None:

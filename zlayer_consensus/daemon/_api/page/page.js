@@ -216,7 +216,7 @@ function showApplication({ application_status: added = {}, node }) {
     .flatMap(([name, value]) => (value?.constructor === Object ? Object.entries(value) : [[name, value]]))
     .filter(([, value]) => typeof value !== "object");
   const list = find("application-fields");
-  find("application").hidden = !fields.length;
+  find("application-status").hidden = !fields.length;
   write(find("application-title"), `Application at ${names.get(node)}`);
   if (list.children.length !== fields.length) {
     list.replaceChildren(...fields.map(() => make("div", "", make("dt"), make("dd", "value"))));
