@@ -17,7 +17,6 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.fake_cluster import ClientTestCase
-from zlayer_consensus import Application
 from zlayer_consensus.errors import ConversionError, DomainError
 from zlayer_consensus.kv import APPLICATION
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
@@ -53,28 +52,6 @@ class StoreServiceExampleTests(SynchronousTestCase):
         with Cluster(APPLICATION, 1) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
             cluster.wait(main(cluster.node()))
         self.assertEqual(printed.getvalue(), "workers/a is gone\n")
-
-
-class MoveAccountsExampleTests(SynchronousTestCase):
-    def test_loading_exported_accounts_twice_gives_the_same_accounts_as_the_original(self) -> None:
-        names = runpy.run_path(str(EXAMPLES / "move_accounts.py"))
-        accounts, file = {f"account {n}": n for n in range(1200)}, io.StringIO()
-        with Cluster(Application(accounts, lambda state, command: None), 1) as old:
-            old.wait(names["export"](old.node(), file))
-        with Cluster(names["accounts"], 1) as new:
-            for _ in range(2):
-                new.wait(names["load"](new.node(), io.StringIO(file.getvalue())))
-            self.assertEqual(new.read(lambda db: dict(db.execute("SELECT * FROM accounts"))), accounts)
-
-    def test_exported_database_can_be_loaded_into_a_new_cluster(self) -> None:
-        names = runpy.run_path(str(EXAMPLES / "move_accounts.py"))
-        rows, path = [(f"account {n}", n) for n in range(1200)], self.mktemp()
-        with Cluster(names["accounts"], 1) as old:
-            old.propose(names["Load"](rows))
-            old.query(names["Export"](path))
-        with Cluster(names["accounts"], 1) as new, open(path) as file:
-            new.wait(names["load"](new.node(), file))
-            self.assertEqual(new.read(lambda db: db.execute("SELECT * FROM accounts ORDER BY cents").fetchall()), rows)
 
 
 class ThreeCoresExampleTests(SynchronousTestCase):

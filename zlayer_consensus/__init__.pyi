@@ -62,6 +62,7 @@ from .errors import TransferFailed as TransferFailed
 from .errors import TransferInProgress as TransferInProgress
 from .errors import TypesChanged as TypesChanged
 from .errors import VersionTooOld as VersionTooOld
+from .errors import ClusterTooOld as ClusterTooOld
 from .errors import WrongApplication as WrongApplication
 from .errors import WrongIdentity as WrongIdentity
 from .network import HttpNetwork as HttpNetwork

@@ -246,6 +246,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param snapshot: position of the newest snapshot, or None.
     :param snapshot_bytes: its size.
     :param application: the name of the application that this node runs.
+    :param library: the library that computes its state, with its version, as for a state in SQLite; usually empty.
     :param application_version: the version of the application that this node runs.
     :param cluster_version: the version at which the cluster works; see :doc:`/upgrades`.
     :param toolkit_level: the feature level of zlayer-consensus that this node understands.
@@ -313,6 +314,7 @@ class Status(Struct, frozen=True, kw_only=True):
     snapshot_bytes: int = 0
 
     application: str = ""
+    library: str = ""
     application_version: int = 1
     cluster_version: int = 1
     toolkit_level: int = 1

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
+import apsw
 from twisted.internet.defer import Deferred, execute, succeed
 from zope.interface import implementer
 
@@ -21,17 +22,41 @@ def run_statements(db: Database, statements: list[str], context: ApplyContext) -
     return [db.execute(statement).fetchall() for statement in statements][-1]
 
 
-def opened(case: Any, application: Any, version: int = 1, executor: IExecutor | None = None) -> Any:
+def opened(case: Any, application: Any, version: int = 1, executor: HeldExecutor | None = None) -> Any:
     """Return an open machine at a version, which is closed at the end of the test."""
     machine = application.make_machine()
     directory = os.path.abspath(case.mktemp())
     os.mkdir(directory)
-    machine.open(directory)
-    case.addCleanup(lambda: case.successResultOf(machine.close()))
-    case.successResultOf(machine.on_version(ApplyContext(1, NOW_MS, 0, version)))
     if executor is not None:
         machine.use_threads(lambda name: executor)
+    machine.open(directory)
+    case.addCleanup(lambda: case.successResultOf(machine.close()))
+    upgraded = Deferred.fromCoroutine(machine.on_version(ApplyContext(1, NOW_MS, 0, version)))
+    if executor is not None:
+        executor.release()
+        executor.held = True
+    case.successResultOf(upgraded)
     return machine
+
+
+def fill_disk(db: Any) -> None:
+    """Make the current command find the disk full."""
+    db.run("PRAGMA max_page_count = 1")
+    db._vfs.is_disk_full = True
+
+
+def other_library(path: str, lower: Callable[[Any], Any]) -> apsw.Connection:
+    """Open a database as a build of SQLite would that has another function ``lower``."""
+    connection = apsw.Connection(path)
+    connection.create_scalar_function("lower", cast("Any", lower), 1, deterministic=True)
+    return connection
+
+
+def damage_index(path: str, old: bytes, new: bytes) -> None:
+    """Change a key in the last page of a database that has it, which is that of an index."""
+    with open(path, "r+b") as file:
+        file.seek(file.read().rindex(old))
+        file.write(new)
 
 
 @implementer(IExecutor)

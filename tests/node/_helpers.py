@@ -65,5 +65,5 @@ class UpgradeTestCase(SynchronousTestCase):
         self.assertIsInstance(cause, kind)
         return cause
 
-    def levels(self) -> set[str]:
-        return {str(node.membership.levels) for node in self.cluster.nodes.values()}
+    def versions(self) -> set[int]:
+        return {node.membership.levels.application for node in self.cluster.nodes.values()}

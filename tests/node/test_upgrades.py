@@ -88,7 +88,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(self.cluster.result(self.propose(3, "add", 1)), 4)
         with capturedLogs() as logs:
             self.restart(3, 2)
-            self.cluster.until(lambda: self.levels() == {"2.2"})
+            self.cluster.until(lambda: self.versions() == {2})
             self.cluster.settle()
         messages = [line for line in map(eventAsText, logs) if "works at application version 2 now" in line]
         self.assertEqual(len(messages), 3, "every node logs that the upgrade is final")
@@ -107,7 +107,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(node.trigger("snapshot"))
         self.restart(2, 2)
         self.restart(3, 2)
-        self.cluster.until(lambda: self.levels() == {"2.2"})
+        self.cluster.until(lambda: self.versions() == {2})
         self.cluster.settle()
         self.cluster.result(node.trigger("snapshot"))
         self.assertEqual(node.machine.snapshot_versions, [1, 2])
@@ -119,9 +119,9 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.run(5.0)
         leader = self.cluster.leader()
         self.assertEqual(leader.metrics().held_back_by, (3,))
-        self.assertEqual((leader.metrics().toolkit_level, leader.metrics().application_version), (2, 2))
+        self.assertEqual((leader.metrics().toolkit_level, leader.metrics().application_version), (3, 2))
         self.cluster.result(leader.remove_voter(3))
-        self.cluster.until(lambda: self.levels() == {"2.2"})
+        self.cluster.until(lambda: self.versions() == {2})
         self.assertEqual(leader.metrics().held_back_by, ())
 
     def test_upgrade_can_be_rolled_back_while_a_member_holds_feature_levels(self) -> None:
@@ -130,7 +130,7 @@ class UpgradeTests(UpgradeTestCase):
         self.restart(2, 2)
         self.restart(3, 2, hold_feature_levels=True)
         self.cluster.run(5.0)
-        self.assertEqual(self.levels(), {"2.1"})
+        self.assertEqual(self.versions(), {1})
         for node_id in (3, 2, 1):
             self.restart(node_id, 1)
         self.assertEqual(self.cluster.result(self.propose(1, "add", 3)), 3)
@@ -139,7 +139,7 @@ class UpgradeTests(UpgradeTestCase):
         """The node learns the version from the leader or its snapshot, and stops before it applies a newer command."""
         for node_id in (1, 2, 3):
             self.restart(node_id, 2)
-        self.cluster.until(lambda: self.levels() == {"2.2"})
+        self.cluster.until(lambda: self.versions() == {2})
         self.cluster.settle()
         self.cluster.result(self.propose(1, "multiply", 2))
         self.cluster.settle()
@@ -152,7 +152,7 @@ class UpgradeTests(UpgradeTestCase):
     def test_node_with_old_release_cannot_be_added(self) -> None:
         for node_id in (1, 2, 3):
             self.restart(node_id, 2)
-        self.cluster.until(lambda: self.levels() == {"2.2"})
+        self.cluster.until(lambda: self.versions() == {2})
         self.install(counter(1))
         self.cluster.make(4)
         error = self.cluster.error(self.cluster.leader().add_learner(4, self.cluster.address(4)), MembershipRefused)
@@ -189,7 +189,7 @@ class DeclaredTypesTests(UpgradeTestCase):
     def upgrade_all(self, application: Application) -> None:
         for node_id in (1, 2, 3):
             self.replace(node_id, application)
-        self.cluster.until(lambda: self.levels() == {f"2.{application.version}"})
+        self.cluster.until(lambda: self.versions() == {application.version})
         self.cluster.settle()
 
     def test_new_field_can_be_used_once_all_members_know_it(self) -> None:
@@ -318,9 +318,9 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.settle()
         self.cluster.result(leader.transfer_leadership(1))
         self.cluster.run(5.0)
-        self.assertEqual((self.levels(), leader.metrics().held_back_by), ({"2.1"}, (3,)))
+        self.assertEqual((self.versions(), leader.metrics().held_back_by), ({1}, (3,)))
         self.replace(3, second)
-        self.cluster.until(lambda: self.levels() == {"2.2"})
+        self.cluster.until(lambda: self.versions() == {2})
 
     def test_new_member_stops_if_its_types_conflict_with_recorded_ones(self) -> None:
         """The new member has a newer version, so only the log or the leader's snapshot reveals the conflict."""
@@ -429,7 +429,7 @@ class GuideTests(UpgradeTestCase):
         self.assertFalse(result(self.replace(1, old["limiter"]).propose(old["Take"]("a"))))
         for node_id in (1, 2, 3):
             self.replace(node_id, new["limiter"])
-        self.cluster.until(lambda: self.levels() == {"2.2"})
+        self.cluster.until(lambda: self.versions() == {2})
         self.cluster.settle()
         commands = [new["Reset"]("a"), new["Take"]("a", 6), new["Take"]("a", 6)]
         self.assertEqual(result(nodes[2].propose_many(commands)), [True, True, False])

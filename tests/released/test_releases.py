@@ -10,15 +10,18 @@ import socket
 import tarfile
 import zlib
 from base64 import b64decode
+from functools import partial
 from http.client import HTTPResponse
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import msgspec
 
 from tests.kits.cli import CliTestCase
 from tests.kits.served_node import served
-from zlayer_consensus import blocking
+from zlayer_consensus import ClusterTooOld, InitialMember, blocking, node_service
+from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus._encoding.calls import RESULT, decode_error, take_frames
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli._demo._local_cluster import free_ports
@@ -61,6 +64,8 @@ class FirstReleaseTests(CliTestCase):
     """
 
     release = RELEASES / "0.1.0"
+    continued = MappingProxyType({name: case for name, case in CASES.items() if name != "sqlite"})
+    """The cases whose data directories this version opens. A state in SQLite of 0.1.0 moves by its backup."""
 
     def unpack(self, name: str) -> Path:
         with tarfile.open(self.release / name / "data.tar.xz") as archive:
@@ -72,11 +77,28 @@ class FirstReleaseTests(CliTestCase):
         return json.loads((self.release / path).read_text())
 
     def test_data_directory_of_the_release_passes_verification_and_serves_its_contents(self) -> None:
-        for name, case in CASES.items():
+        for name, case in self.continued.items():
             directory = self.unpack(name)
             self.run_program("log", "verify", directory)
             with served(case.application, directory) as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
+
+    def test_data_directory_with_sqlite_is_refused_unchanged_and_so_are_its_logged_commands(self) -> None:
+        directory, saved, member = self.unpack("sqlite"), self.root / "saved", "1=127.0.0.1:7001,127.0.0.1:8001"
+        self.run_program("backup", saved, "--directory", directory)
+        self.run_program("restore", saved, "--out", self.root / "new", "--member", member, "--yes")
+        reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
+        for each in (directory, self.root / "new" / "node-1"):
+            before = self.run_program("log", "dump", each).output
+            service = reactor.call(
+                partial(node_service, 1, members, each, CASES["sqlite"].application, reactor=reactor)
+            )
+            reactor.call(service.startService)
+            error = reactor.call(service.when_stopped)
+            self.assertIsInstance(error, ClusterTooOld)
+            self.assertRegex(str(error), "zconsensus backup .* zconsensus restore")
+            self.assertEqual(self.run_program("log", "dump", each).output, before)
+        self.flushLoggedErrors()
 
     def test_backup_of_the_release_is_restored_with_its_contents(self) -> None:
         for name, case in CASES.items():
@@ -87,7 +109,7 @@ class FirstReleaseTests(CliTestCase):
 
     def test_client_batches_recorded_from_the_release_get_the_recorded_results(self) -> None:
         """The recorded commands belong to a session, so they are sent to a node with the release's data directory."""
-        for name, case in CASES.items():
+        for name, case in self.continued.items():
             with served(case.application, self.unpack(name)) as address:
                 _contents(name, address)  # waits for the node
                 calls = 0

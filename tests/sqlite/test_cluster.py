@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+import apsw
 import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
@@ -21,9 +22,11 @@ from zlayer_consensus.sqlite import Database, SqliteApplication
 from zlayer_consensus.testing import Cluster, MemoryNetwork
 from zlayer_consensus.testing.simulation import simulate
 
-from ..kits.sqlite import HeldExecutor
+from ..kits.real_disk import mount
+from ..kits.sqlite import HeldExecutor, damage_index, fill_disk
 
 TABLE = "CREATE TABLE jobs (name TEXT PRIMARY KEY, due INTEGER, luck DEFAULT (random()), at DEFAULT CURRENT_TIMESTAMP)"
+ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
 RENAME = "ALTER TABLE jobs RENAME name TO title"
 
 
@@ -36,6 +39,11 @@ def add(db: Database, name: Any, context: zc.ApplyContext) -> int:
 @dataclass(frozen=True)
 class Jobs(zc.Query[list[str]]):
     pass
+
+
+@dataclass(frozen=True)
+class Select(zc.Query[list[tuple[int | str | bytes, ...]]]):
+    sql: str
 
 
 def jobs(db: Database, query: Jobs | None = None) -> list[str]:
@@ -67,7 +75,7 @@ class ClusterTests(SynchronousTestCase):
                 for command in commands:
                     cluster.propose(command, at=1)
                 machine: Any = cluster.read(lambda db: db, at=1)
-                machine.use_threads(lambda name: threads if name == "sqlite changes" else HeldExecutor(held=False))
+                machine._changes = threads
                 threads.held = True
         self.addCleanup(threads.release)
         cluster.wait_until(lambda: threads.calls)
@@ -171,12 +179,41 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual((cluster.propose("b"), cluster.read(jobs)), (2, ["a", "b"]))
 
     def test_full_disk_stops_the_node_even_if_exceptions_are_results(self) -> None:
-        cluster = self.start(release(exceptions_are_results=True), 1)
-        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, []).reason, "ProgrammingError")
-        machine: Any = cluster.read(lambda db: db)
-        machine._writer.run("PRAGMA max_page_count = 1")
+        def apply(db: Database, name: str, context: zc.ApplyContext) -> None:
+            fill_disk(db)
+            db.execute("INSERT INTO jobs (name) VALUES (?)" if name else "nonsense", [name])
+
+        cluster = self.start(SqliteApplication(apply, migrations={1: TABLE}, exceptions_are_results=True), 1)
+        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, "").reason, "OperationalError")
         self.assertRaises(zc.StorageFull, cluster.propose, "a" * 50_000)
         self.flushLoggedErrors()
+
+    def test_member_whose_working_copy_is_damaged_stops_instead_of_saving_it(self) -> None:
+        cluster = self.start(release(), 1)
+        cluster.propose("needle")
+        machine: Any = cluster.read(lambda db: db)
+        machine._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
+        damage_index(machine._writer.path, b"needle", b"noodle")
+        node = cluster.node()
+        with self.assertRaisesRegex(zc.StorageFailed, "the database is damaged"):
+            cluster.wait(node.trigger("snapshot"))
+            cluster.advance(1)
+        self.assertEqual((node.metrics().stopped, node.metrics().snapshot), (True, None))
+        self.flushLoggedErrors()
+        cluster.restart(1)
+        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, "needle").reason, "constraint")
+
+    def test_status_names_the_library(self) -> None:
+        self.assertIn(f"SQLite {apsw.sqlite_lib_version()} ", self.start(release(), 1).node().metrics().library)
+
+    def test_results_of_queries_are_limited_by_their_size_and_not_by_their_rows(self) -> None:
+        cluster = self.start(release(query=lambda db, query: db.execute(query.sql).fetchall()), 1)
+        numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) SELECT {} FROM n"
+        self.assertEqual(len(cluster.query(Select(numbers.format(20_000, "i, i, i, i, i, 'text'")))), 20_000)
+        for sql in (numbers.format(3, "zeroblob(3000000)"), numbers.format(160_000, "1, 1, 1, 1, 1, 1")):
+            with self.assertRaisesRegex(zc.ConversionError, "select fewer rows"):
+                cluster.query(Select(sql))
+        self.assertRaises(sqlite3.DataError, cluster.query, Select("SELECT zeroblob(200000000)"))
 
     def test_members_with_different_rows_raise_digest_alarm(self) -> None:
         cluster = self.start(release())
@@ -264,13 +301,50 @@ class ThreadTests(TestCase):
         node = await self.start(directory, application)
         self.assertEqual((await node.read_state(jobs, 60), names), (["a", "b"], ["sqlite changes"]))
 
+    @pytest.mark.slow
+    async def test_overlapping_queries_give_way_before_the_wal_fills_the_disk(self) -> None:
+        def update(db: Database, command: int, context: zc.ApplyContext) -> None:
+            db.execute("UPDATE t SET value = zeroblob(?)", [command])
+
+        def read(db: Database, query: Jobs) -> None:
+            db.execute(ENDLESS).fetchall()
+
+        table = "CREATE TABLE t (value); INSERT INTO t VALUES (1)"
+        directory = mount(self, 128 << 20) + "/node"
+        node = await self.start(directory, SqliteApplication(update, migrations={1: table}, query=read))
+        refusals: list[Any] = []
+        for number in range(400):  # each writes 1 MB
+            if number % 10 == 0:
+                _ = node.query(Jobs(), 100).addErrback(lambda failure: refusals.append(failure.value))
+            await node.propose(1_000_000 + number, timeout=60)
+        self.assertEqual({each.reason for each in refusals}, {"query_interrupted"})
+
+    @pytest.mark.slow
+    async def test_really_full_disk_stops_the_node_with_storage_full(self) -> None:
+        def insert(db: Database, command: int, context: zc.ApplyContext) -> None:
+            db.execute("INSERT INTO t VALUES (zeroblob(?)), (zeroblob(?1)), (zeroblob(?1))", [command])
+
+        application: Any = SqliteApplication(insert, migrations={1: "CREATE TABLE t (value)"})
+        node = await self.start(mount(self, 128 << 20) + "/node", application)
+        await self.assertFailure(node.propose(60_000_000, timeout=60), zc.ConsensusError)
+        self.assertIsInstance(await node.when_stopped(), zc.StorageFull)
+        self.flushLoggedErrors()
+
+    async def test_timeout_frees_the_thread_of_a_query_with_few_but_slow_instructions(self) -> None:
+        """Counting instructions would not do: each ``LIKE`` here takes many milliseconds."""
+        sql = f"{ENDLESS} WHERE hex(zeroblob(5000 + i)) LIKE '%' || hex(zeroblob(1000)) || '1'"
+        node = await self.start(self.mktemp(), release(query=lambda db, query: db.execute(query.sql).fetchall()))
+        for slow in [node.query(Select(sql), 0.2) for _ in range(4)]:
+            await self.assertFailure(slow, zc.DeadlineExceeded)
+        self.assertEqual(await node.query(Select("SELECT 1"), 60), [(1,)])
+
     async def test_timeout_and_shutdown_interrupt_a_query(self) -> None:
         events: list[str] = []
 
         def endless(db: Database, query: Jobs) -> None:
             events.append("started")
             try:
-                db.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
+                db.execute(ENDLESS)
             finally:
                 events.append("ended")
 

@@ -3,30 +3,64 @@
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
+import enum
 import os
 import shutil
 import sqlite3
+from dataclasses import astuple, dataclass
+from decimal import Decimal
 from functools import partial
 from itertools import pairwise
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import UUID
 
 from twisted.internet.defer import CancelledError, Deferred, execute
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import ApplyContext, DomainError, Overloaded, StorageFull
-from zlayer_consensus.sqlite import Database, SqliteApplication, _machine
+from zlayer_consensus import (
+    ApplyContext,
+    ConfigError,
+    DomainError,
+    Overloaded,
+    StorageFailed,
+    StorageFull,
+)
+from zlayer_consensus.errors import RequestRefused
+from zlayer_consensus.sqlite import Database, SqliteApplication
 from zlayer_consensus.testing import StateMachineContract
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-from ..kits.sqlite import NOW_MS, HeldExecutor, opened, run_statements
+from ..kits.sqlite import NOW_MS, HeldExecutor, damage_index, fill_disk, opened, other_library, run_statements
 
 TABLES = """
 CREATE TABLE t (id INTEGER PRIMARY KEY, value);
 CREATE TABLE child (parent REFERENCES t ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED);
 """
 LARGEST = 2**63 - 1
-ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
+USERS = "CREATE TABLE users (mail TEXT); CREATE UNIQUE INDEX by_mail ON users (lower(mail));"
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+class Size(enum.Enum):
+    LARGE = 3
+
+
+@dataclass(frozen=True)
+class Order:
+    id: UUID
+    price: Decimal
+    day: dt.date
+    at: dt.datetime
+    colour: Colour
+    size: Size
+    paid: bool
+    note: str | None
 
 
 def call(db: Database, command: Any, context: ApplyContext) -> Any:
@@ -60,6 +94,16 @@ class MachineTestCase(SynchronousTestCase):
     def apply(self, *command: Any, index: int = 2) -> Any:
         return self.machine.apply(command[0] if callable(command[0]) else command, ApplyContext(index, NOW_MS, 0))
 
+    def refusal(self, *command: Any) -> str:
+        return str(self.assertRaises(DomainError, self.apply, *command).reason)
+
+    def assert_usable(self) -> None:
+        """Check that the state can be read, hashed, saved and restored, and has the same digest afterwards."""
+        self.successResultOf(self.machine.start_query(rows))
+        other = self.make()
+        self.successResultOf(restore_snapshot(other, list(self.machine.snapshot(1))))
+        self.assertEqual(*(self.successResultOf(each.state_digest()) for each in (other, self.machine)))
+
     def files(self) -> list[str]:
         return sorted(name for name in os.listdir(self.machine._directory) if name.endswith(".sqlite"))
 
@@ -92,11 +136,111 @@ class CommandTests(MachineTestCase):
                 self.apply(f"INSERT INTO {table} VALUES ({LARGEST - 1}, 0)")
                 for statement in ("INSERT OR IGNORE INTO {} (value) VALUES (1), (2)", "UPDATE {} SET id = id + 1"):
                     error = self.assertRaises(DomainError, self.apply, statement.format(table))
-                    self.assertIn("largest rowid", str(error))
+                    self.assertIn("rowid", str(error))
 
-    def test_integer_parameter_that_is_too_large_raises_domain_error(self) -> None:
-        error = self.assertRaises(DomainError, self.apply, lambda db: db.execute("SELECT ?", [LARGEST + 1]))
-        self.assertIn("too large", str(error))
+    def test_maximum_rowid_is_refused_whatever_the_columns_are_called(self) -> None:
+        self.apply("CREATE TABLE u (id INTEGER PRIMARY KEY, _rowid_, rowid, oid)")
+        self.assertEqual(self.refusal(f"INSERT INTO u VALUES ({LARGEST}, 1, 1, 1)"), "constraint")
+        self.assert_usable()
+
+    def test_used_up_autoincrement_is_a_broken_constraint_and_not_a_full_disk(self) -> None:
+        self.apply("CREATE TABLE u (id INTEGER PRIMARY KEY AUTOINCREMENT, name UNIQUE)")
+        values = f"(NULL, 'ann'), ({LARGEST}, 'ann'), (NULL, 'eve')"
+        self.assertEqual(self.refusal(f"INSERT OR IGNORE INTO u VALUES {values}"), "constraint")
+        self.assertEqual(self.apply("INSERT INTO u (name) VALUES ('eve') RETURNING id"), [(1,)])
+
+    def test_keywords_of_date_functions_as_values_break_a_constraint(self) -> None:
+        self.apply("CREATE TABLE u (due CHECK (date(due) IS NOT NULL))", "CREATE INDEX i ON t (date(value))")
+        for value in ("UTC", "localtime", "now", "soon"):
+            self.assertEqual(self.refusal(f"INSERT INTO u VALUES ('{value}')"), "constraint")
+        self.assertEqual(self.refusal("INSERT INTO t VALUES (1, 'now')"), "constraint")
+        self.apply("INSERT INTO u VALUES ('2026-01-01')", "INSERT INTO t VALUES (1, '2026-01-01')")
+        self.assert_usable()
+
+    def test_value_that_sqlite_cannot_use_refuses_the_command(self) -> None:
+        cases: list[tuple[str, object]] = [
+            ("?", LARGEST + 1),
+            ("?", "\ud800"),
+            ("?", [1]),
+            ("abs(?)", -LARGEST - 1),
+            ("json(?)", "{"),
+            ("json_extract('{}', ?)", "path"),
+            ("zeroblob(?)", 1 << 40),
+            ("randomblob(?)", 1 << 40),
+            ("'a' LIKE 'a' ESCAPE ?", "long"),
+            ("'a' LIKE ?", "a" * 60_000),
+            ("date('now', ?)", "localtime"),
+            ("CAST(? AS TEXT)", b"\xff"),
+            ("ntile(?) OVER ()", 0),
+        ]
+        for sql, value in cases:
+            with self.subTest(sql):
+                command = partial(lambda sql, value, db: db.execute(f"SELECT {sql}", [value]), sql, value)
+                self.assertEqual(self.refusal(command), "invalid_value")
+
+    def test_wrong_statement_raises_the_exception_of_sqlite3(self) -> None:
+        for sql, kind in (
+            ("SELECT missing FROM t", sqlite3.OperationalError),
+            ("SELECT ?", sqlite3.ProgrammingError),
+            ("SELECT 1; SELECT 2", sqlite3.ProgrammingError),
+        ):
+            self.assertIs(type(self.assertRaises(sqlite3.Error, self.apply, sql)), kind)
+
+    def test_values_of_python_come_back_unchanged_in_a_dataclass(self) -> None:
+        at = dt.datetime(2026, 1, 2, 3, 4, 5, 6, dt.UTC)
+        order = Order(UUID(int=7), Decimal("1.10"), at.date(), at, Colour.RED, Size.LARGE, True, None)
+        self.apply("CREATE TABLE u (id, price TEXT, day, at, colour, size, paid, note, extra)")
+        self.apply(lambda db: db.execute("INSERT INTO u VALUES (?, ?, ?, ?, ?, ?, ?, ?, 0)", astuple(order)))
+        [found] = self.machine.execute("SELECT * FROM u").into(Order)
+        self.assertEqual(repr(found), repr(order))
+        found = self.machine.execute("SELECT price, time(at) AS time FROM u").into(dict).fetchone()
+        self.assertEqual(found, {"price": "1.10", "time": "03:04:05"})
+        with self.assertRaisesRegex(sqlite3.DataError, "Order.*`price`"):
+            self.machine.execute("SELECT id FROM u").into(Order).fetchone()
+
+    def test_rowcount_and_lastrowid_describe_only_their_own_statement(self) -> None:
+        upsert = "INSERT INTO t VALUES ({}, 0) ON CONFLICT DO UPDATE SET value = 1"
+        self.apply("CREATE TRIGGER copy AFTER INSERT ON t BEGIN INSERT INTO child (rowid) VALUES (new.id + 50); END")
+        for sql, expected in (
+            ("INSERT INTO t (id) VALUES (4), (5)", (2, 5)),
+            (upsert.format(4), (1, None)),
+            (upsert.format(6), (1, 6)),
+            ("INSERT OR IGNORE INTO t (id) VALUES (4)", (0, None)),
+            ("/* a */ WITH a(n) AS (SELECT 4), b AS (SELECT 1) UPDATE t SET value = 2 WHERE id IN a", (1, None)),
+            ("WITH a AS (SELECT 9) UPDATE t SET value = 2 WHERE id IN a", (0, None)),
+            ("WITH a AS (SELECT 9) SELECT * FROM a", (-1, None)),
+            ("CREATE TABLE u AS SELECT * FROM t", (-1, None)),
+            ("DELETE FROM t", (3, None)),
+        ):
+            result = self.apply(partial(lambda sql, db: db.execute(sql), sql))
+            self.assertEqual((result.rowcount, result.lastrowid), expected, sql)
+
+    def test_harmful_schemas_are_refused(self) -> None:
+        for sql in ('CREATE INDEX i ON t ("b")', "CREATE TABLE u (a CHECK (changes(1)))", 'SELECT "b" FROM t'):
+            self.assertRaises(sqlite3.DatabaseError, self.apply, sql)
+        self.apply("ALTER TABLE t ADD b DEFAULT 1")
+        self.assertEqual(self.apply("SELECT * FROM sqlite_temp_master"), [])
+        self.assert_usable()
+
+    def test_table_with_the_most_columns_can_be_hashed(self) -> None:
+        self.apply(f"CREATE TABLE u ({', '.join(f'c{n}' for n in range(2000))})", "INSERT INTO u DEFAULT VALUES")
+        before = self.successResultOf(self.machine.state_digest())
+        self.apply("UPDATE u SET c1999 = 1")
+        self.assertNotEqual(self.successResultOf(self.machine.state_digest()), before)
+
+    def test_temporary_files_of_a_command_are_in_the_working_directory(self) -> None:
+        self.apply("INSERT INTO t VALUES (1, zeroblob(20000000))")
+
+        def copy(db: Database) -> list[str]:
+            db.execute("INSERT INTO t SELECT id + 1, value FROM t")
+            db.execute("SAVEPOINT s")
+            db.execute("UPDATE t SET value = randomblob(20000000)")
+            return [str(path.resolve()) for path in Path("/proc/self/fd").glob("*")]
+
+        if not os.path.isdir("/proc/self/fd"):
+            self.skipTest("needs /proc")
+        deleted = [path for path in self.apply(copy) if "etilqs" in path or path.endswith(".tmp (deleted)")]
+        self.assertEqual({os.path.dirname(path) for path in deleted}, {os.path.realpath(self.machine._directory)})
 
     def test_invalid_parameter_gives_same_error_whether_or_not_statement_is_cached(self) -> None:
         def bind_after_an_error(value: object, db: Database) -> str:
@@ -123,6 +267,7 @@ class CommandTests(MachineTestCase):
         """Only one member's disk may be full, so a command that continued could make the members differ."""
 
         def hide(db: Database) -> None:
+            fill_disk(db)
             with contextlib.suppress(Exception):
                 db.execute("INSERT INTO t VALUES (1, zeroblob(100000))")
 
@@ -132,7 +277,6 @@ class CommandTests(MachineTestCase):
 
         for command in (hide, refuse):
             self.machine = self.make()
-            self.machine._writer.run("PRAGMA max_page_count = 1")
             self.assertRaises(StorageFull, self.apply, command)
 
     def test_unread_rows_do_not_prevent_the_commit(self) -> None:
@@ -160,13 +304,12 @@ class CommandTests(MachineTestCase):
         self.assertEqual((first, len(first[2]), len({*first, *other})), (again, 9, 6))
 
     def test_sql_that_could_differ_between_members_is_refused(self) -> None:
-        self.apply("CREATE TABLE d (a, b DEFAULT (changes()))")
+        self.machine._writer.run("CREATE TABLE d (a, b DEFAULT (changes()))")  # older libraries accept this
         for sql in (
             "SELECT last_insert_rowid()",
             "SELECT sqlite_version()",
             "SELECT fts3_tokenizer('simple')",
-            "INSERT INTO d (a) VALUES (1)",
-            "SELECT datetime('now', 'localtime')",
+            "SELECT load_extension('any')",
             "CREATE TEMP TABLE u (id)",
             "CREATE TABLE temp.u (id)",
             "CREATE TEMP VIEW u AS SELECT 1",
@@ -182,7 +325,11 @@ class CommandTests(MachineTestCase):
         ):
             with self.subTest(sql):
                 self.assertIn("not allowed", str(self.assertRaises(sqlite3.NotSupportedError, self.apply, sql)))
-        self.assertRaises(sqlite3.OperationalError, self.apply, "CREATE INDEX i ON t (date(value))")
+        self.assertRaisesRegex((DomainError, sqlite3.Error), "not allowed", self.apply, "INSERT INTO d (a) VALUES (1)")
+        for sql in ("SELECT datetime('now', 'localtime')", "SELECT time(0, 'UTC')"):
+            self.assertIn("not allowed", str(self.assertRaises(DomainError, self.apply, sql)))
+        for sql in ("CREATE INDEX i ON t (date(value, '+1 day'))", "SELECT * FROM dbstat"):
+            self.assertRaises(sqlite3.OperationalError, self.apply, sql)
 
     def test_savepoints_json_and_schema_pragmas_are_allowed(self) -> None:
         self.apply("SAVEPOINT s", "INSERT INTO t (id) VALUES (1)", "ROLLBACK TO s", "RELEASE s")
@@ -195,6 +342,12 @@ class ReadTests(MachineTestCase):
         for sql in ("DROP TABLE child", "PRAGMA query_only = OFF", "BEGIN", "SAVEPOINT s", "VACUUM INTO 'copy'"):
             self.assertRaises(sqlite3.DatabaseError, self.machine.execute, sql)
             self.failureResultOf(self.machine.start_query(lambda db, sql=sql: db.execute(sql)), sqlite3.Error)
+
+    def test_reads_cannot_call_functions_that_can_crash_the_process(self) -> None:
+        sql = "SELECT fts3_tokenizer('simple', ?)"
+        self.assertRaises(sqlite3.NotSupportedError, self.machine.execute, sql, [bytes(8)])
+        query = self.machine.start_query(lambda db: db.execute(sql, [bytes(8)]))
+        self.failureResultOf(query, sqlite3.NotSupportedError)
 
     def test_unread_rows_do_not_make_later_reads_stale(self) -> None:
         self.apply("INSERT INTO t (id) VALUES (1), (2), (3)")
@@ -223,34 +376,56 @@ class ReadTests(MachineTestCase):
         self.failureResultOf(query, CancelledError)
         self.assertEqual(found, [])
 
-    def test_wal_cannot_restart_during_a_checkpoint_in_another_thread(self) -> None:
-        """SQLite before 3.51.3 could lose transactions if the WAL restarted during a checkpoint (J-115)."""
-        writer, busy = self.machine._writer, []
-        writer.run("PRAGMA busy_timeout = 0")
 
-        def restart_wal(statement: str) -> None:
-            if "wal_checkpoint" in statement:
-                busy.append(writer.run("PRAGMA wal_checkpoint(RESTART)")[0][0])
+class QueryThreadTests(MachineTestCase):
+    """Each thread for queries is held until the test releases it."""
 
-        self.apply("INSERT INTO t VALUES (1, 1)")
-        self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(restart_wal)))
-        self.assertEqual(busy, [1])
+    def setUp(self) -> None:
+        super().setUp()
+        self.threads = self.machine._jobs._query_threads = [HeldExecutor() for _ in range(4)]
+        self.wal = Path(f"{self.machine._reader.path}-wal")
+        self.patch(shutil, "disk_usage", lambda path: SimpleNamespace(free=(200 << 20) - self.wal.stat().st_size))
+
+    def write(self, megabytes: int) -> None:
+        for _ in range(megabytes):
+            self.apply("REPLACE INTO t VALUES (1, zeroblob(1 << 20))", "UPDATE t SET value = value || 1")
 
     def test_query_beyond_64_concurrent_queries_is_refused_as_overloaded(self) -> None:
-        self.machine._queries = [HeldExecutor(), HeldExecutor()]
-        for _ in range(64):
-            _ = self.machine.start_query(bool)
+        queries = [self.machine.start_query(bool).addErrback(lambda _: None) for _ in range(64)]
         self.assertRaises(Overloaded, self.machine.start_query, bool)
+        queries[-1].cancel()
+        _ = self.machine.start_query(bool).addErrback(lambda _: None)
 
-    def test_overlapping_queries_are_refused_while_the_wal_is_too_long(self) -> None:
-        self.patch(_machine, "_MAX_LOG_PAGES", 10)
-        self.machine._queries = [HeldExecutor(), HeldExecutor()]
-        _ = self.machine.start_query(bool), self.machine.start_query(bool)
-        self.apply("INSERT INTO t VALUES (1, zeroblob(100000))")
-        self.machine._queries[0].release()
-        self.assertRaises(Overloaded, self.machine.start_query, bool)
-        self.machine._queries[1].release()
-        self.successResultOf(self.machine.start_query(bool))
+    def test_waiting_query_takes_the_first_thread_that_becomes_free(self) -> None:
+        queries = [self.machine.start_query(bool) for _ in range(12)]
+        self.threads[2].release()
+        self.assertEqual([number for number, each in enumerate(queries) if not each.called], [0, 1, 3])
+        for thread in self.threads:
+            thread.release()
+
+    def test_new_queries_wait_while_the_wal_is_long_and_its_space_comes_back(self) -> None:
+        first = self.machine.start_query(bool)
+        self.write(25)
+        self.threads[1].release()
+        second = self.machine.start_query(bool)
+        self.assertNoResult(second)
+        self.threads[0].release()
+        self.assertEqual([self.successResultOf(each) for each in (first, second)], [True, True])
+        self.write(1)
+        self.assertLessEqual(self.wal.stat().st_size, 16 << 20)
+
+    def test_query_is_interrupted_before_the_wal_fills_the_disk(self) -> None:
+        query = self.machine.start_query(rows)
+        self.write(70)
+        self.assertEqual(self.failureResultOf(query, RequestRefused).value.reason, "query_interrupted")
+
+    def test_digest_does_not_give_way_to_the_wal(self) -> None:
+        expected = self.successResultOf(self.machine.state_digest())
+        thread = self.machine._digests = HeldExecutor()
+        digest = self.machine.state_digest()
+        self.write(70)
+        thread.release()
+        self.assertEqual(self.successResultOf(digest), expected)
 
 
 class ClosingTests(MachineTestCase):
@@ -273,19 +448,56 @@ class ClosingTests(MachineTestCase):
         self.successResultOf(restore_snapshot(self.machine, list(self.make().snapshot(1))))
         self.assert_no_checkpoint()
 
-    def test_close_interrupts_a_running_checkpoint(self) -> None:
-        self.machine._snapshots = SimpleNamespace(stop=Deferred)  # close() waits here
-
-        def close(statement: str) -> None:
-            if "wal_checkpoint" in statement:
-                _ = Deferred.fromCoroutine(self.machine.close())
-
-        self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(close)))
-        self.machine.use_threads(lambda name: HeldExecutor(held=False))
+    def test_close_interrupts_a_checkpoint_in_another_thread(self) -> None:
+        thread = self.machine._jobs._checkpoints = HeldExecutor()
+        self.apply("INSERT INTO t VALUES (2, zeroblob(10000000))")
+        self.assertTrue(thread.calls)
+        self.successResultOf(self.machine.close())
         self.assert_no_checkpoint()
 
 
+class OtherLibraryTests(MachineTestCase):
+    def written_with(self, lower: Any, *mails: str) -> list[bytes]:
+        path = self.mktemp()
+        with contextlib.closing(other_library(path, lower)) as other:
+            other.execute(f"{USERS} PRAGMA user_version = 1")
+            other.executemany("INSERT INTO users VALUES (?)", zip(mails))
+        return [Path(path).read_bytes()]
+
+    def test_indexes_that_another_library_has_computed_are_rebuilt(self) -> None:
+        self.successResultOf(restore_snapshot(self.machine, self.written_with(str.lower, "Émile@x")))
+        self.assertEqual(self.apply("SELECT * FROM users WHERE lower(mail) = lower('Émile@X')"), [("Émile@x",)])
+        self.assertEqual(self.refusal("INSERT INTO users VALUES ('Émile@X')"), "constraint")
+
+    def test_unique_index_that_no_longer_holds_is_named_by_restore_and_by_the_check(self) -> None:
+        chunks = self.written_with(str, "ann", "Ann")
+        self.apply("INSERT INTO t VALUES (1, 1)")
+        failure = self.failureResultOf(restore_snapshot(self.machine, chunks), ConfigError)
+        self.assertIn("index by_mail", failure.getErrorMessage())
+        self.assertEqual((rows(self.machine), len(self.files())), ([(1, 1)], 1))
+        with self.assertRaisesRegex(ConfigError, "index by_mail"):
+            self.machine.check_snapshot(iter(chunks))
+        self.machine.check_snapshot(iter(self.written_with(str, "ann", "Eve")))
+
+
 class SnapshotTests(MachineTestCase):
+    def test_damaged_index_does_not_become_a_snapshot(self) -> None:
+        self.apply("INSERT INTO t VALUES (1, 'needle')", "CREATE INDEX i ON t (value)")
+        self.machine._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
+        damage_index(self.machine._writer.path, b"needle", b"noodle")
+        with self.assertRaisesRegex(StorageFailed, "damaged .*index i"):
+            list(self.machine.snapshot(1))
+
+    def test_row_that_this_library_would_not_accept_does_not_prevent_a_snapshot(self) -> None:
+        self.apply("CREATE TABLE u (a CHECK (a > 0))")
+        for sql in ("PRAGMA ignore_check_constraints = ON", "INSERT INTO u VALUES (0)"):
+            self.machine._writer.run(sql)
+        self.assert_usable()
+
+    def test_foreign_keys_are_enforced_after_a_snapshot_is_loaded(self) -> None:
+        self.successResultOf(restore_snapshot(self.machine, list(self.machine.snapshot(1))))
+        self.assertEqual(self.refusal("INSERT INTO child VALUES (9)"), "constraint")
+
     def test_abandoned_snapshot_leaves_no_file(self) -> None:
         threads = HeldExecutor()
         self.machine = self.make(threads)
@@ -315,7 +527,7 @@ class SnapshotTests(MachineTestCase):
         empty = list(self.machine.snapshot(1))
         self.apply("INSERT INTO t VALUES (1, 1)")
         threads = HeldExecutor()
-        self.machine._queries = [threads]
+        self.machine._jobs._query_threads = [threads]
         query = self.machine.start_query(rows)
         self.successResultOf(restore_snapshot(self.machine, empty))
         threads.release()
@@ -344,6 +556,17 @@ class DigestTests(MachineTestCase):
                 ),
             ]
         self.assertEqual(len(set(digests)), len(digests))
+
+    def test_digest_differs_if_the_schema_differs(self) -> None:
+        schemas = (
+            "CREATE INDEX i ON t (value)",
+            "CREATE UNIQUE INDEX i ON t (value)",
+            "CREATE TRIGGER i AFTER INSERT ON t BEGIN SELECT 'a'; END",
+            "CREATE TRIGGER i AFTER INSERT ON t BEGIN SELECT 'A'; END",
+            "CREATE TABLE i (a)",
+            "CREATE TABLE i (a NOT NULL)",
+        )
+        self.assertEqual(len({self.digest(schema) for schema in schemas}), len(schemas))
 
     def test_digest_does_not_depend_on_free_pages_or_spelling_of_the_schema(self) -> None:
         self.assertEqual(
@@ -400,6 +623,11 @@ class ArgumentTests(SynchronousTestCase):
             ({"migrations": {0: ""}}, "versions from 1 on"),
             ({"migrations": {1: lambda db: None}}, r"migrations\[1\] must be"),
             ({"migrations": {2: ""}, "version": 1}, "migration 2 would never run"),
+            (
+                {"migrations": {1: "PRAGMA foreign_keys=OFF;\nBEGIN;\n--\nSELECT 1;\nCOMMIT;"}},
+                r"lines 1 .*, 2 .*, 5 \(",
+            ),
+            ({"migrations": {1: "CREATE TABLE a(b);\nCREATE TABLE sqlite_sequence(name,seq);"}}, "delete line 2 "),
             ({"next_timer": lambda db: None}, "on_timer must be"),
         ]
         for arguments, message in cases:

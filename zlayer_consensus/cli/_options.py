@@ -26,6 +26,7 @@ class _Named(click.Path):
 # Readability is not checked here: an unreadable path is not a usage error, and has a different exit code.
 DIRECTORY = _Named(readable=False)
 FILE = _Named(exists=True, dir_okay=False)
+NEW_FILE = _Named(dir_okay=False, readable=False)
 STREAM = _Named(dir_okay=False, readable=False, allow_dash=True)
 
 YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -29,7 +29,8 @@ _COMMANDS: Final = {
     "propose": ("_cluster._calls", "Propose a command of your application."),
     "query": ("_cluster._calls", "Send a query to your application."),
     "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),
-    "restore": ("_restore", "Create a new cluster from backups."),
+    "restore": ("_restore", "Create a new cluster from backups, or from an SQLite file."),
+    "export": ("_sqlite", "Write the database in a backup to an SQLite file."),
     "log": ("_log._group", "Inspect the log and the snapshots of a node."),
 }
 """For each command: the module that defines it as ``NAME_command``, and its summary in the help."""

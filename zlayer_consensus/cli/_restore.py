@@ -7,8 +7,8 @@ import re
 import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack
-from typing import Any
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any, BinaryIO
 
 import click
 
@@ -24,6 +24,7 @@ from ._files import open_regular
 from ._init import Client, Setup, setup_options
 from ._options import DIRECTORY, FILE, YES, common_options
 from ._output import Output, amount, at_time, confirmed, printable
+from ._sqlite import backup_of_database, is_database
 
 _MOVE_AWAY = (
     "stop every node of the old cluster and move its data directory away before a new node starts. Otherwise, two "
@@ -110,7 +111,7 @@ def _write_data(plan: RestorePlan, members: Sequence[NewMember], cluster_name: s
 def _restore(
     plan: RestorePlan, members: Sequence[NewMember], setup: Setup | None, cluster_name: str | None, out: Output
 ) -> None:
-    """Create the data directories, and with a ``setup`` the other files of the nodes, and say how to continue."""
+    """Create the data directories, and with a ``setup`` the other files of the nodes."""
     names = [cluster_name, *(each.header.cluster_name for each in plan.backups), setup.cluster_name if setup else ""]
     name = next(filter(None, names), ConsensusConfig().cluster_name)
     with ExitStack() as cleanup:
@@ -126,14 +127,16 @@ def _restore(
         fields = {"directory": each.directory, "node_id": each.node_id, "name": each.name}
         text = f"{each.directory} {out.good('is node')} {each.node_id} of the new cluster {cluster_id.hex()}"
         out.put("restored", {**fields, "cluster_id": cluster_id.hex(), "cluster_name": name}, text)
+
+
+def _advise(plan: RestorePlan, setup: Setup | None, out: Output) -> None:
+    """Say how to continue an old cluster."""
     application = application_of(plan.chosen.end.membership)
     if application != "kv":
         known = f", {application}" if application else ""
         how = ": set node.application in each node.toml" if setup is not None and not setup.application else ""
         out.note(f"each node has to run the application of the old cluster{known}, with its settings{how}")
     out.note(_MOVE_AWAY)
-    if setup is not None:
-        out.text(setup.instructions())
 
 
 # The command line
@@ -211,10 +214,14 @@ def restore_command(
 
     If DIRECTORY is from zconsensus init, its CA and tokens are used again. The store's revision jumps to the current
     time in microseconds. Nodes of the old cluster cannot connect to the new one.
+
+    For a state in SQLite, FILE may also be an ordinary database with the schema that the migrations of --application
+    make. That application is imported then.
     """
     if bool(nodes) == bool(members):
         raise click.UsageError("name the nodes of the new cluster, either with --node or with --member")
-    if members and (application or clients or peer_port or client_port):
+    is_import = any(map(is_database, files))
+    if members and ((application and not is_import) or clients or peer_port or client_port):
         raise click.UsageError("--application, --token, --peer-port and --client-port need --node")
     setup = Setup(directory, nodes, application, clients, peer_port, client_port, restored=True) if nodes else None
     places = [
@@ -223,13 +230,22 @@ def restore_command(
     ]
     if setup is not None:
         places = [NewMember(n.node_id, n.peer, n.client, n.name, f"{setup.folder(n)}/data") for n in setup.nodes]
+    opened: list[AbstractContextManager[BinaryIO]]
     with ExitStack() as stack:
-        paths = {verified(stack.enter_context(open_regular(path)), path, out): path for path in files}
+        if is_import:
+            application = setup.application if setup else application
+            if len(files) > 1 or not application:
+                raise click.UsageError("an SQLite file is restored alone, and needs --application")
+            opened = [backup_of_database(files[0], application, directory, int(time.time() * 1000))]
+        else:
+            opened = [open_regular(path) for path in files]
+        paths = {verified(stack.enter_context(each), path, out): path for each, path in zip(opened, files, strict=True)}
         plan = RestorePlan(list(paths))
-        _show(plan, paths, out)
-        out.flush()
-        for warning in _warnings(plan):
-            out.note(warning)
+        if not is_import:
+            _show(plan, paths, out)
+            out.flush()
+            for warning in _warnings(plan):
+                out.note(warning)
         if not confirmed(f"Create a new cluster with {amount(len(places), 'member')}?", yes):
             out.note("nothing was written")
             ctx.exit(ExitCode.CANCELLED)
@@ -237,3 +253,7 @@ def restore_command(
             _restore(plan, places, setup, cluster_name, out)
         except BackupDamage as error:
             raise CommandFailed(f"{paths[plan.chosen]}: {error}", ExitCode.DATA_DAMAGED) from error
+    if not is_import:
+        _advise(plan, setup, out)
+    if setup is not None:
+        out.text(setup.instructions())

@@ -107,6 +107,6 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
             self._thread.check()
             data = self._types.client_query_codec.encode(query)
             response = await self._calls.query(data, self._limit(timeout), linearizable)
-            return cast("_T", self._types.result_codec(type(query)).decode(response.body))
+            return cast("_T", self._types.result_codec(type(query), large=True).decode(response.body))
 
         return Deferred.fromCoroutine(run())

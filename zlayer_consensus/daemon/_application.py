@@ -13,8 +13,9 @@ from twisted.logger import Logger
 from twisted.web.resource import IResource
 
 from .._config.file import ConfigFileError
-from ..node import Application, ApplicationVersion, digest_kind_of
-from ..storage import RealFileSystem, newest_membership, verify_machine
+from ..errors import ConsensusError, StorageFailed
+from ..node import Application, ApplicationVersion, digest_kind_of, without_sessions
+from ..storage import RealFileSystem, newest_chunks, newest_membership, verify_machine
 from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
@@ -34,13 +35,21 @@ def load_application(config: NodeConfig) -> Application:
 def check_application(application: Application, config: NodeConfig) -> None:
     """Check an application against a node's settings and its data directory, as the start of the node does.
 
-    :raises ConfigError: if the initial state is too large.
-    :raises WrongApplication, VersionTooOld, TypesChanged: if it does not fit what the cluster has recorded.
+    :raises ConfigError: if the initial state is too large, or the state's library cannot take over the newest snapshot.
+    :raises WrongApplication, VersionTooOld, ClusterTooOld, TypesChanged: if it does not fit the cluster.
     :raises StorageFailed: if the data directory cannot be read.
     """
-    release = ApplicationVersion(application, verify_machine(application.make_machine()))
+    files, machine = RealFileSystem(), verify_machine(application.make_machine())
+    release = ApplicationVersion(application, machine)
     release.check_config(config.consensus)
-    release.check_cluster(newest_membership(RealFileSystem(), config.data_dir))
+    release.check_cluster(newest_membership(files, config.data_dir))
+    if machine.library is not None and (chunks := newest_chunks(files, config.data_dir)) is not None:
+        try:
+            machine.library.check_snapshot(without_sessions(chunks))
+        except ConsensusError:
+            raise
+        except Exception as error:  # as for restore, the machine may raise anything
+            raise StorageFailed("a check of the newest snapshot", config.data_dir, _one_line(error)) from error
 
 
 def application_named(name: str, source: str) -> Application:

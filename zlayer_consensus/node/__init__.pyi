@@ -18,6 +18,8 @@ from ._replies import refusal_for as refusal_for
 from ._state._digests import digest_kind_of as digest_kind_of
 from ._state._recovery import recover as recover
 from ._state._sessions import decode_registration as decode_registration
+from ._state._sessions import SessionTable as SessionTable
+from ._state._sessions import without_sessions as without_sessions
 from ._state_changes import Change as Change
 from ._state_changes import CommandApplied as CommandApplied
 from ._state_changes import SnapshotRestored as SnapshotRestored

@@ -9,7 +9,7 @@ from .._config.consensus import DEFAULT_QUOTA, ConsensusConfig
 from .._encoding import cbor
 from .._encoding.shapes import Change, changes
 from .._util.addresses import name_rule
-from ..errors import CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
+from ..errors import ClusterTooOld, CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
 from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership
 from ..storage import VerifiedMachine
 from ._application import Application
@@ -47,6 +47,7 @@ class ApplicationVersion:
         """Empty if the state is not declared."""
         self._command_version = application.command_version
         self._checks_commands = application.check_command is not None
+        self._library = machine.library
         self._misfit = types.request_codec.find_incompatibility
 
     def check_config(self, config: ConsensusConfig) -> None:
@@ -65,9 +66,12 @@ class ApplicationVersion:
         """Check that a cluster runs this application. All of a cluster's configurations have the same name.
 
         :raises WrongApplication: if it runs another one.
+        :raises ClusterTooOld: if its commands were applied by a release that this one cannot continue.
         """
         if (name := application_of(recorded)) not in (self.name, ""):
             raise WrongApplication(name, self.name)
+        if self._library is not None and name and recorded.levels.toolkit < self._library.first_toolkit_level:
+            raise ClusterTooOld(self._library.library)
 
     def check_cluster(self, recorded: Membership) -> None:
         """Check that this release can take part in a cluster with a committed configuration.

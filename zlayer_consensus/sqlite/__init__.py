@@ -1,6 +1,8 @@
 """An application's state in SQLite."""
 
-from ._application import SqliteApplication
-from ._database import Database, Rows
+from lazy_loader import attach_stub
+
+__getattr__, _, _ = attach_stub(__name__, __file__)
 
 __all__ = ["Database", "Rows", "SqliteApplication"]
+__dir__ = __all__.copy

@@ -1,67 +1,95 @@
-"""Digests and copies of a whole database. Everything here blocks."""
+"""Digests, copies and checks of a whole database. Everything here blocks."""
 
 from __future__ import annotations
 
-import itertools
 import os
 import shutil
 import sqlite3
 from contextlib import closing, suppress
 from hashlib import sha256
-from operator import methodcaller
+from typing import Any, Final
 
+import apsw
 from msgspec.msgpack import encode
 
-from ..errors import StorageFull
-from ._connections import Reader
-from ._database import quoted
+from ..errors import ConfigError, StorageFailed, StorageFull
+from ..storage import ApplyContext
+from ._connections import Reader, Writer, as_sqlite3
+from ._database import quoted, words_of
+from ._library import LIBRARY, LIBRARY_ID
 
-DIGEST_KIND = "sqlite rows 1"
-CHUNK_BYTES = 256 << 10
-_STEPS_PER_SYNC = 4
-"""A step of a copy has 1024 pages, which is 4 MiB."""
-_SPARE_BYTES = 32 << 20
+DIGEST_KIND: Final = "sqlite rows 2"
+CHUNK_BYTES: Final = 256 << 10
+CHECKPOINT_PAGES: Final = 1000
+"""The length of the write-ahead log at which it is copied into the database, which takes a few milliseconds."""
+_SYNC_BYTES: Final = 16 << 20
+"""A copy need not be durable. But with gigabytes to write back at once, the kernel delays the log and ``apply``."""
+_SPARE_BYTES: Final = 32 << 20
 """The disk space that a copy leaves for the commands that are applied meanwhile."""
-_VIRTUAL_COLUMN = 2
+_COLUMNS_PER_SELECT: Final = 1000
+"""A table can have as many columns as a result, which then has no room for the rowid."""
+_VIRTUAL_COLUMN, _EXPRESSION = 2, -2
+
+
+def schema_of(database: Reader | Writer) -> dict[str, list[str]]:
+    """Return the definitions of tables, indexes, views and triggers, by kind and name, however they are spelt."""
+    rows = database.run("SELECT type, name, sql FROM sqlite_master WHERE sql IS NOT NULL AND name != 'sqlite_sequence'")
+    return dict(sorted((f"{kind} {''.join(words_of(quoted(name)))}", list(words_of(sql))) for kind, name, sql in rows))
+
+
+def tables_of(database: Reader | Writer) -> list[str]:
+    """Return the names of all tables, in order."""
+    return [name for (name,) in database.run("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")]
 
 
 def digest(reader: Reader) -> bytes:
-    """Hash the version, the names of tables and columns, and all rows with their rowids."""
-    total = sha256(encode(reader.version))
-    tables = reader.run(r"SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\'")
-    selects = {table: _select(reader, table) for (table,) in tables}
-    if reader.run("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_sequence'"):
-        selects["sqlite_sequence"] = ["name", "seq"], "SELECT name, seq FROM sqlite_sequence ORDER BY name, seq"
-    reader.raw.text_factory = methodcaller("decode", "latin-1")  # SQLite does not enforce valid UTF-8
-    for table, (columns, select) in sorted(selects.items()):
-        total.update(encode({table: columns}))
-        with closing(reader.raw.execute(select)) as rows:
-            for row in rows:
-                total.update(encode(row))
+    """Hash the version, the schema, and all rows with their rowids."""
+    total = sha256(encode([reader.version, schema_of(reader)]))
+    for table in tables_of(reader):
+        values, ending = _select(reader, table)
+        for start in range(0, len(values), _COLUMNS_PER_SELECT):
+            some = values[start : start + _COLUMNS_PER_SELECT]
+            try:
+                total.update(_hash_rows(reader, some, ending))
+            except UnicodeDecodeError:  # SQLite does not enforce valid UTF-8
+                total.update(_hash_rows(reader, [f"iif(typeof({v}) = 'text', hex({v}), {v})" for v in some], ending))
+    return total.digest()
+
+
+def _hash_rows(reader: Reader, values: list[str], ending: str) -> bytes:
+    total = sha256()
+    with as_sqlite3(), closing(reader.raw.execute(f"SELECT {', '.join(values)} {ending}")) as rows:
+        for row in rows:
+            total.update(encode(row))
     return total.digest()
 
 
 def _select(reader: Reader, table: str) -> tuple[list[str], str]:
-    """Return the stored columns of a table, and a statement that reads them in the order of the table's key."""
+    """Return the stored columns of a table, and the rest of a statement that reads them in the order of its key."""
+    if table == "sqlite_sequence":
+        return ["name", "seq"], "FROM sqlite_sequence ORDER BY name, seq"
     described = reader.run(f"PRAGMA table_xinfo({quoted(table)})")
-    columns = [name for _, name, *_, hidden in described if hidden != _VIRTUAL_COLUMN]
-    values = [quoted(name) for name in columns]
+    values = [quoted(name) for _, name, *_, hidden in described if hidden != _VIRTUAL_COLUMN]
     order = [
         f"{quoted(name)} COLLATE {quoted(collation)} {'DESC' if descending else 'ASC'}"
         for _, _, name, descending, collation, is_key in reader.run(f"PRAGMA index_xinfo({quoted(table)})")
         if is_key
     ]
     if not order:  # only a table WITHOUT ROWID is an index
-        taken = {name.lower() for _, name, *_ in described}
-        order = [name for name in ("rowid", "_rowid_", "oid") if name not in taken][:1]
+        order = rowid_names(reader, table)[:1]
         values += order
-    ending = f"ORDER BY {', '.join(order)}" if order else "NOT INDEXED"
-    return columns, f"SELECT {', '.join(values)} FROM {quoted(table)} {ending}"
+    return values, f"FROM {quoted(table)} " + (f"ORDER BY {', '.join(order)}" if order else "NOT INDEXED")
 
 
-def size_of(reader: Reader) -> int:
+def rowid_names(database: Reader | Writer, table: str) -> list[str]:
+    """Return the names of the rowid that no column of a table hides."""
+    taken = {name.lower() for _, name, *_ in database.run(f"PRAGMA table_xinfo({quoted(table)})")}
+    return [name for name in ("rowid", "_rowid_", "oid") if name not in taken]
+
+
+def size_of(database: Reader | Writer) -> int:
     """Return the size of the database in bytes."""
-    return int(reader.run("PRAGMA page_count")[0][0] * reader.run("PRAGMA page_size")[0][0])
+    return int(database.run("PRAGMA page_count")[0][0] * database.run("PRAGMA page_size")[0][0])
 
 
 def copy_pages(path: str, reader: Reader) -> None:
@@ -72,19 +100,116 @@ def copy_pages(path: str, reader: Reader) -> None:
     needed, free = size_of(reader) + _SPARE_BYTES, shutil.disk_usage(os.path.dirname(path)).free
     if free < needed:
         raise StorageFull("a copy", reader.path, f"it needs {needed} bytes, and {free} are free")
+    [(page_bytes,)] = reader.run("PRAGMA page_size")
+    with as_sqlite3(), open(path, "ab") as file, closing(apsw.Connection(path)) as copy:
+        copy.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF").fetchall()
+        with copy.backup("main", reader.raw, "main") as backup:
+            while not backup.step(_SYNC_BYTES // page_bytes):
+                if reader.is_interrupted:
+                    raise sqlite3.OperationalError("interrupted")
+                os.fsync(file.fileno())
 
-    steps = itertools.count(1)
 
-    def check(*_: int) -> None:
-        if reader.is_interrupted():
-            raise sqlite3.OperationalError("interrupted")
-        # The copy need not be durable. But with gigabytes to write back, the kernel delays the log and `apply`, too.
-        if next(steps) % _STEPS_PER_SYNC == 0:
-            os.fsync(file.fileno())
+def damage_in(database: Reader | Writer, *, constraints: bool = False) -> str:
+    """Check all pages and indexes; return the first damage, or an empty string.
 
-    with open(path, "ab") as file, closing(sqlite3.connect(path)) as copy:
-        copy.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-        reader.raw.backup(copy, pages=1024, progress=check)
+    :param constraints: also check those with ``CHECK``, which another library may have judged differently.
+    """
+
+    def check(argument: object) -> str:
+        [(found,), *_] = database.run(f"PRAGMA integrity_check({argument})")
+        return "" if found == "ok" else " ".join(found.split())
+
+    try:
+        database.run(f"PRAGMA ignore_check_constraints = {not constraints}")
+        try:
+            return check(1)
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != apsw.SQLITE_ERROR or constraints:
+                raise
+        # A virtual column that was added later fails for an old row. That is no damage, but ends its table's check.
+        for table in tables_of(database):
+            with suppress(sqlite3.OperationalError):
+                if found := check(quoted(table)):
+                    return found
+        return ""
+    except sqlite3.DatabaseError as error:
+        if is_damage(error):
+            return str(error)
+        raise
+    finally:
+        with suppress(sqlite3.Error):
+            database.run("PRAGMA ignore_check_constraints = OFF")
+
+
+def is_damage(error: BaseException | None) -> bool:
+    """Return whether an exception says that the file of a database is damaged."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in (apsw.SQLITE_CORRUPT, apsw.SQLITE_NOTADB)
+
+
+def damaged(path: str, damage: object) -> StorageFailed:
+    """Return the error that stops a node whose working copy is damaged."""
+    reason = f"the database is damaged ({damage}). Check disk and memory; the next start rebuilds it from the snapshot"
+    return StorageFailed("a check", path, reason)
+
+
+def take_over(writer: Writer) -> None:
+    """Rebuild the indexes that another library has computed, and check the database, unless this library wrote it.
+
+    :raises ConfigError: if an index cannot be built with this library.
+    :raises ValueError: if the database is damaged.
+    """
+    if writer.run("PRAGMA application_id") == [(LIBRARY_ID,)]:
+        return
+    try:
+        rebuild_indexes(writer, writer.version)
+    except sqlite3.IntegrityError as error:
+        rule = (
+            f"differs from the library that has written the data: {error}. "
+            "Go back to that library, correct the rows or drop the index, and take a snapshot"
+        )
+        raise ConfigError("library", LIBRARY, rule) from error
+    if damage := damage_in(writer):
+        raise ValueError(f"the database is damaged: {damage}")
+
+
+def rebuild_indexes(writer: Writer, version: int) -> None:
+    """Compute the indexes that depend on the library, and mark the database as ours.
+
+    :raises sqlite3.IntegrityError: if one cannot be built.
+    """
+    with writer.transaction(ApplyContext(0, 0, 0)):
+        for index in _computed_indexes(writer):
+            try:
+                writer.execute(f"REINDEX main.{quoted(index)}")
+            except (sqlite3.IntegrityError, sqlite3.DataError) as error:
+                raise sqlite3.IntegrityError(f"the index {index} cannot be rebuilt ({error})") from error
+        writer.mark(version)
+
+
+def _computed_indexes(writer: Writer) -> list[str]:
+    """Return the indexes that contain or select by the results of SQL functions."""
+    found = []
+    for table in tables_of(writer):
+        columns: list[Any] = writer.run(f"PRAGMA table_xinfo({quoted(table)})")
+        computed = {_EXPRESSION} | {number for number, *_, hidden in columns if hidden == _VIRTUAL_COLUMN}
+        for _, index, _, _, is_partial in writer.run(f"PRAGMA index_list({quoted(table)})"):
+            if is_partial or any(row[1] in computed for row in writer.run(f"PRAGMA index_xinfo({quoted(index)})")):
+                found.append(index)
+    return found
+
+
+def checkpoint(database: Reader | Writer, mode: str = "PASSIVE") -> tuple[int, int]:
+    """Copy the write-ahead log into the database as far as no reader needs the old pages.
+
+    :return: the length of the log, and how much of it is copied, in pages; zeros if the attempt has failed.
+    """
+    if database.is_interrupted:
+        return 0, 0
+    with suppress(sqlite3.Error):  # the log still has the data then
+        [(_, length, copied)] = database.run(f"PRAGMA wal_checkpoint({mode})")
+        return max(0, length), max(0, copied)
+    return 0, 0
 
 
 def read_chunk(path: str, offset: int) -> bytes:
@@ -98,6 +223,8 @@ def append_chunk(path: str, chunk: bytes) -> None:
     """Append a chunk to a file, which is created if it is missing."""
     with open(path, "ab") as file:
         file.write(chunk)
+        if file.tell() % _SYNC_BYTES < len(chunk):
+            os.fsync(file.fileno())
 
 
 def remove(path: str) -> None:

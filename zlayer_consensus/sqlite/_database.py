@@ -1,12 +1,38 @@
-"""The interface through which an application runs SQL."""
+"""The interface through which an application runs SQL. It does not need the SQLite library."""
 
 from __future__ import annotations
 
+import re
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import islice
+from string import ascii_lowercase, ascii_uppercase
+from typing import Any, Final, Generic, NamedTuple, TypeAlias
+
+import msgspec
+from typing_extensions import TypeVar
+
+from ..storage import ApplyContext
 
 Parameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
+_Row = TypeVar("_Row", default=Any)
+_T = TypeVar("_T")
+
+APPLICATION_ID: Final = slice(68, 72)
+"""The place of ``PRAGMA application_id`` in a database file."""
+SCHEMA_PRAGMAS: Final = {"foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_xinfo"}
+_TOKEN: Final = re.compile(
+    r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('(?:[^']|'')*+'|"(?:[^"]|"")*+"|`(?:[^`]|``)*+`|\[[^]]*]|[\w$\x80-\U0010ffff]+|\S)""",
+    re.ASCII | re.DOTALL,
+)
+"""A comment, or a token of SQL in the first group."""
+_LOWER_CASE: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
+"""As in SQLite. For other letters, the result would depend on the version of Python."""
+
+
+class InvalidValue(sqlite3.DataError, sqlite3.OperationalError):
+    """A valid statement has failed because of a value, at every member. ``sqlite3`` raises either base for that."""
 
 
 def quoted(name: str) -> str:
@@ -14,30 +40,99 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-class Rows(Iterator[Any]):
+def words_of(sql: str) -> Iterator[str]:
+    """Yield the tokens of SQL, in a form that does not depend on white space, comments, case and quoting of names."""
+    for found in _TOKEN.finditer(sql):
+        if not (word := found[1]):
+            continue
+        if word[0] in '"`[':
+            word = word[1:-1].replace(2 * word[-1], word[-1])
+        yield word if word.startswith("'") else word.translate(_LOWER_CASE)
+
+
+def statements_of(script: str) -> Iterator[tuple[int, str]]:
+    """Yield the statements of a script, each with the number of its first line. Comments between them are left out."""
+    start, line, counted = None, 1, 0
+    for found in _TOKEN.finditer(script):
+        if start is None and found[1] not in (None, ";"):
+            start = found.start()
+            line, counted = line + script.count("\n", counted, start), start
+        elif start is not None and found[1] == ";" and sqlite3.complete_statement(script[start : found.end()]):
+            yield line, script[start : found.start()]
+            start = None
+    if start is not None:
+        yield line, script[start:]
+
+
+def check_script(script: str) -> None:
+    """Refuse the statements with which tools surround the SQL that they print.
+
+    :raises sqlite3.NotSupportedError: with the lines to delete.
+    """
+    lines = []
+    for line, statement in statements_of(script):
+        match list(islice(words_of(statement), 3)):
+            case ["pragma", name, *_] if name in SCHEMA_PRAGMAS:
+                pass
+            case ["create", "table", name] if not name.startswith("sqlite_"):
+                pass
+            case ["begin" | "commit" | "end" | "pragma" | "analyze", *_] | ["create", "table", _]:
+                lines.append(f"{line} ({' '.join(statement.split())[:40]})")
+    if lines:
+        raise sqlite3.NotSupportedError(
+            f"delete line{'s' * (len(lines) > 1)} {', '.join(lines)}: that is not allowed in a replicated database. "
+            "The node starts and commits the transaction, and chooses SQLite's settings"
+        )
+
+
+class Rows(Iterator[_Row], Generic[_Row]):
     """The result of a statement: an iterator over its rows, which are tuples.
 
-    There is no ``lastrowid``, because it depends on the history of a connection. Use ``RETURNING``.
-
-    :ivar columns: the names of the columns.
-    :ivar rowcount: how many rows an ``INSERT``, ``UPDATE`` or ``DELETE`` has changed; -1 for other statements.
+    :ivar rowcount: how many rows an ``INSERT``, ``UPDATE`` or ``DELETE`` has changed, not counting triggers and foreign
+        keys; -1 for other statements.
+    :ivar lastrowid: the rowid of the last row that this statement has inserted; None if it has inserted none, as when
+        an upsert updates a row, or if the table has no rowids.
     """
 
-    def __init__(self, cursor: sqlite3.Cursor, rows: Iterable[Any]) -> None:
-        self.columns: list[str] = [column[0] for column in cursor.description or ()]
-        self.rowcount: int = cursor.rowcount
+    def __init__(
+        self, rows: Iterable[_Row], columns: Callable[[], list[str]], rowcount: int = -1, lastrowid: int | None = None
+    ) -> None:
+        self.rowcount = rowcount
+        self.lastrowid = lastrowid
         self._rows = iter(rows)
+        self._columns = columns
 
-    def __next__(self) -> Any:
+    @cached_property
+    def columns(self) -> list[str]:
+        """The names of the columns."""
+        return self._columns()
+
+    def __next__(self) -> _Row:
         return next(self._rows)
 
-    def fetchone(self) -> Any:
+    def fetchone(self) -> _Row | Any:
         """Return the next row, or None if there is none."""
         return next(self._rows, None)
 
-    def fetchall(self) -> list[Any]:
+    def fetchall(self) -> list[_Row]:
         """Return the remaining rows."""
         return list(self._rows)
+
+    def into(self, kind: type[_T]) -> Rows[_T]:
+        """Return the remaining rows by the names of their columns: each as a ``dict``, a dataclass or an attrs class.
+
+        A class gets each column that has the name of a field, converted to the field's type. That turns text back into
+        a ``Decimal``, ``UUID``, date, time or enum, and 0 and 1 into ``bool``. A row that does not fit raises
+        ``sqlite3.DataError`` when it is fetched.
+        """
+
+        def convert(row: Any) -> _T:
+            try:
+                return msgspec.convert(dict(zip(self.columns, row, strict=True)), kind, strict=False)
+            except msgspec.ValidationError as error:
+                raise InvalidValue(f"a row does not fit {kind.__name__}: {error}") from None
+
+        return Rows(map(convert, self._rows), lambda: self.columns, self.rowcount, self.lastrowid)
 
 
 class Database:
@@ -51,7 +146,11 @@ class Database:
     version: int = 0
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
-        """Run one statement. All its rows are fetched at once, except in a query."""
+        """Run one statement. All its rows are fetched at once, except in a query.
+
+        :param parameters: None, numbers, text or bytes. A ``Decimal``, ``UUID``, ``date``, ``time`` or ``datetime`` is
+            passed as text, and so is the value of an enum, unless the enum is derived from ``int``.
+        """
         raise NotImplementedError
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> None:
@@ -61,11 +160,19 @@ class Database:
 
     def executescript(self, script: str) -> None:
         """Run statements that are separated by semicolons. Unlike the method of :mod:`sqlite3`, it does not commit."""
-        statement = ""
-        for part in script.split(";"):
-            statement += f"{part};"
-            if sqlite3.complete_statement(statement):
-                self.execute(statement)
-                statement = ""
-        if statement:
+        check_script(script)
+        for _, statement in statements_of(script):
             self.execute(statement)
+
+
+Migration: TypeAlias = str | Callable[[Database, ApplyContext], object]
+
+
+class Definition(NamedTuple):
+    """The arguments of :class:`SqliteApplication` that its state machine needs."""
+
+    apply: Callable[[Database, Any, ApplyContext], Any]
+    migrations: Mapping[int, Migration]
+    next_timer: Callable[[Database], int | None] | None
+    on_timer: Callable[[Database, ApplyContext], object] | None
+    exceptions_are_results: bool

@@ -5,24 +5,25 @@ from __future__ import annotations
 import os
 import sqlite3
 import weakref
-from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import closing
 from functools import partial
-from itertools import count
-from typing import Any, NamedTuple, TypeVar
+from itertools import chain, count
+from tempfile import TemporaryDirectory
+from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import alsoProvides, implementer
 
-from ..errors import NodeStopped, Overloaded
 from ..storage import (
     ApplyContext,
     IExceptionsAreResults,
     IExecutor,
     InlineExecutor,
     IStateDigest,
+    IStateLibrary,
     IStateMachine,
     IStateThreads,
     IStateTimers,
@@ -30,33 +31,23 @@ from ..storage import (
     IWorkingDirectory,
 )
 from . import _contents
-from ._connections import Migration, Reader, ThreadReader, Writer
-from ._database import Database, Parameters, Rows
+from ._adoption import adopt
+from ._connections import Reader, Writer
+from ._database import APPLICATION_ID, Database, Definition, Parameters, Rows
+from ._jobs import Jobs
+from ._library import LIBRARY, LIBRARY_ID
 
 T = TypeVar("T")
 
-_QUERY_THREADS = 4
-_MAX_QUERIES = 64
-"""How many queries may run or wait. Each has a connection, with two file descriptors."""
-_MAX_LOG_PAGES = 1 << 18
-"""The write-ahead log starts over only when nobody reads. From this length on (1 GiB), queries may not overlap."""
 
-
-class Definition(NamedTuple):
-    """What the application has supplied; see :class:`SqliteApplication`."""
-
-    apply: Callable[[Database, Any, ApplyContext], Any]
-    migrations: Mapping[int, Migration]
-    next_timer: Callable[[Database], int | None] | None
-    on_timer: Callable[[Database, ApplyContext], object] | None
-    exceptions_are_results: bool
-
-
-@implementer(IStateMachine, IStateDigest, IStateThreads, IStateVersions, IWorkingDirectory)
+@implementer(IStateMachine, IStateDigest, IStateLibrary, IStateThreads, IStateVersions, IWorkingDirectory)
 class SqliteMachine(Database):
     """A database in the working directory. As a :class:`Database`, which is what reads get, it cannot write."""
 
     digest_kind = _contents.DIGEST_KIND
+    library = LIBRARY
+    first_toolkit_level = 3
+    """Before, Python's own ``sqlite3`` has applied the commands."""
     _log = Logger()
 
     def __init__(self, definition: Definition) -> None:
@@ -64,11 +55,8 @@ class SqliteMachine(Database):
         if definition.exceptions_are_results:
             alsoProvides(self, IExceptionsAreResults)
         self._numbers = count(1)
-        self._jobs: dict[ThreadReader, IExecutor] = {}
-        """The readers that run or wait in a thread."""
-        self._log_pages = 0
-        """The length of the write-ahead log when a job last ended; 0 if there was a moment without jobs since."""
-        self._migrating = False
+        self._restoring: Writer | None = None
+        """The connection to a snapshot that is being made ready."""
         self._closed = False
         self.use_threads(lambda name: InlineExecutor())
 
@@ -79,18 +67,19 @@ class SqliteMachine(Database):
         self._changes = make_executor("sqlite changes")
         self._snapshots = make_executor("sqlite snapshots")
         self._digests = make_executor("sqlite digests")
-        self._queries = [make_executor("sqlite queries") for _ in range(_QUERY_THREADS)]
+        self._jobs = Jobs(make_executor)
 
     def open(self, directory: str) -> None:
         """See :meth:`IWorkingDirectory.open`."""
         self._directory = directory
-        self._connect(self._new_path())
+        self._connect(Writer(self._new_path()))
 
     def _new_path(self) -> str:
         return os.path.join(self._directory, f"{next(self._numbers)}.sqlite")
 
-    def _connect(self, path: str) -> None:
-        self._writer, self._reader = Writer(path), Reader(path)
+    def _connect(self, writer: Writer) -> None:
+        self._writer, self._reader = writer, Reader(writer.path)
+        self._jobs.path, self._jobs.writer = writer.path, writer
         self.version = self._reader.version
         # A simulated crash does not close the machine.
         self._disconnect = weakref.finalize(self, _disconnect, self._writer, self._reader)
@@ -99,10 +88,10 @@ class SqliteMachine(Database):
     async def close(self) -> None:
         """See :meth:`IWorkingDirectory.close`. Statements that run in threads are interrupted."""
         self._closed = True
-        self._writer.interrupt()
-        for reader in self._jobs:
-            reader.abort()
-        for executor in (self._snapshots, self._digests, *self._queries):
+        for writer in filter(None, (self._writer, self._restoring)):
+            writer.interrupt()
+        await self._jobs.close()
+        for executor in (self._snapshots, self._digests):
             await executor.stop()
         try:
             await self._changes.run(_discard, self._reader.path, self._disconnect)
@@ -113,18 +102,20 @@ class SqliteMachine(Database):
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         """See :meth:`IStateMachine.apply`."""
-        return self._writer.apply(self._definition.apply, command, context)
+        result = self._writer.apply(self._definition.apply, command, context)
+        self._jobs.committed()
+        return result
 
     async def on_version(self, context: ApplyContext) -> None:
         """Run the missing migrations in a thread. Reads see the old tables until this returns."""
         self._reader.begin()
-        self._migrating = True
+        self._jobs.writer = None
         await self._changes.run(self._writer.migrate, self._definition.migrations, context)
-        self._migrating = False
         if not self._closed:
             self._reader.end()
             self.version = self._reader.version
-            self._watch(self._start_job(self._changes, lambda reader: None))  # for its checkpoint
+            self._jobs.writer = self._writer
+            self._jobs.committed()
 
     # Reads
 
@@ -133,61 +124,12 @@ class SqliteMachine(Database):
         return self._reader.execute(sql, parameters)
 
     def start_query(self, read: Callable[[Database], T]) -> Deferred[T]:
-        """Call ``read`` in a thread, with the current state. Cancelling the Deferred interrupts it."""
-        running = list(self._jobs.values())
-        queries = sum(map(running.count, self._queries))
-        if queries >= _MAX_QUERIES or (queries and self._log_pages > _MAX_LOG_PAGES):
-            raise Overloaded("queries", queries)
-
-        def run(reader: Reader) -> T:
-            try:
-                return read(reader)
-            except sqlite3.OperationalError as error:
-                if self._closed:
-                    raise NodeStopped(None) from error
-                raise
-
-        return self._start_job(min(self._queries, key=running.count), run)
+        """Call ``read`` in a thread, with the current state or a later one. Cancelling the Deferred interrupts it."""
+        return self._jobs.query(read)
 
     def state_digest(self) -> Deferred[bytes]:
         """See :meth:`IStateDigest.state_digest`."""
-        return self._start_job(self._digests, _contents.digest)
-
-    def _start_job(self, executor: IExecutor, work: Callable[[Reader], T]) -> Deferred[T]:
-        """Begin a read transaction now, and call ``work`` with it in a thread. Cancelling interrupts the work.
-
-        The write-ahead log grows as long as the transaction lasts. The same thread copies it into the database
-        afterwards, because an automatic checkpoint would do that in the reactor's thread.
-        """
-        if self._closed:
-            raise NodeStopped(None)
-        reader = ThreadReader(self._reader.path)
-        self._jobs[reader] = executor
-        self._update_checkpoints()
-        done: Deferred[T] = Deferred(lambda _: reader.interrupt())
-
-        def run() -> T:
-            try:
-                return work(reader)
-            finally:
-                with closing(reader):
-                    if not self._closed and reader.path == self._reader.path:
-                        self._log_pages = reader.checkpoint()
-
-        def ended(result: Any) -> None:
-            del self._jobs[reader]
-            self._update_checkpoints()
-            if not done.called:
-                done.callback(result)
-
-        _ = executor.run(run).addBoth(ended)
-        return done
-
-    def _update_checkpoints(self) -> None:
-        if not self._jobs:
-            self._log_pages = 0
-        if not self._migrating and not self._closed:  # otherwise a thread has the writer
-            self._writer.allow_checkpoints(not self._jobs)
+        return self._jobs.start(self._digests, _contents.digest)
 
     # Snapshots
 
@@ -199,42 +141,71 @@ class SqliteMachine(Database):
 
     def _chunks(self) -> Iterator[Any]:
         path = self._new_path()
-        copying = self._start_job(self._snapshots, partial(_contents.copy_pages, path))
+        work: Deferred[Any] = self._jobs.start(self._snapshots, partial(_contents.copy_pages, path))
         try:
             yield None
-            yield from _wait_for(copying)
+            try:
+                yield from _wait_for(work)
+                # Now the writer can start its log over again, however long the check takes.
+                damage = yield from _wait_for(work := self._jobs.start(self._snapshots, _contents.damage_in, path))
+            except sqlite3.DatabaseError as error:
+                if not _contents.is_damage(error):
+                    raise
+                damage = str(error)
+            if damage:
+                raise _contents.damaged(self._reader.path, damage)
             offset = 0
             while chunk := (yield from _wait_for(self._snapshots.run(_contents.read_chunk, path, offset))):
                 offset += len(chunk)
                 yield chunk
         finally:
-            copying.addErrback(lambda _: None).cancel()
+            work.addErrback(lambda _: None).cancel()
             self._clean_up(self._snapshots, partial(_contents.remove, path))
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`IStateMachine.restore`."""
-        path, size = self._new_path(), 0
+        path, size, writer = self._new_path(), 0, None
         try:
             async for chunk in chunks:
                 await self._changes.run(_contents.append_chunk, path, chunk)
                 size += len(chunk)
-            with closing(Reader(path)) as reader:
-                if not size or size != _contents.size_of(reader):
-                    raise ValueError(f"its {size} bytes are not a complete database")
+            writer = self._restoring = Writer(path)
+            if not size or size != _contents.size_of(writer):
+                raise ValueError(f"its {size} bytes are not a complete database")
+            await self._changes.run(_contents.take_over, writer)
             discard_old = partial(_discard, self._reader.path, self._disconnect)
-            self._connect(path)
+            self._connect(writer)
         except BaseException:
-            self._clean_up(self._changes, partial(_contents.remove, path))
+            if writer is not None:
+                writer.interrupt()
+            self._clean_up(self._changes, partial(_discard, path, writer.close if writer else bool))
             raise
+        finally:
+            self._restoring = None
         self._clean_up(self._changes, discard_old)  # running jobs keep their open files
-        self._update_checkpoints()
+        self._jobs.committed()
+
+    def check_snapshot(self, chunks: Iterator[bytes]) -> None:
+        """See :meth:`IStateLibrary.check_snapshot`."""
+        first = next(chunks, b"")
+        if int.from_bytes(first[APPLICATION_ID]) == LIBRARY_ID:
+            return
+        with TemporaryDirectory(prefix="zconsensus-") as directory:
+            path = os.path.join(directory, "copy.sqlite")
+            for chunk in chain([first], chunks):
+                _contents.append_chunk(path, chunk)
+            with closing(Writer(path)) as writer:
+                _contents.take_over(writer)
+
+    def adopt(self, source: str, directory: str, version: int) -> str:
+        """Make a snapshot out of an ordinary file; see :func:`~._adoption.adopt`."""
+        return adopt(source, directory, self._definition.migrations, version)
 
     def _clean_up(self, executor: IExecutor, call: Callable[[], object]) -> None:
         if not self._closed:  # the store deletes the whole directory then
-            self._watch(executor.run(call))
-
-    def _watch(self, work: Deferred[Any]) -> None:
-        _ = work.addErrback(lambda failure: self._log.failure("Cleaning up the database's files failed", failure))
+            _ = executor.run(call).addErrback(
+                lambda failure: self._log.failure("Cleaning up the database's files failed", failure)
+            )
 
 
 @implementer(IStateTimers)
@@ -250,7 +221,9 @@ class TimedSqliteMachine(SqliteMachine):
         """See :meth:`IStateTimers.on_timer`."""
         assert self._definition.on_timer is not None
         with self._writer.transaction(context):
-            return self._definition.on_timer(self._writer, context)
+            result = self._definition.on_timer(self._writer, context)
+        self._jobs.committed()
+        return result
 
 
 def _disconnect(writer: Writer, reader: Reader) -> None:
@@ -259,7 +232,7 @@ def _disconnect(writer: Writer, reader: Reader) -> None:
 
 
 def _discard(path: str, disconnect: Callable[[], object]) -> None:
-    """Delete a database, and then close it. In the other order, SQLite would first copy the write-ahead log into it."""
+    """Delete a database, and close it."""
     try:
         _contents.remove(path)
     finally:

@@ -22,6 +22,7 @@ __all__ = [
     "ISnapshotReceiver",
     "ISnapshotWriter",
     "IStateDigest",
+    "IStateLibrary",
     "IStateMachine",
     "IStateMachineStore",
     "IStateThreads",

@@ -154,9 +154,9 @@ class IStateMachine(Interface):
 
     Whatever else a machine offers, it declares with further interfaces: :class:`IStateTimers`, :class:`IStateDigest`,
     :class:`IStopsIfDiverged`, :class:`IStateVersions`, :class:`INewCluster`, :class:`IExceptionsAreResults`,
-    :class:`IRestoresInPlace`, :class:`IStateThreads` and :class:`IWorkingDirectory`. A node verifies them when it is
-    created. It refuses a machine that lacks a method of an interface that it declares, or that has all methods of one
-    that it does not declare.
+    :class:`IRestoresInPlace`, :class:`IStateLibrary`, :class:`IStateThreads` and :class:`IWorkingDirectory`. A node
+    verifies them when it is created. It refuses a machine that lacks a method of an interface that it declares, or that
+    has all methods of one that it does not declare.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:
@@ -261,6 +261,25 @@ class IRestoresInPlace(Interface):
 
     Memory then never holds two states. Reads at this node wait until ``restore`` is done.
     """
+
+
+class IStateLibrary(Interface):
+    """Names a library that computes the state, and whose versions may give different results. Optional.
+
+    ``zconsensus status`` warns while members have different libraries.
+    """
+
+    library: str = Attribute("Its name and version, for operators.")
+    first_toolkit_level: int = Attribute(
+        "The lowest toolkit level of a cluster whose commands this machine applies as its members did; usually 1. "
+        "A node refuses a cluster at a lower level."
+    )
+
+    def check_snapshot(chunks: Iterator[bytes]) -> None:
+        """Raise the exception that ``restore`` would, if this library cannot take over a snapshot. May block.
+
+        ``twistd zconsensus --check`` calls this with the newest snapshot, on a machine that no node uses.
+        """
 
 
 class IPlainState(Interface):

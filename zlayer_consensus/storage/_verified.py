@@ -15,6 +15,7 @@ from ._interfaces import (
     IPlainState,
     IRestoresInPlace,
     IStateDigest,
+    IStateLibrary,
     IStateMachine,
     IStateThreads,
     IStateTimers,
@@ -31,6 +32,7 @@ _WITH_METHODS: Final = (
     INewCluster,
     IStateThreads,
     IWorkingDirectory,
+    IStateLibrary,
     IPlainState,
 )
 _SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cluster", "use_threads")
@@ -53,7 +55,9 @@ class VerifiedMachine:
     digest: IStateDigest | None
     versions: IStateVersions | None
     new_cluster: INewCluster | None
+    library: IStateLibrary | None
     plain: IPlainState | None
+    has_working_directory: bool
     stops_if_diverged: bool
     exceptions_are_results: bool
     restores_in_place: bool
@@ -92,6 +96,8 @@ def verify_machine(machine: Any) -> VerifiedMachine:
         digest=provided(IStateDigest),
         versions=provided(IStateVersions),
         new_cluster=provided(INewCluster),
+        library=provided(IStateLibrary),
+        has_working_directory=IWorkingDirectory.providedBy(machine),
         plain=provided(IPlainState),
         stops_if_diverged=IStopsIfDiverged.providedBy(machine),
         exceptions_are_results=IExceptionsAreResults.providedBy(machine),

@@ -291,6 +291,17 @@ class ClusterTests(NodeTestCase):
         self.expect("HARMLESS The members have different versions: ", node_id, version="0.0.1")
         self.expect(f"CONFIGURATION client{node_id}:8000 belongs to another cluster", node_id, cluster_id="00", term=0)
 
+    def test_different_libraries_are_reported_with_their_members(self) -> None:
+        self.cluster.run(5)
+        responses = self.responses()
+        for node_id in responses:
+            change(responses, node_id, library="SQLite 2" if node_id == 2 else "SQLite 1")
+        [found] = examine_cluster([*responses.values()])
+        self.assertEqual(
+            (found.severity, found.problem),
+            ("warning", "have different libraries: SQLite 1 at node-1, SQLite 2 at node-2, SQLite 1 at node-3"),
+        )
+
     def test_doctor_reports_both_a_member_and_an_empty_node_with_the_same_id(self) -> None:
         self.cluster.run(5)
         responses = self.responses()

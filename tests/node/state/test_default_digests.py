@@ -331,13 +331,13 @@ class UpgradeTests(UpgradeTestCase):
         self.start_cluster(digest_interval=3600)
         for node_id in (1, 2, 3):
             self.replace(node_id, GUARDED)
-        self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
+        self.cluster.until(lambda: self.versions() == {2}, seconds=3)
         self.assertTrue(all(digest_of(node).index for node in self.cluster.nodes.values()))
 
     def test_single_node_upgrades_without_waiting_for_a_digest(self) -> None:
         self.start_cluster(1)
         self.replace(1, GUARDED)
-        self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
+        self.cluster.until(lambda: self.versions() == {2}, seconds=3)
 
     def test_single_node_can_roll_back_if_new_version_fails_in_long_replay(self) -> None:
         def fail_late(state: Count, step: int) -> None:
@@ -374,17 +374,17 @@ class UpgradeTests(UpgradeTestCase):
         self.assertTrue(self.alarm_after(5))
         last = self.cluster.leader().metrics().last
         self.assertTrue(self.alarm_after(30))
-        self.assertEqual((self.levels(), self.cluster.leader().metrics().last), ({"2.1"}, last))
+        self.assertEqual((self.versions(), self.cluster.leader().metrics().last), ({1}, last))
 
     @pytest.mark.slow
     def test_upgrade_completes_once_diverged_member_is_removed(self) -> None:
         self.diverge()
         self.assertTrue(self.alarm_after(25))
-        self.assertEqual(self.levels(), {"2.1"})
+        self.assertEqual(self.versions(), {1})
         self.cluster.stop(3)
-        self.assertEqual((self.alarm_after(25), self.levels()), ("", {"2.1"}))
+        self.assertEqual((self.alarm_after(25), self.versions()), ("", {1}))
         self.cluster.result(self.cluster.leader().remove_voter(3))
-        self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
+        self.cluster.until(lambda: self.versions() == {2}, seconds=3)
 
     def test_digests_that_agreed_before_last_restart_do_not_allow_upgrade(self) -> None:
         """The last member comes back with a different state after the leader has found all states equal."""
@@ -394,8 +394,8 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(self.cluster.leader().transfer_leadership(1))
         self.assertEqual(self.alarm_after(25), "")
         self.replace(3, UNGUARDED, digest_interval=0)  # skips the check at startup, which would stop the node
-        self.assertEqual((bool(self.alarm_after(5)), self.levels()), (True, {"2.1"}))
+        self.assertEqual((bool(self.alarm_after(5)), self.versions()), (True, {1}))
 
     def test_divergence_does_not_block_upgrade_if_digests_are_disabled(self) -> None:
         self.diverge(digest_interval=0)
-        self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
+        self.cluster.until(lambda: self.versions() == {2}, seconds=3)

@@ -13,7 +13,7 @@ from zlayer_consensus import Application, ConsensusNode
 from zlayer_consensus.errors import ReplayDiverged
 from zlayer_consensus.node._state._recorded_digests import RecordedDigest, newest_recorded_digest
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite
-from zlayer_consensus.storage import MemLogStore, MemStateMachine
+from zlayer_consensus.storage import FunctionStateMachine, MemLogStore, MemStateMachine
 
 from ...kits import seats
 from ...kits.node_cluster import NodeCluster, log_lines, parts
@@ -212,6 +212,15 @@ class StartupCheckTests(DeployCase):
         self.assertEqual(self.holder(self.start(1, seats.careless, digest_interval=0)), "Bob")
         self.stop(1)
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
+
+    def test_node_stops_if_hashing_fails_at_the_recorded_digest(self) -> None:
+        """The state has not been shown to be the recorded one."""
+        self.start_cluster(1)
+        self.compare()
+        self.kill(1)
+        self.patch(FunctionStateMachine, "digest_steps", lambda _machine: 1 / 0)
+        self.assert_diverges(self.start(1, seats.first))
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_changed_replay_goes_undetected_for_commands_that_no_recorded_digest_covers(self) -> None:
         """The node is killed before it records a digest, so the new code starts and gives Ann's seat to Bob."""

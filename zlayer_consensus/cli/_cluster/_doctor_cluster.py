@@ -343,6 +343,20 @@ def _versions(cluster: _ClusterState) -> Iterator[Finding]:
         )
 
 
+def _libraries(cluster: _ClusterState) -> Iterator[Finding]:
+    """Report members that compute their states with different libraries."""
+    statuses = sorted((cluster.reports | cluster.responding).items())
+    libraries = {status.name or f"node {node_id}": status.library for node_id, status in statuses if status.library}
+    if len(set(libraries.values())) > 1:
+        yield Finding(
+            ExitCode.HARMLESS,
+            "The members",
+            f"have different libraries: {', '.join(f'{library} at {name}' for name, library in libraries.items())}",
+            "A command may have different results at them.",
+            "install the same version of the library on all machines, and restart their nodes",
+        )
+
+
 def _few_voters(cluster: _ClusterState) -> Iterator[Finding]:
     """Report a cluster that cannot tolerate the loss of a voter."""
     voters = len(cluster.voters)
@@ -383,6 +397,7 @@ _CHECKS: Final[Sequence[Callable[[_ClusterState], Iterator[Finding]]]] = (
     _rights,
     _revocations,
     _versions,
+    _libraries,
     _few_voters,
     _clocks,
 )

@@ -84,8 +84,7 @@ class ApplicationCalls:
                 return failure
             raise self._failed("query_failed", "the query", client, query, failure)
 
-        encode = self._types.result_codec(type(query)).encode
-        return self._node.query(query, timeout, linearizable=False).addCallbacks(encode, failed)
+        return self._node.query_encoded(query, timeout).addErrback(failed)
 
     def _failed(self, code: str, what: str, client: Principal, call: object, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""

@@ -9,7 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
-from ..._encoding.raft_types import Query, RaftTypes
+from ..._encoding.raft_types import Query, RaftTypes, ThreadedQuery
 from ...errors import DeadlineExceeded
 
 
@@ -17,6 +17,7 @@ class QueryCall:
     """One call of ``ConsensusNode.query``. Pass :attr:`read` to ``read_state``, and then call :meth:`finish`.
 
     :param timeout: seconds from now, for the read and for a result that comes later.
+    :param encoded: whether the caller wants the encoded result, and not a copy.
     :raises TypeError: if there is no function, or ``query`` is not a query whose result can be converted.
     """
 
@@ -27,22 +28,32 @@ class QueryCall:
         query: Query[Any],
         clock: IReactorTime,
         timeout: float,
+        encoded: bool,
     ) -> None:
         if function is None:
             raise TypeError("the application has no query function")
-        copy = types.result_codec(type(query)).copy
+        codec = types.result_codec(type(query))
+        convert = codec.encode if encoded else codec.copy
         deadline = clock.seconds() + timeout
 
         def late(_result: object, _seconds: float) -> None:
             raise DeadlineExceeded("query", timeout)
 
+        def convert_large(result: object) -> object:
+            data = types.encode_large_result(type(query), result)
+            return data if encoded else types.result_codec(type(query), large=True).decode(data)
+
         @wraps(function)  # the report of a slow read names it
         def read(state: Any) -> None:
             result = function(state, query)
-            if isinstance(result, Deferred):
-                self._result = result.addTimeout(max(0.0, deadline - clock.seconds()), clock, late).addCallback(copy)
+            if isinstance(result, ThreadedQuery):
+                later = result.start(convert_large)
+            elif isinstance(result, Deferred):
+                later = result.addCallback(convert)
             else:
-                self._result = succeed(copy(result))
+                self._result = succeed(convert(result))
+                return
+            self._result = later.addTimeout(max(0.0, deadline - clock.seconds()), clock, late)
 
         self.read = read
 

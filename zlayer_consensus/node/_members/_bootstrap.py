@@ -286,7 +286,7 @@ class Bootstrap(Part):
         :param name: this node's name.
         :raises NodeRemoved: if the configuration has this node's id among its tombstones.
         :raises BootstrapMismatch: if the id belongs to another member.
-        :raises WrongApplication: if the cluster runs another application.
+        :raises WrongApplication, ClusterTooOld: if this node cannot apply the cluster's commands.
         """
         try:
             membership = Membership.decode(reply.membership)

@@ -11,6 +11,7 @@ import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Annotated, BinaryIO
 
 import msgspec
@@ -19,7 +20,7 @@ from ..._encoding import cbor
 from ..._encoding.validation import validate
 from ...raft import MAX_TERM, NO_LOG, Entry, EntryKind, Index, Membership, NodeId, SnapshotPoint, Term
 from .._interfaces import Manifest
-from .._snapshots.format import FrameReader, decode_manifest, encode_manifest
+from .._snapshots.format import PART_BYTES, FrameReader, decode_manifest, encode_manifest, frame
 
 BACKUP_DIGEST_BYTES = 32
 """Length of the SHA-256 digest at the end, which covers everything before it."""
@@ -115,6 +116,26 @@ def encode_backup_entry(entry: Entry) -> bytes:
     return _LENGTH.pack(len(entry.raw)) + entry.raw
 
 
+def encode_backup(point: SnapshotPoint, chunks: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
+    """Yield the backup of a snapshot that no cluster has made.
+
+    :param chunks: returns its chunks. It is called twice, because the header has their digests.
+    """
+    parts, part, size = [], hashlib.sha256(), 0
+    for data in map(frame, chunks()):
+        if size + len(data) > PART_BYTES:
+            parts.append((size, part.digest()))
+            part, size = hashlib.sha256(), 0
+        part.update(data)
+        size += len(data)
+    head = encode_backup_head(BackupHeader(UNKNOWN_CLUSTER, "", Manifest(point, (*parts, (size, part.digest())))))
+    whole = hashlib.sha256()
+    for data in chain([head], map(frame, chunks())):
+        whole.update(data)
+        yield data
+    yield whole.digest()
+
+
 def _digest(version: int, body: bytes) -> bytes:
     return hashlib.sha256(BACKUP_MAGIC + struct.pack("<II", version, len(body)) + body).digest()
 
@@ -156,6 +177,8 @@ class BackupFile:
         """The highest index that is known to be committed."""
         self.snapshot_bytes = sum(size for size, _ in header.parts)
         self.entry_bytes = 0
+        self.has_commands = False
+        """Whether commands or timers follow the snapshot, which then is not the whole state."""
         self._head = head + body
         self._terms = [self.end.last]
         """The position of the snapshot, and of the first entry of each later term."""
@@ -188,6 +211,7 @@ class BackupFile:
             whole.update(data)
             entries.update(entry.raw)
             self.entry_bytes += len(data)
+            self.has_commands |= entry.kind in (EntryKind.COMMAND, EntryKind.TIMER)
             self._advance_to(entry)
         self._entries_digest = entries.digest()
         if b"".join(self._read(BACKUP_DIGEST_BYTES)) != whole.digest():
@@ -237,6 +261,15 @@ class BackupFile:
             for data in self._read(size):
                 yield part, offset, data
                 offset += len(data)
+
+    def snapshot_chunks(self) -> Iterator[bytes]:
+        """Iterate over the chunks of the snapshot, as they were written.
+
+        :raises ValueError: if the file has changed since it was verified.
+        """
+        frames = [FrameReader(size) for size, _ in self.header.parts]
+        for part, _, data in self.chunks():
+            yield from frames[part].feed(data)
 
     def entries(self) -> Iterator[Entry]:
         """Iterate over the entries after the snapshot.

@@ -1,0 +1,8 @@
+"""What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
+
+from ._application import SqliteApplication as SqliteApplication
+from ._database import Database as Database
+from ._database import Rows as Rows
+from ._files import ordinary_file as ordinary_file
+from ._files import snapshot_file as snapshot_file
+from ._files import SQLITE_MAGIC as SQLITE_MAGIC

@@ -1,0 +1,95 @@
+"""The SQLite library of APSW: its identity, its errors as those of ``sqlite3``, and the file system of the writer."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from itertools import count
+from typing import Final
+from zlib import crc32
+
+from typing_extensions import Buffer
+
+try:
+    import apsw
+except ImportError as error:
+    raise ImportError(f"a state in SQLite needs APSW: install this package with its extra sqlite ({error})") from error
+
+# Earlier versions can lose transactions if the write-ahead log starts over while a checkpoint begins (J-115).
+if apsw.SQLITE_VERSION_NUMBER < 3_051_003 or not hasattr(apsw.Connection, "convert_binding"):
+    raise ImportError(f"a state in SQLite needs APSW and SQLite 3.51.3 or later, not {apsw.sqlite_lib_version()}")
+
+_OPTIONS: Final = (each for each in apsw.compile_options if not each.startswith("COMPILER="))
+LIBRARY_ID: Final = crc32(" ".join((apsw.sqlite3_sourceid(), *_OPTIONS)).encode()) >> 1 or 1
+"""Identifies the source and the options of this build. A database has it as its ``application_id``."""
+LIBRARY: Final = f"SQLite {apsw.sqlite_lib_version()} ({LIBRARY_ID:08x})"
+
+_CLASSES: Final[dict[type, type[sqlite3.Error]]] = {
+    apsw.BindingsError: sqlite3.ProgrammingError,
+    apsw.ConnectionClosedError: sqlite3.ProgrammingError,
+    apsw.ConstraintError: sqlite3.IntegrityError,
+    apsw.CorruptError: sqlite3.DatabaseError,
+    apsw.CursorClosedError: sqlite3.ProgrammingError,
+    apsw.MismatchError: sqlite3.IntegrityError,
+    apsw.NotADBError: sqlite3.DatabaseError,
+    apsw.TooBigError: sqlite3.DataError,
+}
+_JULIAN_1970_MS: Final = 210_866_760_000_000
+_SHRINK_BYTES: Final = 16 << 20
+"""How much of a file is given back at a time. That takes about 15 ms."""
+
+
+def translated(error: apsw.Error, kind: type[sqlite3.Error] | None = None) -> sqlite3.Error:
+    """Return the exception that ``sqlite3`` raises in place of one of APSW, or one of another class."""
+    made = (kind or _CLASSES.get(type(error), sqlite3.OperationalError))(
+        str(error).removeprefix(f"{type(error).__name__}: ")
+    )
+    code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
+    made.sqlite_errorcode = code
+    made.sqlite_errorname = str(apsw.mapping_extended_result_codes.get(code) or apsw.mapping_result_codes.get(code))
+    return made
+
+
+class WriterVfs(apsw.VFS):
+    """The operating system as the writer sees it: its clock is that of the entry, and all its files are in one place.
+
+    Readers do without it, because each access to a file would wait for the interpreter's lock.
+
+    :param directory: for temporary files, which then fill the same disk as everything else that a command writes.
+    """
+
+    _numbers = count(1)
+
+    def __init__(self, directory: str) -> None:
+        self.name = f"zconsensus-{next(self._numbers)}"
+        self.time_ms = 0
+        self.is_disk_full = False
+        """Whether a write has found no space. SQLite reports a table without further rowids with the same code."""
+        self._directory = directory
+        super().__init__(self.name, "")
+
+    def xCurrentTimeInt64(self) -> int:
+        """Return the time of the entry, in milliseconds since the start of the Julian period."""
+        return _JULIAN_1970_MS + self.time_ms
+
+    def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
+        """Open a file. One without a name is temporary, and SQLite deletes it."""
+        return _File(self, name or os.path.join(self._directory, f"{next(self._numbers)}.tmp"), flags)
+
+
+class _File(apsw.VFSFile):
+    def __init__(self, vfs: WriterVfs, name: str | apsw.URIFilename, flags: list[int]) -> None:
+        self._vfs = vfs
+        self._is_log = bool(flags[0] & apsw.SQLITE_OPEN_WAL)
+        super().__init__("", name, flags)
+
+    def xWrite(self, data: Buffer, offset: int) -> None:
+        try:
+            super().xWrite(data, offset)
+        except apsw.FullError:
+            self._vfs.is_disk_full = True
+            raise
+
+    def xTruncate(self, size: int) -> None:
+        # SQLite ignores the old end of a write-ahead log that has started over, as it usually has to.
+        super().xTruncate(max(size, self.xFileSize() - _SHRINK_BYTES) if self._is_log else size)
