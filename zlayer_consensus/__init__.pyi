@@ -92,5 +92,7 @@ from .storage import IStateDigest as IStateDigest
 from .storage import IStateMachine as IStateMachine
 from .storage import IStateMachineStore as IStateMachineStore
 from .storage import IStateTimers as IStateTimers
+from .storage import IStateVersions as IStateVersions
+from .storage import INewCluster as INewCluster
 from .storage import MemLogStore as MemLogStore
 from .storage import MemStateMachine as MemStateMachine

@@ -5,6 +5,7 @@ from __future__ import annotations
 import runpy
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -57,7 +58,7 @@ def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_a
             with urlopen(f"http://{addresses[0]}/metrics") as metrics:
                 assert b"etcd_server_has_leader 1.0" in metrics.read()
             assert nodes[2].read_state(list) == written
-    assert {path.name for path in (tmp_path / "1").iterdir()} == {"own"}
+    assert {path.name for path in (tmp_path / "1").iterdir()} == {"own", "own-log-store"}
 
 
 def test_own_log_store_is_refused_for_a_directory_with_our_log(tmp_path: Path) -> None:
@@ -65,9 +66,31 @@ def test_own_log_store_is_refused_for_a_directory_with_our_log(tmp_path: Path) -
     with blocking.Node(1, one, tmp_path, NOTES, config=QUICK) as node:
         node.propose("kept")
     with pytest.raises(zc.ConsensusError, match="belongs to another log store"):
-        blocking.Node(1, one, tmp_path, NOTES, config=QUICK, log_store=own_log, state_machine=in_memory).start()
+        blocking.Node(1, one, tmp_path, NOTES, config=QUICK, log_store=own_log).start()
     with blocking.Node(1, one, tmp_path, NOTES, config=QUICK) as node:
         assert node.read_state(list) == ["kept"]
+
+
+def test_forgotten_log_store_is_refused_instead_of_starting_an_empty_cluster(tmp_path: Path) -> None:
+    one = members(1)
+    with blocking.Node(1, one, tmp_path, NOTES, config=QUICK, log_store=own_log, state_machine=in_memory) as node:
+        node.propose("kept")
+    with pytest.raises(zc.ConsensusError, match="a log_store of the program's own; pass that again"):
+        blocking.Node(1, one, tmp_path, NOTES, config=QUICK).start()
+
+
+def test_node_with_our_log_store_in_another_directory_keeps_waiting_for_its_peers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def elsewhere(directory: str, node_id: int, reactor: Any) -> zc.FileLogStore:
+        return zc.FileLogStore(f"{directory}/log", node_id, reactor=reactor)
+
+    monkeypatch.setattr("zlayer_consensus.daemon._node_service._REFRESH_SECONDS", 0.001)
+    two = members(2)
+    with blocking.Node(1, two, tmp_path / "1", NOTES, config=QUICK, log_store=elsewhere, wait=False) as first:
+        time.sleep(0.2)
+        with blocking.Node(2, two, tmp_path / "2", NOTES, config=QUICK, wait=False):
+            first.propose("kept", timeout=30)
 
 
 @pytest.mark.parametrize(

@@ -252,6 +252,13 @@ class StoreArgumentTests(SynchronousTestCase):
             error = self.assertRaises(TypeError, MemStateMachine, type("Silent", (Counter,), members)())
             self.assertIn(f"add {contract} to @implementer", str(error))
 
+    def test_undeclared_method_is_refused_even_if_it_is_misspelt_or_wrong(self) -> None:
+        for name in ("on_verison", "on_version", "next_timer", "on_timers", "state_digest"):
+            members = dict.fromkeys(["apply", "snapshot", "restore", name], lambda self, *_: None)
+            machine = implementer(IStateMachine)(type("Machine", (), members))()
+            with self.assertRaisesRegex(TypeError, f"{name} of Machine would never be used"):
+                MemStateMachine(machine)
+
     def test_methods_that_only_share_the_names_of_a_contract_are_accepted(self) -> None:
         bank = type("Bank", (Counter,), {"open": lambda self, account: None, "close": lambda self, account: None})()
         self.assertIs(MemStateMachine(bank).machine, bank)

@@ -22,7 +22,7 @@ class Policy:
     :param right: the right that a client needs for all keys; None if it only has to be authenticated.
     :param kind: the kind of slot that a request takes, once it has passed this check.
     :param label: the ``operation`` in the metrics.
-    :param body: the longest body in bytes.
+    :param body: the longest body in bytes. By default, a request cannot have one.
     :param public: whether unauthenticated clients are served, too. The kind must be ``PUBLIC`` or ``PROBE`` then.
     :param some_keys: whether it is enough to have the right for some keys. The route then has to check each key.
     :param proposes_body: whether a body may also have the size of a proposal, if that is more.
@@ -41,6 +41,9 @@ class Policy:
     for_members_pages: bool = False
 
     def __attrs_post_init__(self) -> None:
+        for name, kind in (("right", Right | None), ("kind", RequestKind), ("body", int)):
+            if not isinstance(getattr(self, name), kind):
+                raise TypeError(f"{name} must be of the type {kind}, not {getattr(self, name)!r}")
         if self.public and self.right is not None:
             raise ValueError(f"a public route cannot need the right {self.right.value}")
         if self.public and self.kind not in WITHOUT_SLOT:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import os
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -13,6 +15,8 @@ from zope.interface.interfaces import IMethod
 from .._config.clients import Clients
 from .._http import ApiError, Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from .._util.admission import RequestKind, TimeBudget
+from .._util.sync import replace_file
+from ..errors import StorageFailed, WrongIdentity
 from ..network import INetwork, ITransport
 from ..node import Application, ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine, ILogStore, IStateMachineStore
@@ -79,6 +83,30 @@ def check_part(argument: str, contract: Any, part: object) -> None:
     for member, description in contract.namesAndDescriptions(all=True):
         if IMethod.providedBy(description) and not callable(getattr(part, member, None)):
             raise TypeError(f"{argument} has returned an {name} without the method {member}")
+        if member == "write" and inspect.iscoroutinefunction(getattr(part, member)):
+            raise TypeError(f"{argument} has returned an {name} whose write is a coroutine: it must return a Deferred")
+
+
+def check_log_store(directory: str, is_own: bool, has_our_log: bool) -> None:
+    """Refuse a data directory that was used with the other kind of log store, whose log would seem lost. Blocks.
+
+    :param is_own: whether the program has given a log store. The directory is marked then.
+    :param has_our_log: whether it has the log of a cluster in our files, which the program's store may use, too.
+    :raises WrongIdentity: if it is refused.
+    """
+    mark = os.path.join(directory, "own-log-store")
+    if os.path.exists(mark):
+        if not is_own and not has_our_log:
+            found = f"a log_store of the program's own; pass that again, or delete {mark} if it has no data"
+            raise WrongIdentity(directory, "log store", "a log in files", found)
+    elif is_own:
+        if has_our_log:
+            found = f"a log in files; drop log_store, or create the empty file {mark} if that store uses these files"
+            raise WrongIdentity(directory, "log store", "that of log_store", found)
+        try:
+            replace_file(mark, b"", 0o600)
+        except OSError as error:
+            raise StorageFailed("write", mark, error.strerror or str(error)) from error
 
 
 def build_node(

@@ -27,7 +27,7 @@ from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
 from .._util.admission import TimeBudget
-from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed, WrongIdentity
+from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
 from ..network import ITransport
 from ..node import Application, ConsensusNode, InitialMember
 from ..storage import (
@@ -49,6 +49,7 @@ from ._assembly import (
     Recovering,
     Replacements,
     build_node,
+    check_log_store,
     check_part,
     client_host,
     client_site,
@@ -186,7 +187,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             check_part("transport", ITransport, transport := replacements.transport(reactor))
             self._transport = OwnTransport(transport, config, reactor)
         log_store, snapshots = make_stores(config, application, reactor, replacements)
-        self._has_identity_file = isinstance(log_store, FileLogStore)
+        self._has_own_log = replacements.log_store is not None
         stores = {"log": log_store, "snapshots": snapshots}
         self.node: ConsensusNode[Request, Response, State] = build_node(
             config, application, (log_store, snapshots), self._transport.network, reactor, budget
@@ -307,6 +308,9 @@ class NodeService(Service, Generic[Request, Response, State]):
         await self._transport.listening()
         self._log_settings()
         await in_thread(self._reactor, _make_directory, config.data_dir)
+        await in_thread(
+            self._reactor, check_log_store, config.data_dir, self._has_own_log, bool(self._cluster_in_files)
+        )
         for name, tls in config.certificates.items():
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
@@ -316,9 +320,6 @@ class NodeService(Service, Generic[Request, Response, State]):
         pages = application_resource(self._application, node, config.sources.of("node.application"))
         root = client_resource(self._host, pages, record_history(node, self._reactor))
         await node.start()
-        if self._cluster_in_files not in (b"", node.cluster_id):  # a store of the program's own has ignored the files
-            found = f"the log of cluster {self._cluster_in_files.hex()}; move the directory away, or drop log_store"
-            raise WrongIdentity(config.data_dir, "log store", "no log in files", found)
         if clients:
             clients.refresh()
             node.repeat("reloading tokens", clients.refresh, _TOKEN_SECONDS)
@@ -334,7 +335,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             peer=config.peer_address,
             client=config.client_address,
         )
-        if self._has_identity_file:
+        if not self._has_own_log:
             self._tasks.append(Deferred.fromCoroutine(self._watch_for_volume()).addErrback(self._fail))
         joins = bool(config.join) or config.existing
         if node.cluster_id or not joins:

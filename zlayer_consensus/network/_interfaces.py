@@ -111,7 +111,7 @@ class IRaftService(Interface):
     def disconnected(envelope: Envelope) -> None:
         """Note that the last connection from a caller has closed.
 
-        If the caller is the leader, the node sends it a :class:`ProbeRequest`. If that fails with a ``PeerUnreachable``
+        If the caller is the leader, the node sends it a short request. If that fails with a ``PeerUnreachable``
         whose ``refused`` is true, an election starts at once. A transport need not call this; a dead leader is then
         noticed by the election timeout.
 

@@ -1,6 +1,7 @@
 """What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
 from ._application import Application as Application
+from ._application import check_function as check_function
 from ._commands._leader_work import Leadership as Leadership
 from ._commands._proposal import Applied as Applied
 from ._context import ChunkSizes as ChunkSizes

@@ -23,6 +23,30 @@ if TYPE_CHECKING:
 
 __all__ = ["Application"]
 
+_PARAMETERS = {
+    "query": ("state", "query"),
+    "check_command": ("state", "command", "quota_bytes"),
+    "check_client": ("name", "command"),
+    "frees_space": ("command",),
+    "setup": ("host",),
+}
+
+
+def check_function(name: str, function: Any, *parameters: str) -> None:
+    """Refuse a function that would fail only when it is first called, or whose body would never run.
+
+    :raises TypeError: if it does not take these parameters, or is a coroutine function or a generator function.
+    """
+    wanted = f"{name} must be a function of ({', '.join(parameters)})"
+    if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+        raise TypeError(f"{wanted}, and not a coroutine function or a generator function")
+    try:
+        inspect.signature(function).bind(*parameters)
+    except TypeError:
+        raise TypeError(f"{wanted}, not {function!r}") from None
+    except ValueError:  # a built-in function may have no signature
+        pass
+
 
 class Application(Generic[Request, Response, State]):
     """What a cluster replicates: a state machine, with its types, its web resource and its background work.
@@ -159,9 +183,9 @@ class Application(Generic[Request, Response, State]):
             "frees_space": frees_space,
             "setup": setup,
         }
-        for what, given in functions.items():
-            if given is not None and (not callable(given) or inspect.iscoroutinefunction(given)):
-                raise TypeError(f"{what} must be a function, and not a coroutine function, but is {given!r}")
+        for what, parameters in _PARAMETERS.items():
+            if functions[what] is not None:
+                check_function(what, functions[what], *parameters)
         if query is None and types is not None and types.client_queries is not None:
             raise TypeError("the types have client_queries, so the application needs a query function")
         for what in ("check_client", "frees_space"):
@@ -204,9 +228,14 @@ class Application(Generic[Request, Response, State]):
     def replace(self, **changes: Any) -> Application[Request, Response, State]:
         """Return an application like this one, except for some arguments: ``kv.APPLICATION.replace(main=main)``.
 
-        :raises TypeError, ValueError: as the constructor does.
+        A function replaces the former one, which the new one may call: ``kv.APPLICATION.setup(host)``.
+
+        :raises TypeError, ValueError: as the constructor does, and for the arguments that belong to an initial state,
+            such as ``apply`` and the timers.
         """
         arguments = {name: value for name, value in vars(self).items() if not name.startswith("_")}
+        if unknown := sorted(changes.keys() - {"state", *arguments}):
+            raise TypeError(f"replace cannot change {', '.join(unknown)}; create a new application instead")
         return Application(**{"state": self._make, **arguments, **changes})
 
     def make_machine(self) -> IStateMachine:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 import sqlite3
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from .._encoding.raft_types import RaftTypes, Request, Response, ThreadedQuery
-from ..node import Application
+from ..node import Application, check_function
 from ..storage import ApplyContext
 from ._database import Database, Definition, Migration, check_script
 
@@ -53,13 +52,13 @@ class SqliteApplication(Application[Request, Response, Database]):
         exceptions_are_results: bool = False,
         **options: Any,
     ) -> None:
-        _check_function("apply", apply, "db", "command", "context")
+        check_function("apply", apply, "db", "command", "context")
         if query is not None:
-            _check_function("query", query, "db", "query")
+            check_function("query", query, "db", "query")
             options["query"] = _in_thread(query)
         if next_timer is not None or on_timer is not None:
-            _check_function("next_timer", next_timer, "db")
-            _check_function("on_timer", on_timer, "db", "context")
+            check_function("next_timer", next_timer, "db")
+            check_function("on_timer", on_timer, "db", "context")
         if not isinstance(migrations, Mapping | None):
             raise TypeError(f"migrations must be a dict by version, such as {{1: 'CREATE ...'}}, not {migrations!r}")
         migrations = dict(migrations or {})
@@ -67,7 +66,7 @@ class SqliteApplication(Application[Request, Response, Database]):
             if type(number) is not int or number < 1:
                 raise ValueError(f"the keys of migrations must be versions from 1 on, not {number!r}")
             if not isinstance(migration, str):
-                _check_function(f"migrations[{number}]", migration, "db", "context")
+                check_function(f"migrations[{number}]", migration, "db", "context")
                 continue
             try:
                 check_script(migration)
@@ -93,14 +92,3 @@ def _in_thread(function: Callable[[Database, Any], object]) -> Callable[[Any, An
         return ThreadedQuery(lambda convert: machine.start_query(lambda db: convert(function(db, query))))
 
     return query
-
-
-def _check_function(name: str, function: Any, *parameters: str) -> None:
-    """Refuse a function that would fail only when it is first called, and then stop every node."""
-    wanted = f"{name} must be a function of ({', '.join(parameters)})"
-    if inspect.iscoroutinefunction(function):
-        raise TypeError(f"{wanted}, not a coroutine function")
-    try:
-        inspect.signature(function).bind(*parameters)
-    except TypeError:
-        raise TypeError(f"{wanted}, not {function!r}") from None

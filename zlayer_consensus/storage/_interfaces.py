@@ -156,7 +156,7 @@ class IStateMachine(Interface):
     :class:`IStopsIfDiverged`, :class:`IStateVersions`, :class:`INewCluster`, :class:`IExceptionsAreResults`,
     :class:`IRestoresInPlace`, :class:`IStateLibrary`, :class:`IStateThreads` and :class:`IWorkingDirectory`. A node
     verifies them when it is created. It refuses a machine that lacks a method of an interface that it declares, or that
-    has all methods of one that it does not declare.
+    has a method of one that it does not declare, even a misspelt one.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import re
+from difflib import get_close_matches
 from typing import Any, Final
 
 import attrs
 from zope.interface.exceptions import Invalid
+from zope.interface.interfaces import IMethod
 from zope.interface.verify import verifyObject
 
 from ._interfaces import (
@@ -37,6 +40,9 @@ _WITH_METHODS: Final = (
 )
 _SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cluster", "use_threads")
 """The methods whose result nobody awaits."""
+_ITERATORS: Final = ("snapshot", "digest_steps")
+_SIMILARITY: Final = 0.9
+"""From this ratio of ``difflib`` on, a name counts as misspelt: ``on_verison`` does, and ``version`` does not."""
 _FORMER_ATTRIBUTES: Final = {
     "exceptions_are_results": "add IExceptionsAreResults to @implementer",
     "restores_in_place": "add IRestoresInPlace to @implementer",
@@ -77,12 +83,14 @@ def verify_machine(machine: Any) -> VerifiedMachine:
             "state and an apply function"
         )
     for contract in _WITH_METHODS:
-        problem = _problem_with(contract, machine)
-        if contract.providedBy(machine) and problem:
-            raise TypeError(f"{name} does not implement {contract.__name__}: {problem}")
-        if not contract.providedBy(machine) and not problem:
-            unused = " and ".join(contract.names())
-            raise TypeError(f"{unused} of {name} would never be used: add {contract.__name__} to @implementer")
+        if contract.providedBy(machine):
+            if problem := _problem_with(contract, machine):
+                raise TypeError(f"{name} does not implement {contract.__name__}: {problem}")
+        elif found := _meant_for(contract, machine):
+            raise TypeError(
+                f"{' and '.join(found)} of {name} would never be used: add {contract.__name__} to @implementer, "
+                f"which has {' and '.join(contract.names())}, or choose another name"
+            )
     for attribute, remedy in _FORMER_ATTRIBUTES.items():
         if getattr(machine, attribute, False):
             raise TypeError(f"the attribute {attribute} of {name} has no effect: remove it, and {remedy}")
@@ -105,13 +113,27 @@ def verify_machine(machine: Any) -> VerifiedMachine:
     )
 
 
+def _meant_for(contract: Any, machine: object) -> list[str]:
+    """Return the methods of a machine that have the names of those of a contract, also if they are misspelt."""
+    wanted = [name for name in contract.names() if IMethod.providedBy(contract[name])]
+    methods = [name for name in dir(machine) if callable(inspect.getattr_static(machine, name, None))]
+    if contract in (IWorkingDirectory, IPlainState):  # their names are common ones
+        return [] if _problem_with(contract, machine) else wanted
+    return [found for name in wanted for found in get_close_matches(name, methods, 1, _SIMILARITY)]
+
+
 def _problem_with(contract: Any, machine: object) -> str:
     """Return why a machine does not have the members of a contract, or an empty string."""
     try:
         verifyObject(contract, machine, tentative=True)
     except Invalid as error:
-        return " ".join(str(error).split())
+        failures = getattr(error, "exceptions", [error])
+        return " ".join(
+            re.sub(r"The object .*? has failed[^:]*: |[\w.]+\._interfaces\.", "", str(each)) for each in failures
+        )
     for method in contract.names():
         if method in _SYNCHRONOUS and inspect.iscoroutinefunction(getattr(machine, method)):
             return f"{method} must not be a coroutine function: it runs to its end, without I/O"
+        if method not in _ITERATORS and inspect.isgeneratorfunction(getattr(machine, method)):
+            return f"{method} must not be a generator function: its body would never run"
     return ""

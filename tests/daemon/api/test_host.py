@@ -155,12 +155,27 @@ class ReportTests(HostTestCase):
         self.assertEqual(self.json("GET", "/v1/status")["application_status"], {"good": 1})
         self.assertEqual(self.send("GET", "/metrics")[1].count(b"\nzconsensus_term "), 1)
         texts = " ".join(each["text"] for each in self.json("GET", "/v1/status")["problems"])
-        self.assertRegex(texts, r"check \(1\): IndexError.*field first: IndexError.*metric zconsensus_term already")
+        self.assertRegex(texts, r"check .*: IndexError.*field first: IndexError.*metric zconsensus_term already")
         self.cluster.propose(b"one")
         self.cluster.advance(1)
         self.assertIn(b"\nfirst 1.0\n", self.send("GET", "/metrics")[1])
         self.assertEqual(self.json("GET", "/v1/status")["application_status"], {"first": 3, "good": 1})
         self.assertEqual(self.json("GET", "/v1/status")["problems"], [])
+
+    def test_values_that_cannot_be_encoded_are_left_out(self) -> None:
+        def setup(host: zc.Host) -> None:
+            host.add_status_field("bad", lambda *_: "\udcff")
+            host.add_status_field("store", lambda *_: "not what clients of 0.1.0 expect")
+            host.add_metrics(lambda _: [GaugeMetricFamily("bad", "\udcff", 1)])
+            host.add_problems(lambda *_: [Found(ProblemKind("bad", ExitCode.HARMLESS, None, nothing, ""), "")])
+
+        nothing: Any = None
+        self.start_with(setup)
+        self.patch(self.host.listener.reports, "problems", self.without_tracebacks(self.host.listener.reports.problems))
+        self.assertEqual(self.send("GET", "/metrics")[0], 200)
+        status = self.json("GET", "/v1/status")
+        self.assertEqual((list(status["application_status"]), status["store"]), (["store"], None))
+        self.assertEqual({each["kind"] for each in status["problems"]}, {"task_failed"})
 
     @staticmethod
     def without_tracebacks(find: Callable[[zc.Status], Iterator[Found]]) -> Callable[[zc.Status], list[Found]]:
@@ -169,6 +184,30 @@ class ReportTests(HostTestCase):
 
 
 class UnusedArgumentTests(HostTestCase):
+    def test_replace_refuses_what_it_cannot_change_and_functions_that_cannot_be_called(self) -> None:
+        cases: list[tuple[str, Any]] = [
+            ("exceptions_are_results", False),
+            ("apply", list.append),
+            ("on_timer", None),
+            ("check_command", lambda command: None),
+            ("setup", lambda host: (yield)),
+        ]
+        for name, value in cases:
+            with self.assertRaisesRegex(TypeError, name):
+                NOTES.replace(**{name: value})
+
+    def test_setup_that_returns_a_coroutine_is_refused(self) -> None:
+        async def setup(host: zc.Host) -> None:
+            pass
+
+        with self.assertRaisesRegex(TypeError, "would never run"):
+            self.start(NOTES.replace(setup=lambda host: setup(host)))
+
+    def test_policy_refuses_arguments_of_other_types(self) -> None:
+        wrong: list[Any] = [("read",), (None, 1000)]
+        for arguments in wrong:
+            self.assertRaises(TypeError, zc.Policy, *arguments)
+
     def test_check_of_clients_is_refused_for_the_store_which_would_never_call_it(self) -> None:
         def deny(client: str, command: object) -> None:
             raise zc.DomainError("denied", "no")

@@ -208,7 +208,10 @@ def make_host(application: Application, node: ConsensusNode, budget: TimeBudget,
     if types.client_commands is not None or types.client_queries is not None:
         listener.calls = ApplicationCalls(node, application)
     if application.setup is not None:
-        application.setup(host)
+        result: object = application.setup(host)
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError("setup has returned a coroutine, which would never run")
     listener.calls = listener.calls or ApplicationCalls(node, application)  # which tells clients what is missing
     listener.is_complete = True
     return host

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
 from twisted.python.failure import Failure
 
 from ..._http import to_json
 from ..._util.rights import Principal
 from ...node import TASK_FAILED, ConsensusNode, Found, describe
-from ...status import Status
+from ...status import Problem, Status
 from ...storage import IPlainState
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Reports:
         """Return the application's fields as a client may see them."""
 
         def plain(field: Callable[[Any, Principal], object], state: Any) -> list[Any]:
-            return [json.loads(to_json(field(state, principal)))]
+            return [msgspec.json.decode(to_json(field(state, principal)))]  # as strictly as a client does
 
         return {
             name: value
@@ -55,13 +55,13 @@ class Reports:
                     raise ValueError(f"there is a metric {metric.name} already")
                 for sample in metric.samples:  # these would fail the formatting of all metrics
                     float(sample.value)
-                    "".join(sample.labels.values())
+                    "".join([metric.documentation, *sample.labels.values()]).encode()
                 taken.add(metric.name)
                 yield metric
 
         for number, collector in enumerate(self.collectors, 1):
             yield from self._call(
-                f"collecting the application's metrics ({number})", status, partial(collect, collector)
+                f"collecting the application's metrics (function {number})", status, partial(collect, collector)
             )
 
     def problems(self, status: Status) -> Iterator[Found]:
@@ -69,11 +69,11 @@ class Reports:
 
         def find(check: Callable[[Any, Status], Iterable[Found]], state: Any) -> Iterator[Found]:
             for found in check(state, status):
-                found.problem()  # so that a wrong one fails here, and not in every status
+                msgspec.json.decode(msgspec.json.encode(found.problem()), type=Problem)  # so that only this one fails
                 yield found
 
         for number, check in enumerate(self.checks, 1):
-            yield from self._call(f"running the application's check ({number})", status, partial(find, check))
+            yield from self._call(f"running the application's check (function {number})", status, partial(find, check))
         yield from self._failures.values()
 
     def _call(self, task: str, status: Status, function: Callable[[Any], Iterable[_T]]) -> list[_T]:

@@ -78,7 +78,8 @@ def application_status(components: Components, status: Status, caller: Principal
 
 def as_json(status: Status | ClusterStatus) -> dict[str, Any]:
     """Return a status as plain values. Clients of version 0.1.0 need the store's field at the top."""
-    return {**to_builtins(status), "store": status.application_status.get("store")}
+    store = status.application_status.get("store")
+    return {**to_builtins(status), "store": store if isinstance(store, dict) and "revision" in store else None}
 
 
 def find_problems(components: Components, status: Status) -> Iterator[Found]:
