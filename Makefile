@@ -10,7 +10,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint format docs unit coverage pythons trial test test-slow simulate soak fuzz acceptance mutants compat bench demo cluster clean
+.PHONY: help venv lint format docs unit coverage pythons trial test test-slow simulate soak fuzz acceptance mutants compat bench demo clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
@@ -124,9 +124,6 @@ bench: venv ## Measure clusters beside etcd and PySyncObj, for docs/performance.
 
 demo: venv ## Start a cluster on this machine and show it at work
 	@$(BIN)/python -m zlayer_consensus.cli._demo
-
-cluster: venv ## Start a cluster on this machine and keep it running
-	@$(BIN)/python -m zlayer_consensus.cli._demo.cluster
 
 clean: ## Remove what the targets made
 	rm -rf $(VENV) $(VENV)-* build dist *.egg-info docs/_build _trial_temp* .hypothesis .coverage

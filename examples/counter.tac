@@ -1,6 +1,7 @@
 """A node beside a web site. Start it three times, with the environment variable NODE set to 1, 2 and 3."""
 
 import os
+from dataclasses import dataclass
 
 from twisted.application import service, strports
 from twisted.internet import reactor
@@ -13,13 +14,18 @@ NUMBER = int(os.environ["NODE"])
 MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
 
 
-def increment(state, step):
-    state["count"] += step
-    return state["count"]
+@dataclass
+class Counter(zc.Replicated):
+    count: int = 0
+
+    @zc.command
+    def add(self, step: int) -> int:
+        self.count += step
+        return self.count
 
 
 async def count_starts(node):
-    print("starts so far:", await node.propose(1))
+    print("starts so far:", await node.propose(Counter.add(1)))
 
 
 def stopped(error):
@@ -30,7 +36,7 @@ def stopped(error):
 zc.install_monotonic_clock(reactor)
 application = service.Application("shop")
 
-counter = zc.Application({"count": 0}, increment, main=count_starts)
+counter = zc.Application(Counter, main=count_starts)
 consensus = zc.node_service(
     NUMBER, MEMBERS, f"shop{NUMBER}", counter, reactor=reactor, listen={"allow_anonymous": True}
 )

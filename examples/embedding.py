@@ -1,6 +1,7 @@
 """A counter on the web that survives the loss of a machine. Start it three times, with the arguments 1, 2 and 3."""
 
 import sys
+from dataclasses import dataclass
 
 from klein import Klein
 
@@ -9,9 +10,18 @@ import zlayer_consensus as zc
 MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
 
 
-def increment(state, step):
-    state["count"] += step
-    return state["count"]
+@dataclass
+class Counter(zc.Replicated):
+    count: int = 0
+
+    @zc.command
+    def add(self, step: int) -> int:
+        self.count += step
+        return self.count
+
+    @zc.query
+    def value(self) -> int:
+        return self.count
 
 
 def pages(node):
@@ -19,16 +29,16 @@ def pages(node):
 
     @app.route("/", methods=["POST"])
     def add(request):
-        return node.propose(1).addCallback(str)
+        return node.propose(Counter.add(1)).addCallback(str)
 
     @app.route("/", methods=["GET"])
     def read(request):
-        return node.read_state(lambda state: state["count"]).addCallback(str)
+        return node.query(Counter.value()).addCallback(str)
 
     return app.resource()
 
 
-counter = zc.Application({"count": 0}, increment, resource=pages)
+counter = zc.Application(Counter, resource=pages)
 
 if __name__ == "__main__":
     if sys.argv[1:] not in (["1"], ["2"], ["3"]):

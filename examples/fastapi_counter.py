@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 
 from fastapi import FastAPI
 from fastapi.responses import PlainTextResponse
@@ -12,14 +13,23 @@ import zlayer_consensus as zc
 from zlayer_consensus import aio
 
 
-def increment(state, step):
-    state["count"] += step
-    return state["count"]
+@dataclass
+class Counter(zc.Replicated):
+    count: int = 0
+
+    @zc.command
+    def add(self, step: int) -> int:
+        self.count += step
+        return self.count
+
+    @zc.query
+    def value(self) -> int:
+        return self.count
 
 
 number = int(os.environ["NODE"])
 members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-node = aio.Node(number, members, f"site{number}", zc.Application({"count": 0}, increment), wait=False)
+node = aio.Node(number, members, f"site{number}", Counter, wait=False)
 
 
 async def exit_if_the_node_fails():
@@ -40,12 +50,12 @@ app = FastAPI(lifespan=lifespan)
 
 @app.post("/")
 async def add():
-    return await node.propose(1)
+    return await node.propose(Counter.add(1))
 
 
 @app.get("/")
 async def count():
-    return await node.read_state(lambda state: state["count"])
+    return await node.query(Counter.value())
 
 
 @app.exception_handler(zc.ConsensusError)

@@ -1,22 +1,22 @@
 """A site for the cluster of seats.py. Run: gunicorn --workers 4 --bind 127.0.0.1:9000 flask_seats:app"""
 
 from flask import Flask
-from seats import Buy, Customer, Hold, seats
+from seats import Seats
 
 from zlayer_consensus import ConsensusError, DomainError, blocking
 
 app = Flask(__name__)
-client = blocking.ApplicationClient(None, "seats", seats.types)
+client = blocking.ApplicationClient(Seats)
 
 
 @app.post("/<seat>/<any(hold, buy):action>/<customer>")
 def change(seat, action, customer):
-    return {"result": client.propose((Hold if action == "hold" else Buy)(seat, customer))}
+    return {"result": client.propose((Seats.hold if action == "hold" else Seats.buy)(seat, customer))}
 
 
 @app.get("/<seat>")
 def read(seat):
-    return {"customer": client.query(Customer(seat))}
+    return {"customer": client.query(Seats.customer(seat))}
 
 
 @app.errorhandler(ConsensusError)

@@ -1,55 +1,59 @@
-"""A queue of jobs: an application with types of its own."""
+"""A job queue with a visibility timeout, retries and dead letters. Run it with: zconsensus dev jobs:Jobs"""
 
-from collections import deque
-from dataclasses import dataclass, field
-from enum import Enum
+from dataclasses import dataclass
 
-from zlayer_consensus import Application, DomainError, declare_raft_types
+import zlayer_consensus as zc
+from zlayer_consensus.sqlite import ReplicatedDatabase
 
-
-class Status(Enum):
-    WAITING = "waiting"
-    DONE = "done"
+ATTEMPTS = 3
 
 
 @dataclass
 class Job:
-    """A part of the state, and a result."""
-
     id: int
-    text: str
-    status: Status = Status.WAITING
+    body: str
+    attempt: int
 
 
-@dataclass
-class Queue:
-    """The state."""
+class Jobs(ReplicatedDatabase):
+    migrations = {
+        1: """
+            CREATE TABLE jobs (id INTEGER PRIMARY KEY, body TEXT, attempt INT DEFAULT 0, state TEXT DEFAULT 'ready');
+            CREATE INDEX by_state ON jobs (state, id);
+        """
+    }
 
-    jobs: dict[int, Job] = field(default_factory=dict)
-    last_done: deque[int] = field(default_factory=lambda: deque(maxlen=100))
+    @zc.command
+    def add(self, body: str) -> int:
+        self.db.execute("INSERT INTO jobs (id, body) VALUES (?, ?)", [self.context.index, body])
+        return self.context.index
 
+    @zc.command
+    def claim(self, seconds: float = 30) -> Job | None:
+        """Hide the oldest job from other workers, until it is finished or the time is up."""
+        oldest = "SELECT min(id) FROM jobs WHERE state = 'ready'"
+        sql = f"UPDATE jobs SET state = 'claimed', attempt = attempt + 1 WHERE id = ({oldest}) RETURNING *"
+        if job := self.db.execute(sql).into(Job).fetchone():
+            self.timers.set(Jobs.retry(job.id, job.attempt), after=seconds)
+        return job
 
-@dataclass(frozen=True)
-class Add:
-    text: str
+    @zc.command(frees_space=True)
+    def finish(self, job: Job) -> bool:
+        """Return False if the claim has expired, so that another worker may have the job."""
+        if is_claimed := self.timers.cancel(Jobs.retry(job.id, job.attempt)):
+            self.db.execute("DELETE FROM jobs WHERE id = ?", [job.id])
+        return is_claimed
 
+    @zc.command
+    def retry(self, id: int, attempt: int) -> None:
+        self.timers.cancel(Jobs.retry(id, attempt))
+        state = "ready" if attempt < ATTEMPTS else "dead"
+        self.db.execute("UPDATE jobs SET state = ? WHERE id = ? AND attempt = ?", [state, id, attempt])
 
-@dataclass(frozen=True)
-class Finish:
-    id: int
+    @zc.query
+    def ready(self) -> bool:
+        return self.db.execute("SELECT 1 FROM jobs WHERE state = 'ready'").fetchone() is not None
 
-
-def work(queue, command, context):
-    """Execute a command; return the job as it is then."""
-    if isinstance(command, Add):
-        job = queue.jobs[context.index] = Job(context.index, command.text)
-    elif command.id not in queue.jobs:
-        raise DomainError("no_such_job", f"there is no job {command.id}")
-    else:
-        job = queue.jobs[command.id]
-        job.status = Status.DONE
-        queue.last_done.append(job.id)
-    return job
-
-
-jobs = Application(Queue(), work, types=declare_raft_types(request=Add | Finish, response=Job))
+    @zc.query
+    def dead_letters(self) -> list[Job]:
+        return self.db.execute("SELECT * FROM jobs WHERE state = 'dead' ORDER BY id LIMIT 1000").into(Job).fetchall()

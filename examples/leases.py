@@ -1,24 +1,51 @@
-"""Locks that expire: an application that needs the time."""
+"""Leases with fencing tokens, as a part that an application inherits."""
 
-from zlayer_consensus import Application
+from dataclasses import dataclass, field
 
-
-def take(locks, command, context):
-    """Give a lock to its first owner for some milliseconds; return who has it, and its fencing token."""
-    name, owner, lease_ms = command
-    lock = locks.setdefault(name, {"owner": owner, "token": context.index})
-    if lock["owner"] == owner:
-        lock["until"] = context.elapsed_ms + lease_ms
-    return [lock["owner"], lock["token"]]
+import zlayer_consensus as zc
 
 
-def next_expiry(locks):
-    return min((lock["until"] for lock in locks.values()), default=None)
+class LeaseLost(zc.DomainError):
+    pass
 
 
-def expire(locks, context):
-    for name in [name for name, lock in locks.items() if lock["until"] <= context.elapsed_ms]:
-        del locks[name]
+@dataclass
+class Leases(zc.Replicated):
+    leases: dict[str, tuple[str, int]] = field(default_factory=dict)
+    last_token: int = 0
+
+    @zc.command
+    def acquire(self, name: str, owner: str, seconds: float) -> int | None:
+        """Take or renew a lease. Return its fencing token, or None if another owner has it."""
+        holder, token = self.leases.get(name, (owner, self.last_token + 1))
+        if holder != owner:
+            return None
+        self.timers.set(Leases._expire(name), after=seconds)
+        self.leases[name], self.last_token = (owner, token), max(token, self.last_token)
+        return token
+
+    @zc.command
+    def _expire(self, name: str) -> None:
+        del self.leases[name]
+
+    def check_token(self, name: str, token: int) -> None:
+        if name not in self.leases or self.leases[name][1] != token:
+            raise LeaseLost(f"the lease {name} does not have the token {token}")
+
+    def on_new_cluster(self) -> None:
+        """Skip the tokens that the old cluster may have issued after its backup."""
+        self.last_token = max(self.last_token, self.context.time_ms * 1000)
 
 
-leases = Application({}, take, next_timer=next_expiry, on_timer=expire)
+@dataclass
+class Documents(Leases):
+    texts: dict[str, str] = field(default_factory=dict)
+
+    @zc.command
+    def save(self, name: str, text: str, token: int) -> None:
+        self.check_token(name, token)
+        self.texts[name] = text
+
+    @zc.query
+    def text(self, name: str) -> str:
+        return self.texts.get(name, "")

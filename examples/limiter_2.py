@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from zlayer_consensus import Application, ApplyContext, declare_raft_types
+from zlayer_consensus import Application, ApplyContext, FunctionStateMachine, declare_raft_types
 
 
 @dataclass(frozen=True)
@@ -42,4 +42,6 @@ def apply(limits: Limits, command: Take | Reset, context: ApplyContext) -> bool:
     return allowed
 
 
-limiter = Application(Limits(), apply, types=declare_raft_types(Take | Reset, bool), version=2)
+limiter = Application(
+    lambda: FunctionStateMachine(Limits(), apply), types=declare_raft_types(Take | Reset, bool), version=2
+)

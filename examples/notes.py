@@ -1,6 +1,7 @@
 """Notes, with routes, a status field, a metric and a quota. Start it three times, with the arguments 1, 2 and 3."""
 
 import sys
+from dataclasses import dataclass, field
 
 from prometheus_client.core import GaugeMetricFamily
 
@@ -9,32 +10,41 @@ import zlayer_consensus as zc
 MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
 
 
-def add(state, note):
-    state["notes"].append(note)
-    state["bytes"] += len(note)
-    return len(state["notes"])
+@dataclass
+class Notes(zc.Replicated):
+    texts: list[bytes] = field(default_factory=list)
+    size: int = 0
+
+    @zc.command
+    def add(self, text: bytes) -> int:
+        self.texts.append(text)
+        self.size += len(text)
+        return len(self.texts)
+
+    @zc.query
+    def last(self) -> bytes:
+        return self.texts[-1] if self.texts else b""
 
 
-def check_quota(state, note, quota_bytes):
-    if state["bytes"] >= quota_bytes:
-        raise zc.QuotaExceeded(state["bytes"], quota_bytes)
+def check_quota(notes, command, quota_bytes):
+    if notes.size >= quota_bytes:
+        raise zc.QuotaExceeded(notes.size, quota_bytes)
 
 
 def setup(host):
     async def append(request):
-        return zc.HttpResponse.of_json({"number": await host.node.propose(request.body)})
+        return zc.HttpResponse.of_json({"number": await host.node.propose(Notes.add(request.body))})
 
     async def last(request):
-        notes = await host.node.read_state(lambda state: state["notes"][-1:])
-        return zc.HttpResponse.of(b"".join(notes), "text/plain")
+        return zc.HttpResponse.of(await host.node.query(Notes.last()), "text/plain")
 
     host.add_route("PUT", "/v1/notes", zc.Policy(zc.Right.WRITE, body=1000), append)
     host.add_route("GET", "/v1/notes", zc.Policy(zc.Right.READ), last)
-    host.add_status_field("notes", lambda state, principal: len(state["notes"]))
-    host.add_metrics(lambda state: [GaugeMetricFamily("notes_bytes", "The size of all notes.", state["bytes"])])
+    host.add_status_field("notes", lambda notes, principal: len(notes.texts))
+    host.add_metrics(lambda notes: [GaugeMetricFamily("notes_bytes", "The size of all notes.", notes.size)])
 
 
-notes = zc.Application({"notes": [], "bytes": 0}, add, name="notes", check_command=check_quota, setup=setup)
+notes = zc.Application(Notes, check_command=check_quota, setup=setup)
 
 if __name__ == "__main__":
     zc.run(int(sys.argv[1]), MEMBERS, f"notes{sys.argv[1]}", notes, config=zc.ConsensusConfig(quota_bytes=1 << 20))

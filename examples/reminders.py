@@ -1,46 +1,39 @@
 """Reminders that the leader sends when their time has come."""
 
-import heapq
+from dataclasses import dataclass, field
 
 import zlayer_consensus as zc
 
 
-def change(state, command, context):
-    match command:
-        case ["remind", str(text), int(delay_ms)]:
-            heapq.heappush(state["waiting"], (context.elapsed_ms + delay_ms, context.index, text))
-        case ["sent", int(number)]:
-            state["outbox"].pop(number, None)
+@dataclass
+class Reminders(zc.Replicated):
+    outbox: dict[int, str] = field(default_factory=dict)
 
+    @zc.command
+    def remind(self, text: str, seconds: float) -> None:
+        self.timers.set(Reminders._due(self.context.index, text), after=seconds)
 
-def next_timer(state):
-    return state["waiting"][0][0] if state["waiting"] else None
+    @zc.command
+    def _due(self, number: int, text: str) -> None:
+        self.outbox[number] = text
 
-
-def on_timer(state, context):
-    _, number, text = heapq.heappop(state["waiting"])
-    state["outbox"][number] = text
-    return text
+    @zc.command
+    def _sent(self, number: int) -> None:
+        self.outbox.pop(number, None)
 
 
 async def send(node, leadership):
     while True:
-        outbox = await node.wait_until(lambda state: state["outbox"])
+        outbox = await node.wait_until(lambda reminders: reminders.outbox)
         for number, text in outbox.items():
             print(f"sending reminder {number} in term {leadership.term}: {text}")
-            await leadership.propose(["sent", number])
+            await leadership.propose(Reminders._sent(number))
 
 
 def show(change):
     if isinstance(change, zc.TimerFired):
-        print(f"due: {change.result}")
+        for applied in change.result:
+            print("due:", applied.command.arguments["text"])
 
 
-reminders = zc.Application(
-    {"waiting": [], "outbox": {}},
-    change,
-    next_timer=next_timer,
-    on_timer=on_timer,
-    while_leader=send,
-    main=lambda node: node.on_state_change(show),
-)
+reminders = zc.Application(Reminders, while_leader=send, main=lambda node: node.on_state_change(show))

@@ -40,10 +40,56 @@ class Container:
     stopping: bool = False
 
 
+class Refused(zc.DomainError):
+    pass
+
+
 @dataclass
-class Schedule:
+class Schedule(zc.Replicated):
     containers: dict[str, Container] = field(default_factory=dict)
-    leases: dict[str, int] = field(default_factory=dict)
+    machines: list[str] = field(default_factory=list)  # those that have a lease
+
+    @zc.command
+    def run(self, name: str, command: list[str]) -> None:
+        if not command:
+            raise Refused("a container needs a command")
+        container = self.containers.setdefault(name, Container(command))
+        if container.stopping or container.command != command:
+            raise Refused(f"there is another container {name}")
+
+    @zc.command
+    def stop(self, name: str) -> None:
+        if container := self.containers.get(name):
+            container.stopping = True
+            if not container.machine:
+                self.release(name)
+
+    @zc.query
+    def assignments(self) -> dict[str, str]:
+        return {name: each.machine for name, each in self.containers.items()}
+
+    @zc.command
+    def _assign(self, name: str, machine: str) -> None:
+        container = self.containers.get(name)
+        if container and not container.machine and machine in self.machines:
+            container.machine, container.token = machine, self.context.index
+
+    @zc.command
+    def _renew(self, machine: str, ended: list[int]) -> dict[int, list[str]]:
+        """Renew the lease of a machine; return the commands that it is to run, by their tokens."""
+        self.timers.set(Schedule._expire(machine), after=LEASE)
+        if machine not in self.machines:
+            self.machines.append(machine)
+        for name in [name for name, each in self.containers.items() if each.token in ended]:
+            self.release(name)
+        mine = [each for each in self.containers.values() if each.machine == machine and not each.stopping]
+        return {each.token: each.command for each in mine}
+
+    @zc.command
+    def _expire(self, machine: str) -> None:
+        self.machines.remove(machine)
+        for name in [name for name, each in self.containers.items() if each.machine == machine]:
+            self.release(name)
 
     def release(self, name):
         """Unassign a container from its machine, where it no longer runs."""
@@ -51,55 +97,24 @@ class Schedule:
         if self.containers[name].stopping:
             del self.containers[name]
 
-    def next_expiry(self):
-        return min(self.leases.values(), default=None)
-
-    def expire(self, _context):
-        del self.leases[silent := min(self.leases, key=self.leases.get)]
-        for name in [name for name, each in self.containers.items() if each.machine == silent]:
-            self.release(name)
-
     def placement(self):
         """Return an unassigned container and the least loaded machine, if both exist."""
-        machines = [each.machine for each in self.containers.values()]
+        used = [each.machine for each in self.containers.values()]
         waiting = [name for name, each in self.containers.items() if not each.machine]
-        return waiting and self.leases and [waiting[0], min(self.leases, key=machines.count)]
-
-
-def change(schedule, command, context):
-    containers, leases = schedule.containers, schedule.leases
-    match command:
-        case ["run", _, []]:
-            raise zc.DomainError("empty", "a container needs a command")
-        case ["run", name, program]:
-            container = containers.setdefault(name, Container(program))
-            if container.stopping or container.command != program:
-                raise zc.DomainError("exists", f"there is another container {name}")
-        case ["stop", name] if name in containers:
-            containers[name].stopping = True
-            if not containers[name].machine:
-                schedule.release(name)
-        case ["renew", machine, ended]:
-            leases[machine] = context.elapsed_ms + LEASE * 1000
-            for name in [name for name, each in containers.items() if each.token in ended]:
-                schedule.release(name)
-            mine = [each for each in containers.values() if each.machine == machine and not each.stopping]
-            return {each.token: each.command for each in mine}
-        case ["assign", name, machine] if name in containers and not containers[name].machine and machine in leases:
-            containers[name].machine, containers[name].token = machine, context.index
+        return waiting and self.machines and [waiting[0], min(self.machines, key=used.count)]
 
 
 async def assign(node, leadership):
     """Find a machine for each container that has none."""
     while True:
-        await leadership.propose(["assign", *await node.wait_until(Schedule.placement)])
+        await leadership.propose(Schedule._assign(*await node.wait_until(Schedule.placement)))
 
 
 async def work(node, machine, guards):
     """Renew the lease of this machine; start and stop containers as the cluster says."""
     until = str(time.clock_gettime(time.CLOCK_BOOTTIME) + LEASE - 1)
     ended = [token for token, guard in guards.items() if guard.pid is None]
-    wanted = await node.propose(["renew", machine, ended], timeout=3)
+    wanted = await node.propose(Schedule._renew(machine, ended), timeout=3)
     for token, guard in list(guards.items()):
         if token in wanted:
             guard.write(f"{until}\n".encode())
@@ -130,18 +145,17 @@ def pages(node):
     @app.route("/<name>", methods=["PUT", "DELETE"])
     async def order(request, name):
         words = request.content.read().decode(errors="replace").replace("\0", " ").split()
-        await node.propose(["run", name, words] if request.method == b"PUT" else ["stop", name])
+        await node.propose(Schedule.run(name, words) if request.method == b"PUT" else Schedule.stop(name))
 
     @app.route("/")
     async def show(_request):
-        containers = await node.read_state(lambda state: state.containers)
-        return json.dumps({name: each.machine for name, each in containers.items()}, indent=4)
+        return json.dumps(await node.query(Schedule.assignments()), indent=4)
 
     return app.resource()
 
 
-timers = {"next_timer": Schedule.next_expiry, "on_timer": Schedule.expire}
-application = zc.Application(Schedule(), change, resource=pages, main=main, while_leader=assign, **timers)
+application = zc.Application(Schedule, resource=pages, main=main, while_leader=assign)
+
 if __name__ == "__main__":
     members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
     zc.run(int(sys.argv[1]), members, f"scheduler{sys.argv[1]}", application)

@@ -6,6 +6,7 @@ Start it three times, with the arguments 1, 2 and 3.
 import hashlib
 import secrets
 import sys
+from dataclasses import dataclass, field
 from html import escape
 
 from klein import Klein
@@ -15,24 +16,36 @@ from twisted.web.server import Site
 
 import zlayer_consensus as zc
 
-LIFETIME_MS = 30 * 60 * 1000
+LIFETIME = 30 * 60  # seconds
 MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}") for n in (1, 2, 3)]
 
 
-def change(sessions, command, context):
-    """Execute ``[action, key, data]``; return the data of the session, or None if there is none."""
-    action, key, data = command
-    while sessions and next(iter(sessions.values()))["until"] <= context.elapsed_ms:
-        del sessions[next(iter(sessions))]
-    session = sessions.pop(key, None)
-    if action == "begin":
-        session = {"data": {}}
-    if session is None or action == "end":
-        return None
-    session["data"].update(data)
-    session["until"] = context.elapsed_ms + LIFETIME_MS
-    sessions[key] = session  # now the last one, so that the first is always the next to expire
-    return session["data"]
+@dataclass
+class SessionStore(zc.Replicated):
+    sessions: dict[bytes, dict[str, str]] = field(default_factory=dict)
+
+    @zc.command
+    def begin(self, key: bytes, data: dict[str, str]) -> None:
+        self.sessions[key] = {}
+        self.use(key, data)
+
+    @zc.command
+    def use(self, key: bytes, changes: dict[str, str]) -> dict[str, str] | None:
+        """Change a session, and restart its lifetime. Return its data, or None if there is no such session."""
+        if key in self.sessions:
+            self.sessions[key].update(changes)
+            self.timers.set(SessionStore.end(key), after=LIFETIME)
+        return self.sessions.get(key)
+
+    @zc.command
+    def end(self, key: bytes) -> None:
+        self.sessions.pop(key, None)
+        self.timers.cancel(SessionStore.end(key))
+
+
+def key_of(cookie):
+    """Return the hash of a cookie, so that the log and the backups hold no valid one."""
+    return hashlib.sha256(cookie or b"").digest()
 
 
 class Sessions:
@@ -45,19 +58,18 @@ class Sessions:
     async def begin(self, request, **data):
         """Start a session with a new id. An id that the browser sent may be known to somebody else."""
         cookie = secrets.token_urlsafe().encode()
-        await self.change("begin", cookie, data)
+        await self.change(SessionStore.begin(key_of(cookie), data))
         request.addCookie("session", cookie, path="/", httpOnly=True, sameSite="lax")
 
     async def get(self, request, **changes):
         """Change the user's session, and return it. This also keeps it from expiring."""
-        return await self.change("use", request.getCookie(b"session") or b"", changes)
+        return await self.change(SessionStore.use(key_of(request.getCookie(b"session")), changes))
 
     async def end(self, request):
-        await self.change("end", request.getCookie(b"session") or b"", {})
+        await self.change(SessionStore.end(key_of(request.getCookie(b"session"))))
 
-    async def change(self, action, cookie, data):
+    async def change(self, command):
         """Propose a change until it succeeds. Changes are idempotent, so applying one twice does no harm."""
-        command = [action, hashlib.sha256(cookie).digest(), data]  # the log and the backups hold no valid cookie
         for _ in range(40):
             try:
                 return await self.node.propose(command, timeout=2)
@@ -95,7 +107,7 @@ def guest_book(sessions):
 
 
 async def serve(reactor, number):
-    consensus = zc.node_service(int(number), MEMBERS, f"sessions{number}", zc.Application({}, change), reactor=reactor)
+    consensus = zc.node_service(int(number), MEMBERS, f"sessions{number}", SessionStore, reactor=reactor)
     consensus.startService()
     reactor.addSystemEventTrigger("before", "shutdown", consensus.stopService)
     await consensus.node.wait.ready()

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import importlib.util
-import sqlite3
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -22,19 +20,18 @@ from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
 from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
-from zlayer_consensus.sqlite import SqliteApplication
-from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, MemStateMachine
+from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.testing import Cluster
 
-from . import ROOT
+from .kits.examples import EXAMPLES, example
 from .kits.node_cluster import NodeCluster
 
-EXAMPLES = ROOT / "examples"
 TIMEOUT = 120.0
+Schedule = example("scheduler").Schedule
 
 
 def load(name: str) -> Any:
-    """Import a program without running it."""
+    """Import a copy of a program, without running it."""
     spec = importlib.util.spec_from_file_location(name, EXAMPLES / f"{name}.py")
     assert spec is not None and spec.loader is not None
     module: ModuleType = importlib.util.module_from_spec(spec)
@@ -44,6 +41,14 @@ def load(name: str) -> Any:
     finally:
         del sys.modules[name]
     return module
+
+
+def cluster_of(test: SynchronousTestCase, kind: Any) -> NodeCluster:
+    """Return a cluster, not started yet, whose nodes run a class."""
+    application, cluster = zc.Application(kind), NodeCluster(test)
+    cluster.application = application
+    cluster.make_machine = lambda: MemStateMachine(application.make_machine())
+    return cluster
 
 
 class FromPartsTests(SynchronousTestCase):
@@ -77,47 +82,6 @@ class FromPartsTests(SynchronousTestCase):
         self.check_run(text.replace('Put("greeting", "hello")', 'Put("other", "key")'), 2)
 
 
-class CounterExampleTests(SynchronousTestCase):
-    @pytest.mark.slow
-    def test_processes_share_the_counter_and_continue_after_one_is_killed(self) -> None:
-        directory = tempfile.TemporaryDirectory()
-        self.addCleanup(directory.cleanup)
-        text, ports = (EXAMPLES / "counter.py").read_text(encoding="utf-8"), free_ports(6)
-        for shown, taken in (("{7000 + n}", ports[:3]), ("{8000 + n}", ports[3:])):
-            text = text.replace(shown, f"{{{taken}[n - 1]}}")
-        Path(directory.name, "counter.py").write_text(text, encoding="utf-8")
-        processes = []
-        for number in "123":
-            with open(Path(directory.name, number), "w", encoding="utf-8") as output:
-                process = subprocess.Popen(
-                    [sys.executable, "-u", "counter.py", number],
-                    cwd=directory.name,
-                    env=child_environment(),
-                    stdout=output,
-                    stderr=output,
-                )
-            processes.append(process)
-            self.addCleanup(process.wait)
-            self.addCleanup(process.kill)
-
-        def printed(number: int) -> list[int]:
-            lines = Path(directory.name, str(number)).read_text(encoding="utf-8").splitlines()
-            return [int(line) for line in lines if line.isdigit()]
-
-        def until(condition: Any) -> None:
-            deadline = time.monotonic() + TIMEOUT
-            while not condition():
-                self.assertLess(time.monotonic(), deadline)
-                time.sleep(0.05)
-
-        until(lambda: all(printed(number) for number in (1, 2, 3)))
-        processes[0].kill()
-        counted = max(printed(number)[-1] for number in (1, 2, 3))
-        until(lambda: all(printed(number)[-1] > counted + 1 for number in (2, 3)))
-        numbers = [number for process in (1, 2, 3) for number in printed(process)]
-        self.assertEqual(sorted(set(numbers)), sorted(numbers), "a number was printed twice")
-
-
 class Container:
     """A fake guard process. Its container runs until the lease expires or the scheduler exits."""
 
@@ -148,7 +112,7 @@ class Machine:
         self.containers: list[Container] = []
         program = load("scheduler")
         clock = SimpleNamespace(clock_gettime=lambda _: cluster.clock.seconds(), CLOCK_BOOTTIME=None)
-        program.reactor, program.time = self, clock
+        program.reactor, program.time, program.Schedule = self, clock, Schedule
         node.while_leader(program.application.while_leader)
         self._main = Deferred.fromCoroutine(program.main(node))
         _ = self._main.addErrback(lambda _: None)
@@ -170,9 +134,7 @@ class Machine:
 
 class SchedulerExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
-        program = load("scheduler")
-        self.cluster = NodeCluster(self)
-        self.cluster.make_machine = lambda: MemStateMachine(program.application.make_machine())
+        self.cluster = cluster_of(self, Schedule)
         self.machines: dict[int, Machine] = {}
         self.crashed: list[Machine] = []
         self.cluster.bootstrap(1, 2, 3)
@@ -192,8 +154,8 @@ class SchedulerExampleTests(SynchronousTestCase):
         self.machines[node_id].kill()
         self.crashed.append(self.machines.pop(node_id))
 
-    def propose(self, *command: Any) -> Any:
-        return self.cluster.result(self.cluster.leader().propose(list(command)))
+    def propose(self, command: Any) -> Any:
+        return self.cluster.result(self.cluster.leader().propose(command))
 
     def started(self) -> list[Container]:
         """Return all containers that were ever started, in the order of their assignments."""
@@ -208,9 +170,9 @@ class SchedulerExampleTests(SynchronousTestCase):
 
     def test_leader_crash_reschedules_only_the_containers_on_its_machine(self) -> None:
         names = [f"c{n}" for n in range(6)]
-        self.cluster.result(self.cluster.leader().wait_until(lambda state: len(state.leases) == 3))
+        self.cluster.result(self.cluster.leader().wait_until(lambda state: len(state.machines) == 3))
         for name in names:
-            self.propose("run", name, [name])
+            self.propose(Schedule.run(name, [name]))
         self.cluster.until(lambda: self.running() == names)
         before = {each.token for each in self.started()}
         self.assertEqual([len(machine.containers) for machine in self.machines.values()], [2, 2, 2])
@@ -221,11 +183,11 @@ class SchedulerExampleTests(SynchronousTestCase):
         self.cluster.until(lambda: self.running() == names, 60)
         self.assertEqual({each.command[0] for each in self.started() if each.token not in before}, lost)
 
-        self.propose("stop", "c0")
-        self.assertRaises(zc.DomainError, self.propose, "run", "c0", ["another"])
+        self.propose(Schedule.stop("c0"))
+        self.assertRaises(zc.DomainError, self.propose, Schedule.run("c0", ["another"]))
         self.cluster.until(lambda: self.running() == names[1:])
         self.cluster.until(lambda: "c0" not in self.cluster.leader().machine.state.containers)
-        self.propose("run", "c0", ["c0"])
+        self.propose(Schedule.run("c0", ["c0"]))
         self.cluster.until(lambda: self.running() == names)
 
     @pytest.mark.slow
@@ -233,7 +195,7 @@ class SchedulerExampleTests(SynchronousTestCase):
         random = Random(5)
         names = [f"c{n}" for n in range(9)]
         for name in names:
-            self.propose("run", name, [name])
+            self.propose(Schedule.run(name, [name]))
         for _ in range(8):
             node_id = random.choice([1, 2, 3])
             repair: Callable[[], object] = self.running
@@ -263,71 +225,48 @@ class SchedulerExampleTests(SynchronousTestCase):
 
 class SqlExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.program = load("sql")
-        self.cluster = Cluster(self.program.database, 1)
+        self.program = example("sql")
+        self.cluster = Cluster(self.program.Sql, 1)
         self.addCleanup(self.cluster.close)
 
-    def test_invalid_statement_raises_domain_error_and_rolls_back_the_whole_command(self) -> None:
-        self.cluster.propose([["CREATE TABLE t (id)", []]])
-        for wrong in (["nonsense", []], ["COMMIT", []], ["SELECT ?", []], 7):
-            self.assertRaises(zc.DomainError, self.cluster.propose, [["INSERT INTO t VALUES (?)", [1]], wrong])
-        self.assertEqual(self.cluster.propose([["SELECT count(*) FROM t", []]]), [[(0,)]])
+    def execute(self, *statements: str) -> Any:
+        return self.cluster.propose(self.program.Sql.execute([(sql, []) for sql in statements]))
+
+    def test_invalid_statement_is_refused_and_rolls_back_the_whole_command(self) -> None:
+        self.execute("CREATE TABLE t (id)")
+        for wrong in ("nonsense", "COMMIT", "SELECT ?"):
+            self.assertRaises(self.program.WrongStatement, self.execute, "INSERT INTO t VALUES (1)", wrong)
+        self.assertEqual(self.execute("SELECT count(*) FROM t"), [[(0,)]])
 
     def test_query_returns_rows_and_cannot_write(self) -> None:
-        self.assertEqual(self.cluster.query(self.program.Select("SELECT 1, x'00ff'")), [(1, b"\0\xff")])
-        self.assertRaises(sqlite3.Error, self.cluster.query, self.program.Select("CREATE TABLE t (id)"))
-
-
-class SeatsExampleTests(SynchronousTestCase):
-    def test_seats_held_before_a_migration_can_be_bought_or_expire_after_it(self) -> None:
-        program = load("seats")
-        first = SqliteApplication(
-            program.apply,
-            name="seats",
-            migrations={1: program.MIGRATIONS[1]},
-            types=program.seats.types,
-            query=program.customer_of,
-            next_timer=program.next_expiry,
-            on_timer=program.release_seats,
-        )
-        with Cluster(first, 1) as cluster:
-            for seat in ("A1", "A2", "A3"):
-                cluster.propose(program.Hold(seat, "anna"))
-            self.assertEqual(cluster.propose(program.Buy("A1", "anna")), "sold")
-            cluster.restart(1, program.seats)
-            cluster.wait_until(lambda: cluster.read(lambda db: db.version) == 2)
-            self.assertEqual(cluster.propose(program.Buy("A2", "anna")), "sold")
-            for command, reason in ((program.Hold, "constraint"), (program.Buy, "not_held")):
-                self.assertEqual(
-                    self.assertRaises(zc.DomainError, cluster.propose, command("A3", "bert")).reason, reason
-                )
-            cluster.skip(601)
-            customers = [cluster.query(program.Customer(seat)) for seat in ("A1", "A2", "A3")]
-        self.assertEqual(customers, ["anna", "anna", None])
+        select = self.program.Sql.select
+        self.assertEqual(self.cluster.query(select("SELECT 1, x'00ff'")), [(1, b"\0\xff")])
+        self.assertRaises(self.program.WrongStatement, self.cluster.query, select("CREATE TABLE t (id)"))
 
 
 class SessionsExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.program = load("sessions")
+        self.program = example("sessions")
 
     def test_session_expires_half_an_hour_after_its_last_use(self) -> None:
-        machine = FunctionStateMachine({}, self.program.change)
+        store = self.program.SessionStore
+        with Cluster(store, 1) as cluster:
 
-        def change(minutes: int, action: str, key: str, **data: str) -> Any:
-            return machine.apply([action, key, data], ApplyContext(1, 0, minutes * 60_000))
+            def propose(after_minutes: int, command: Any) -> Any:
+                cluster.skip(60 * after_minutes)
+                return cluster.propose(command)
 
-        self.assertIsNone(change(0, "use", "a", name="anna"), "the session does not exist yet")
-        self.assertEqual(change(0, "begin", "a", name="anna"), {"name": "anna"})
-        self.assertEqual(change(1, "begin", "b", name="bert"), {"name": "bert"})
-        self.assertEqual(change(29, "use", "a", page="2"), {"name": "anna", "page": "2"})
-        self.assertIsNone(change(31, "use", "b"))
-        self.assertEqual(change(58, "use", "a"), {"name": "anna", "page": "2"})
-        self.assertIsNone(change(59, "end", "a"))
-        self.assertEqual(machine.state, {})
+            self.assertIsNone(propose(0, store.use(b"a", {"name": "anna"})), "the session does not exist yet")
+            propose(0, store.begin(b"a", {"name": "anna"}))
+            propose(1, store.begin(b"b", {"name": "bert"}))
+            self.assertEqual(propose(28, store.use(b"a", {"page": "2"})), {"name": "anna", "page": "2"})
+            self.assertIsNone(propose(3, store.use(b"b", {})))
+            self.assertEqual(propose(26, store.use(b"a", {})), {"name": "anna", "page": "2"})
+            propose(1, store.end(b"a"))
+            self.assertEqual(cluster.read(vars), {"sessions": {}})
 
     def test_user_stays_signed_in_after_the_leader_crashes(self) -> None:
-        cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine({}, self.program.change)
+        cluster = cluster_of(self, self.program.SessionStore)
         leader = cluster.bootstrap(1, 2, 3)
         browsers: dict[int, Any] = {}
         for node_id, node in cluster.nodes.items():

@@ -23,6 +23,7 @@ from zlayer_consensus.node import Wait
 from zlayer_consensus.raft import RaftCore
 
 from . import DOCS
+from .kits.examples import example
 
 PACKAGES = ("", ".client", ".kv", ".errors", ".node", ".storage", ".network", ".raft", ".tls")
 OBJECTS = {"node": ConsensusNode, "client": ConsensusClient, "core": RaftCore}
@@ -148,6 +149,7 @@ class FragmentsTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
         """The fragments of each page run in order, against mocks that check the signature of every call."""
+        example("seats")  # a fragment imports it
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))
         for page, line, code in fragments():
             with self.subTest(page, line=line):

@@ -147,12 +147,12 @@ class ApplicationImportTests(SynchronousTestCase):
             "import runpy, sys, tempfile\n"
             "from zlayer_consensus import InitialMember, aio, blocking, testing\n"
             "from zlayer_consensus.cli._demo._local_cluster import free_ports\n"
-            f"counter = runpy.run_path({str(ROOT / 'examples' / 'embedding.py')!r})['counter']\n"
+            f"counter = runpy.run_path({str(ROOT / 'examples' / 'embedding.py')!r})['Counter']\n"
             "peer, client = (f'127.0.0.1:{port}' for port in free_ports(2))\n"
             "with tempfile.TemporaryDirectory() as data:\n"
             "    with blocking.Node(1, [InitialMember(1, peer, client)], data, counter) as node:\n"
-            "        print(node.propose(5), aio.Node.__name__, aio.ApplicationClient.__name__)\n"
-            "        blocking.ApplicationClient([client], 'app', counter.types).close()\n"
+            "        print(node.propose(counter.add(5)), aio.Node.__name__, aio.ApplicationClient.__name__)\n"
+            "        blocking.ApplicationClient(counter, [client]).close()\n"
             "print(*(name for name in sys.modules if name.startswith('zlayer_consensus.kv')))\n"
         )
         self.assertEqual(printed.split(), ["5", "Node", "ApplicationClient"])

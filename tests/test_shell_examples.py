@@ -46,7 +46,7 @@ sed -i '/^.tls.client/,/^$/d' trial/*/node.toml
 for n in 1 2 3 4; do twistd -n --pidfile= zconsensus --config trial/node-$n/node.toml >>log.txt 2>&1 & done
 zconsensus status --wait
 """
-"""Nodes without TLS for clients, as ``make cluster`` starts them, and a fourth one that waits to be added."""
+"""Nodes without TLS for clients, as ``zconsensus dev`` starts them, and a fourth one that waits to be added."""
 STOP = '[ -z "$(jobs -p)" ] || { kill $(jobs -p); wait || true; }\n'
 """Stops the running example programs, because they all use the same ports."""
 CURL = 'curl() { command curl --silent --show-error --fail "$@"; }'
@@ -71,7 +71,7 @@ def runnable(command: str, printed: str) -> str:
     if nodes := re.findall(r"(?m)^twistd -n .*--config (\S+)$", command):
         command = re.sub(r"(?m)^twistd -n .*$", r"\g<0> >>log.txt 2>&1 &", command)
         command += f"zconsensus status --wait --config {nodes[-1]} >/dev/null\n"
-    command = re.sub(r"(?m)^for n in 1 2 3; do (python|NODE=\S+) ", rf"{STOP}\g<0>", command)
+    command = re.sub(r"(?m)^(for n in 1 2 3; do (python|NODE=\S+)|zconsensus dev) ", rf"{STOP}\g<0>", command)
     # The cluster refuses to replace a member that was running a moment ago, so retry.
     command = re.sub(r"(?m)^zconsensus member replace .*$", r"until \g<0>; do sleep 0.2; done", command)
     return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the response is endless
@@ -216,6 +216,13 @@ class DocumentedCommandTests(SynchronousTestCase):
             until curl http://127.0.0.1:8004/v1/status >page 2>&1; do sleep 0.2; done
         """
         self.follow("examples", "node", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
+
+    def test_calls_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
+        before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/seats.py .
+            zconsensus dev seats:Seats >dev.log &
+            until grep -q 'is ready' dev.log; do sleep 0.2; done
+        """
+        self.follow("application-clients", before=before)
 
     def test_readme_commands_succeed_when_pasted_unchanged(self) -> None:
         """A reader who saves the README's programs and pastes its commands needs no extra waits or retries."""

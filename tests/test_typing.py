@@ -16,10 +16,8 @@ from zlayer_consensus import (
     ConsensusNode,
     Leadership,
     RaftTypes,
-    declare_raft_types,
     node_service,
 )
-from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.storage import FunctionStateMachine
 
 
@@ -28,7 +26,7 @@ async def use(node: ConsensusNode[Add | Clear, int, Basket]) -> None:
     assert_type(await node.propose(Add("tea")), int)
     assert_type(await node.propose_with_index(Clear()), Applied[int])
     assert_type(await node.read_state(lambda basket: basket.items), list[str])
-    await node.propose("nonsense")  # type: ignore[arg-type]
+    await node.propose("nonsense")  # type: ignore[call-overload]
     await node.propose_many([Add("tea"), 5])  # type: ignore[list-item]
     (await node.propose(Clear())).upper()  # type: ignore[attr-defined]
     await node.read_state(lambda basket: basket.state)  # type: ignore[attr-defined]
@@ -44,7 +42,7 @@ async def lead(node: ConsensusNode[Add | Clear, int, Basket], leadership: Leader
     node.on_state_change(changed)
     assert_type(await node.wait_until(lambda basket: basket.items), list[str])
     assert_type(await leadership.propose(Clear()), int)
-    await leadership.propose("nonsense")  # type: ignore[arg-type]
+    await leadership.propose("nonsense")  # type: ignore[call-overload]
 
 
 async def use_another(node: ConsensusNode[str, int, Basket]) -> None:
@@ -54,19 +52,17 @@ async def use_another(node: ConsensusNode[str, int, Basket]) -> None:
 def define() -> None:
     """Checked by mypy."""
     assert_type(TYPES, RaftTypes[Add | Clear, int])
-    assert_type(Application(Basket(), change, types=TYPES, main=use), Application[Add | Clear, int, Basket])
-    assert_type(Application(KeyValueMachine, types=TYPES), Application[Add | Clear, int, KeyValueMachine])
-    Application(Basket(), change, types=TYPES, while_leader=lead, next_timer=lambda basket: len(basket.items))
-    service = node_service(1, [], "data", Application(Basket(), change, types=TYPES), reactor=None)
-    assert_type(service.node, ConsensusNode[Add | Clear, int, Basket])
-    Application(Basket(), change, types=TYPES, main=use_another)  # type: ignore[arg-type]
-    Application(Basket(), change, types=declare_raft_types(request=str))  # type: ignore[arg-type]
+    make = FunctionStateMachine(Basket(), change).fresh
+    application = assert_type(Application(make, types=TYPES, main=use), Application[Add | Clear, int, Basket])
+    Application(make, types=TYPES, while_leader=lead)
+    assert_type(node_service(1, [], "data", application, reactor=None).node, ConsensusNode[Add | Clear, int, Basket])
+    Application(make, types=TYPES, main=use_another)  # type: ignore[arg-type]
 
 
 class MakeMachineTests(SynchronousTestCase):
     def test_each_state_machine_gets_its_own_copy_of_the_initial_state(self) -> None:
         initial = Basket(["tea"])
-        application = Application(initial, change, types=TYPES)
+        application = Application(FunctionStateMachine(initial, change).fresh, types=TYPES)
         one, other = application.make_machine(), application.make_machine()
         self.assertEqual(one.apply(Add("milk"), ApplyContext(1, 0, 0)), 2)
         assert isinstance(other, FunctionStateMachine)

@@ -63,6 +63,10 @@ from .errors import TransferInProgress as TransferInProgress
 from .errors import TypesChanged as TypesChanged
 from .errors import VersionTooOld as VersionTooOld
 from .errors import ClusterTooOld as ClusterTooOld
+from ._encoding.raft_types import Command as Command
+from .replicated import command as command
+from .replicated import query as query
+from .replicated import Replicated as Replicated
 from .errors import WrongApplication as WrongApplication
 from .errors import WrongIdentity as WrongIdentity
 from .network import HttpNetwork as HttpNetwork
@@ -88,6 +92,7 @@ from .storage import ApplyContext as ApplyContext
 from .storage import FileLogStore as FileLogStore
 from .storage import FileStateMachine as FileStateMachine
 from .storage import ILogStore as ILogStore
+from .storage import FunctionStateMachine as FunctionStateMachine
 from .storage import IStateDigest as IStateDigest
 from .storage import IStateMachine as IStateMachine
 from .storage import IStateMachineStore as IStateMachineStore

@@ -14,6 +14,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from tests.kits.application import Total
+from tests.kits.functions import function_application
 from zlayer_consensus import Application, declare_raft_types
 
 from ._outstanding import COMMAND, Outstanding
@@ -105,6 +106,6 @@ def _limit(state: Limiter, command: Hit | Fill) -> Verdict:
 
 _HIT = Hit("user", 2)
 application = Application(Total, types=declare_raft_types(bytes, int), resource=partial(Run, lambda: COMMAND))
-limiter = Application(
+limiter = function_application(
     Limiter(), _limit, types=declare_raft_types(Hit | Fill, Verdict), resource=partial(Run, lambda: _HIT)
 )

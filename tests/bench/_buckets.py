@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from zlayer_consensus import Application, declare_raft_types
-from zlayer_consensus.sqlite import Database, SqliteApplication
+from tests.kits.functions import function_application
+from tests.kits.sqlite import sqlite_application
+from zlayer_consensus import declare_raft_types
+from zlayer_consensus.sqlite import Database
 from zlayer_consensus.storage import ApplyContext
 
 from ._application import Bucket, Run, Verdict
@@ -53,17 +55,17 @@ def _options(name: str) -> dict[str, Any]:
     return {"types": declare_raft_types(Take, Verdict), "resource": partial(Run, command)}
 
 
-def _database(name: str, note_bytes: int) -> SqliteApplication[Take, Verdict]:
+def _database(name: str, note_bytes: int) -> Any:
     """Return an application whose first migration generates its rows."""
     tables = f"""
         CREATE TABLE buckets (id INTEGER PRIMARY KEY, tokens REAL, updated INTEGER, hits INTEGER, note TEXT);
         WITH RECURSIVE ids (id) AS (SELECT 0 UNION ALL SELECT id + 1 FROM ids LIMIT {BUCKETS[name]})
         INSERT INTO buckets SELECT id, 1e9, 0, 0, printf('%0{note_bytes}d', id) FROM ids;
     """
-    return SqliteApplication(_take_from_row, migrations={1: tables}, **_options(name))
+    return sqlite_application(_take_from_row, migrations={1: tables}, **_options(name))
 
 
-objects = Application(Buckets(), _take_from_object, **_options("objects"))
+objects = function_application(Buckets(), _take_from_object, **_options("objects"))
 small = _database("small", 80)
 million = _database("million", 80)
 large = _database("large", 980)

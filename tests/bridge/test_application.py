@@ -6,8 +6,9 @@ from typing import assert_type
 
 import pytest
 
+from tests.kits.functions import function_application
 from tests.kits.served_node import served
-from zlayer_consensus import Application, ApplyContext, DomainError, Query, aio, blocking, declare_raft_types
+from zlayer_consensus import ApplyContext, DomainError, Query, aio, blocking, declare_raft_types
 
 
 @dataclass
@@ -32,15 +33,15 @@ TYPES = declare_raft_types(Add, int, client_commands=Add, client_queries=Items)
 
 def test_blocking_and_aio_clients_send_typed_commands_and_queries() -> None:
     async def main() -> None:
-        async with aio.ApplicationClient([address], "list", TYPES, timeout=60) as client:
+        async with aio.ApplicationClient(application, [address], timeout=60) as client:
             command = Add(["b"])
             proposing = asyncio.create_task(client.propose(command))
             command.items.append("too late")
             assert assert_type(await proposing, int) == 2
             assert assert_type(await client.query(Items()), list[str]) == ["a", "b"]
 
-    application = Application(list[str](), add, types=TYPES, name="list", query=lambda state, _: state)
-    with served(application) as address, blocking.ApplicationClient([address], "list", TYPES, timeout=60) as client:
+    application = function_application(list[str](), add, types=TYPES, name="list", query=lambda state, _: state)
+    with served(application) as address, blocking.ApplicationClient(application, [address], timeout=60) as client:
         assert assert_type(client.propose(Add(["a"])), int) == 1
         asyncio.run(main())
         assert assert_type(client.query(Items()), list[str]) == ["a", "b"]

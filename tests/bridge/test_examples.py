@@ -26,12 +26,13 @@ pytestmark = pytest.mark.slow
 TIMEOUT = 120.0
 CALLS = 20
 """How many calls of each thread have to succeed before the leader is killed, and how many afterwards."""
-STORE = """
+NODE = """
 import sys
 import zlayer_consensus as zc
 from zlayer_consensus import kv
+from seats import Seats
 members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-zc.run(int(sys.argv[1]), members, f"store{sys.argv[1]}", kv.APPLICATION)
+zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", {"kv": kv.APPLICATION, "seats": Seats}[sys.argv[2]])
 """
 
 
@@ -62,7 +63,7 @@ class Deployment:
         self.client_ports, self.web_ports = ports[3:6], ports[6:]
         self.nodes: list[subprocess.Popen[str]] = []
         programs = {path.name: path.read_text(encoding="utf-8") for path in (ROOT / "examples").glob("*.py")}
-        for name, text in {**programs, "store.py": STORE}.items():
+        for name, text in {**programs, "node.py": NODE}.items():
             moved = text.replace("7000 + n", f"{ports[:3]}[n - 1]").replace("8000 + n", f"{ports[3:6]}[n - 1]")
             (directory / name).write_text(moved, encoding="utf-8")
 
@@ -127,7 +128,7 @@ def deployment(tmp_path: Path) -> Iterator[Deployment]:
 
 
 def test_invoice_scripts_issue_unique_numbers_despite_leader_failure(deployment: Deployment) -> None:
-    deployment.nodes = [deployment.run("store.py", n) for n in (1, 2, 3)]
+    deployment.nodes = [deployment.run("node.py", n, "kv") for n in (1, 2, 3)]
     scripts = [deployment.run("invoices.py", stdout=subprocess.PIPE) for _ in range(2)]
     deployment.wait_until_ready()
 
@@ -183,7 +184,7 @@ def test_flask_under_gunicorn_applies_each_request_once_despite_leader_failure(
     deployment: Deployment, options: list[str]
 ) -> None:
     """Each request holds a different seat, so one that was applied twice would find its seat taken and fail."""
-    deployment.nodes, port = [deployment.run("seats.py", n) for n in (1, 2, 3)], deployment.web_ports[0]
+    deployment.nodes, port = [deployment.run("node.py", n, "seats") for n in (1, 2, 3)], deployment.web_ports[0]
     server = deployment.run(
         "-m", "gunicorn", "--workers", 4, "--bind", f"127.0.0.1:{port}", *options, "flask_seats:app"
     )
@@ -193,7 +194,7 @@ def test_flask_under_gunicorn_applies_each_request_once_despite_leader_failure(
 
     def hold(_thread: int) -> int:
         seat = next(numbers)
-        assert request(port, "POST", f"/{seat}/hold/guest{seat}") == (200, {"result": "held"})
+        assert request(port, "POST", f"/{seat}/hold/guest{seat}")[0] == 200
         return seat
 
     for seat in deployment.kill_leader_under_load(hold, 4):

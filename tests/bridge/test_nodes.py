@@ -17,6 +17,7 @@ import pytest
 from zope.interface import implementer
 
 import zlayer_consensus as zc
+from tests.kits.functions import function_application
 from zlayer_consensus import aio, blocking
 from zlayer_consensus._bridge import node as bridge
 from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
@@ -44,7 +45,7 @@ def append(state: list[Any], item: Any) -> list[Any]:
     return state
 
 
-ITEMS: zc.Application = zc.Application([], append, query=lambda state, _query: len(state))
+ITEMS: zc.Application = function_application([], append, query=lambda state, _query: len(state))
 
 
 @implementer(zc.IStateMachine)
@@ -144,7 +145,7 @@ def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
 
 def test_discarded_change_iterator_is_unsubscribed(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
     copied: list[object] = []
-    monkeypatch.setattr(bridge, "_copy", copied.append)
+    monkeypatch.setattr(bridge, "deepcopy", copied.append)
     node.changes()
     node.propose("a")
     assert copied == []
@@ -265,14 +266,15 @@ START = """
 import os, signal, sys, time
 import zlayer_consensus as zc
 from zlayer_consensus import blocking
-from zlayer_consensus.sqlite import SqliteApplication
+from zlayer_consensus.sqlite import SqliteStateMachine
 
 def add(db, command, context):
     db.execute("INSERT INTO t VALUES (1)")
     return db.execute("SELECT count(*) FROM t").fetchone()[0]
 
 members = [zc.InitialMember(1, *sys.argv[1:])]
-node = blocking.Node(1, members, "data", SqliteApplication(add, migrations={1: "CREATE TABLE t (n)"}))
+application = zc.Application(lambda: SqliteStateMachine(add, migrations={1: "CREATE TABLE t (n)"}))
+node = blocking.Node(1, members, "data", application)
 """
 
 

@@ -1,11 +1,12 @@
 """Tests that the ``blocking`` and ``aio`` classes have the same methods and parameters as the Twisted ones."""
 
 import inspect
-from typing import Any
+from typing import Any, Unpack, get_type_hints
 
 import pytest
 
 from zlayer_consensus import ConsensusNode, Leadership, aio, blocking, client, kv, node_service
+from zlayer_consensus.node import ProposeOptions
 
 ADMINISTRATION = {
     *("add_member", "promote_member", "move_member", "replace_member", "remove_member", "members"),
@@ -51,7 +52,14 @@ def test_client_takes_the_same_arguments_as_the_twisted_client(module: Any, name
 @pytest.mark.parametrize("module", [blocking, aio])
 def test_node_takes_the_same_arguments_as_the_twisted_node(module: Any) -> None:
     assert parameters(module.Node, without=("wait",)) == parameters(node_service, without=("reactor",))
-    for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - {"changes"}:
+    for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - {"changes", "propose"}:
         ours, original = getattr(module.Node, name), getattr(ConsensusNode, name)
         if inspect.isfunction(original):
             assert parameters(ours) == parameters(original), name
+
+
+@pytest.mark.parametrize("module", [blocking, aio])
+def test_propose_of_a_node_declares_the_options_of_the_twisted_node(module: Any) -> None:
+    assert get_type_hints(module.Node.propose)["options"] == Unpack[ProposeOptions]
+    _self, _request, *options = inspect.signature(ConsensusNode.propose).parameters
+    assert options == list(ProposeOptions.__annotations__)

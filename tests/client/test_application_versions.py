@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
+from tests.kits.functions import function_application
 from tests.kits.served_node import served
 from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus._util.rights import ANYBODY
@@ -35,8 +36,8 @@ def release(version: int) -> Any:
     result = declare("Total", ("count", int))
     add, get = declare("Add"), declare("Get", bases=(query_base[result],))
     types = zc.declare_raft_types(add, result, client_commands=add, client_queries=get)
-    counter: Any = zc.Application([], count, types=types, query=total, version=version)
-    return SimpleNamespace(Add=add, Get=get, types=types, application=counter)
+    counter: Any = function_application([], count, types=types, query=total, version=version)
+    return SimpleNamespace(Add=add, Get=get, application=counter)
 
 
 OLD, NEW = release(1), release(2)
@@ -47,7 +48,7 @@ def call(address: str, own: Any, value: Any, name: str = "app") -> Any:
     reactor = private_reactor()
 
     async def send() -> Any:
-        client = ApplicationClient(reactor, [address], name, own.types)
+        client = ApplicationClient(reactor, own.application.replace(name=name), [address])
         try:
             return await (client.query(value) if isinstance(value, zc.Query) else client.propose(value))
         finally:

@@ -27,7 +27,8 @@ def main(node):
 
 if __name__ == "__main__":
     members = [zc.InitialMember(1, "127.0.0.1:{}", "127.0.0.1:{}")]
-    zc.run(1, members, "data", zc.Application([], list.append, main=main), log_level=None)
+    application = zc.Application(lambda: zc.FunctionStateMachine([], list.append), main=main)
+    zc.run(1, members, "data", application, log_level=None)
     os._exit(0)  # as twistd does after a signal, without waiting for the worker
 """
 

@@ -16,13 +16,16 @@ from twisted.internet.defer import Deferred
 
 import zlayer_consensus as zc
 from tests import ROOT
+from tests.kits.functions import function_application
 from tests.kits.rewriting_log_store import RewritingLogStore
 from zlayer_consensus import blocking
 from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.storage import InlineExecutor, RealFileSystem
 
 TcpNetwork = runpy.run_path(str(ROOT / "examples" / "transport.py"))["TcpNetwork"]
-NOTES = zc.Application(list[str](), list.append, name="notes", types=zc.declare_raft_types(str, client_commands=str))
+NOTES = function_application(
+    list[str](), list.append, name="notes", types=zc.declare_raft_types(str, client_commands=str)
+)
 QUICK = zc.ConsensusConfig(election_timeout_min_ms=400, election_timeout_max_ms=800, heartbeat_interval_ms=50)
 
 
@@ -50,7 +53,7 @@ def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_a
             ]
             for node in nodes:
                 stack.enter_context(node)
-            with blocking.ApplicationClient(addresses, "notes", NOTES.types, timeout=30) as client:
+            with blocking.ApplicationClient(NOTES, addresses, timeout=30) as client:
                 client.propose(written[-1])
             command = [sys.executable, "-m", "zlayer_consensus.cli", "status", "--wait", "--endpoints", addresses[0]]
             status = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout

@@ -20,6 +20,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
+from tests.kits.functions import function_application
 from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
 from .. import ROOT
@@ -154,7 +155,8 @@ class MainTests(SynchronousTestCase):
             "    print('tuned', sys.getswitchinterval() < 0.001, gc.get_freeze_count() > 0)\n"
             "    print('proposed', await node.propose(2), flush=True)\n"
             "    raise LookupError('no such machine')\n"
-            "application = zc.Application({}, lambda state, command: 2 * command, main=main)\n"
+            "machine = zc.FunctionStateMachine({}, lambda state, command: 2 * command)\n"
+            "application = zc.Application(machine.fresh, main=main)\n"
         )
         self.assertEqual(ended.returncode, 9, ended.stdout)
         self.assertIn("tuned True True", ended.stdout)
@@ -171,9 +173,10 @@ class MainTests(SynchronousTestCase):
             "    await node.wait_until(lambda timers: not timers)\n"
             "    print('fired in term', leadership.term, flush=True)\n"
             "    signal.raise_signal(signal.SIGTERM)\n"
-            "application = zc.Application(\n"
-            "    [], lambda timers, ms, context: timers.append(context.elapsed_ms + ms), while_leader=lead,\n"
+            "machine = zc.FunctionStateMachine(\n"
+            "    [], lambda timers, ms, context: timers.append(context.elapsed_ms + ms),\n"
             "    next_timer=lambda timers: min(timers, default=None), on_timer=lambda timers, context: timers.pop())\n"
+            "application = zc.Application(machine.fresh, while_leader=lead)\n"
         )
         self.assertEqual(ended.returncode, 0, ended.stdout)
         self.assertIn("fired in term 1", ended.stdout)
@@ -205,7 +208,7 @@ class WrongSettingsTests(SynchronousTestCase):
         stderr = StringIO()
         self.patch(sys, "__stderr__", stderr)
         directory = self.mktemp()
-        application: zc.Application = zc.Application({}, lambda state, command: None)
+        application: zc.Application = function_application({}, lambda state, command: None)
         stop = self.assertRaises(SystemExit, zc.run, node_id, members, directory, application)
         self.assertEqual(stop.code, 2)
         self.assertFalse(os.path.exists(directory))

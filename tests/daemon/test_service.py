@@ -27,6 +27,7 @@ from twisted.python.usage import UsageError
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.test.requesthelper import DummyRequest
 
+from tests.kits.functions import function_application
 from tests.kits.pki import issue, write
 from zlayer_consensus import errors
 from zlayer_consensus._config.file import ConfigFileError
@@ -120,7 +121,7 @@ class OptionsTests(SynchronousTestCase):
         for application, problem in (
             ("no_such_module:App", 'node.application = "no_such_module:App": no_such_module cannot be imported'),
             ("os:App", "has no attribute App"),
-            ("collections:OrderedDict", "must be a zlayer_consensus.Application, not a type"),
+            ("collections:OrderedDict", "must be a subclass of Replicated, or an Application"),
         ):
             self.assertIn(problem, self.assert_refused("--config", self.write(application=application), "--check"))
 
@@ -159,7 +160,9 @@ class OptionsTests(SynchronousTestCase):
             self.assertIn(message, err)
 
     def test_check_refuses_an_initial_state_that_is_too_large(self) -> None:
-        module = self.write_module("application = zc.Application([bytes(20 << 20)], lambda state, command: None)\n")
+        module = self.write_module(
+            "application = zc.Application(lambda: zc.FunctionStateMachine([bytes(20 << 20)], max))\n"
+        )
         line = self.assert_refused("--config", self.write(application=f"{module}:application"), "--check")
         self.assertIn("must have room for the initial state", line)
 
@@ -183,7 +186,7 @@ class OptionsTests(SynchronousTestCase):
             ("machine, types=types", "types must be a RaftTypes, from declare_raft_types, not <module 'types'"),
             ("machine, resource='/app'", "resource must be a function of the node, not '/app'"),
             ("machine()", "each node needs a state machine of its own: pass the class FunctionStateMachine"),
-            ("{}", "an initial state needs an apply function"),
+            ("{}", "an application needs a class, not {}"),
             ("dict", "cannot create its state machine (TypeError: dict does not provide IStateMachine"),
         ):
             module = self.write_module(f"application = zc.Application({arguments})\n")
@@ -202,7 +205,7 @@ class OptionsTests(SynchronousTestCase):
             (broken, "broken\": fails with KeyError: 'page'"),
         ):
             pages.__qualname__ = pages.__name__  # the message would shorten a name that includes this test's
-            application: Application = Application({}, lambda state, command: None, resource=pages)
+            application: Application = function_application({}, lambda state, command: None, resource=pages)
             error = self.assertRaises(ConfigFileError, application_resource, application, None, "node.toml")
             self.assertIn("node.toml: application.resource = ", str(error))
             self.assertIn(problem, str(error))

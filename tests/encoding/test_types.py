@@ -138,15 +138,15 @@ class PlainValueTests(SynchronousTestCase):
         for types in (declare_raft_types(), declare_raft_types(list[list[int]], list[list[int]])):
             self.assertEqual(types.decode_request(types.encode_request(largest)), largest)
             self.assertEqual(types.decode_response(types.encode_response(largest)), largest)
-            self.assertEqual(types.own_response(largest), largest)
-            for convert in (types.encode_request, types.encode_response, types.own_response):
+            self.assertEqual(types.response_codec(largest).copy(largest), largest)
+            for convert in (types.encode_request, types.encode_response, types.response_codec(largest).copy):
                 with self.assertRaisesRegex(ConversionError, "more than 65536 items"):
                     convert([*largest, []])
             for decode in (types.decode_request, types.decode_response):
                 with self.assertRaisesRegex(ConversionError, "more than 65536 items"):
                     decode(b"\x9a\x00\x10\x00\x00" + b"\x80" * (1 << 20))
         with self.assertRaisesRegex(ConversionError, "more than 65536 items"):
-            declare_raft_types().own_response({str(key): [key] for key in range(22_000)})
+            declare_raft_types().response_codec(None).copy({str(key): [key] for key in range(22_000)})
 
     def test_standard_library_values_round_trip_without_losing_type_or_settings(self) -> None:
         """For example, a decoded deque keeps its maximum length, and a decoded Counter returns 0 for a missing key."""
@@ -172,7 +172,7 @@ class PlainValueTests(SynchronousTestCase):
             Decimal("-0.100"),
             Decimal("sNaN"),
         ):
-            for again in (types.decode_request(types.encode_request(value)), types.own_response(value)):
+            for again in (types.decode_request(types.encode_request(value)), types.response_codec(None).copy(value)):
                 self.assertEqual(repr(again), repr(value))
         again = types.decode_request(types.encode_request(queue))
         again.append(4)
@@ -501,7 +501,7 @@ class ConstructorTests(SynchronousTestCase):
     def assert_checked(self, kind: Any, good: Any, bad: Any, path: str = "response.x") -> None:
         self.assertEqual(round_trip(kind, good), good)
         self.assertIn(path, str(self.assertRaises(ConversionError, round_trip, kind, bad)))
-        self.assertRaises(ConversionError, declare_raft_types(response=kind).own_response, bad)
+        self.assertRaises(ConversionError, declare_raft_types(response=kind).response_codec(None).copy, bad)
 
     def test_value_changed_by_post_init_is_rejected(self) -> None:
         @dataclasses.dataclass
@@ -678,12 +678,12 @@ class OwnResponseTests(SynchronousTestCase):
             (Put, Put(b"", b"")),
         ):
             types = declare_raft_types(response=kind)
-            own = types.own_response(value)
+            own = types.response_codec(None).copy(value)
             self.assertEqual(repr(own), repr(value))
             self.assertEqual(repr(own), repr(types.decode_response(types.encode_response(value))))
             self.assertIsNot(own, value)
         original = {"jobs": [{"name": "a"}]}
-        declare_raft_types().own_response(original)["jobs"][0]["name"] = "b"
+        declare_raft_types().response_codec(None).copy(original)["jobs"][0]["name"] = "b"
         self.assertEqual(original, {"jobs": [{"name": "a"}]})
 
     def test_immutable_response_is_returned_without_copying(self) -> None:
@@ -696,7 +696,7 @@ class OwnResponseTests(SynchronousTestCase):
             (Done | None, Done(7)),
             (Chain, Chain(1, Chain(2))),
         ):
-            self.assertIs(declare_raft_types(response=kind).own_response(value), value)
+            self.assertIs(declare_raft_types(response=kind).response_codec(None).copy(value), value)
 
     def test_invalid_response_raises_the_same_error_as_encoding_it(self) -> None:
         wrong: Any
@@ -711,5 +711,5 @@ class OwnResponseTests(SynchronousTestCase):
             (Done | None, 5),
         ):
             types = declare_raft_types(response=cast(Any, kind))
-            error = self.assertRaises(ConversionError, types.own_response, wrong)
+            error = self.assertRaises(ConversionError, types.response_codec(None).copy, wrong)
             self.assertEqual(str(error), str(self.assertRaises(ConversionError, types.encode_response, wrong)))

@@ -12,6 +12,7 @@ from typing import Any
 
 from zope.interface import implementer
 
+from tests.kits.functions import function_application
 from zlayer_consensus import Application
 from zlayer_consensus.storage import ApplyContext, IStateMachine, IStateTimers
 from zlayer_consensus.testing.simulation import Scenario
@@ -66,7 +67,7 @@ def commands(random: Random, _client: int) -> list[Any]:
 def as_function() -> Scenario:
     """Return the alarms as a state and a function, with an upgrade to a version that has another initial state."""
     old, new = (
-        Application(state, set_alarm, next_timer=next_alarm, on_timer=ring, version=version)
+        function_application(state, set_alarm, next_timer=next_alarm, on_timer=ring, version=version)
         for version, state in enumerate(({"first": 10**11}, {"second": 10**11}), 1)
     )
     return Scenario(old, upgrade_to=new, commands=commands, read=dict)

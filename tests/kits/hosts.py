@@ -7,6 +7,7 @@ from typing import Any
 
 from twisted.web.resource import IResource
 
+from tests.kits.functions import function_application
 from zlayer_consensus import Application, ConsensusConfig, ConsensusNode, Host, TimeBudget
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon._api import _resource
@@ -46,6 +47,8 @@ def client_resource(
     node: ConsensusNode, machine: object, *arguments: Any, pages: IResource | None = None, **options: Any
 ) -> _resource.ClientResource:
     """Return the root resource: of the store if that is the machine, and else of an application that adds nothing."""
-    application = APPLICATION if isinstance(machine, KeyValueMachine) else Application(list[object](), list.append)
+    application = (
+        APPLICATION if isinstance(machine, KeyValueMachine) else function_application(list[object](), list.append)
+    )
     host = host_of(node, application, *arguments, **options)
     return _resource.client_resource(host, pages, host.listener.components.history)

@@ -134,6 +134,8 @@ class NodeCluster:
         self.application_name = "app"
         self.version = 1
         self.command_version: Callable[[Any], int] | None = None
+        self.application: Application | None = None
+        """If set, the nodes run this one, and not one with the attributes above."""
         test.addCleanup(self.close)
 
     def address(self, node_id: int) -> str:
@@ -153,6 +155,14 @@ class NodeCluster:
             log = self.logs[node_id].reopened()
         log = self.logs[node_id] = log or self.make_log(node_id, random_bytes=self.random.randbytes)
         store = machine or self.make_machine()
+        application = self.application or Application(
+            lambda: store.machine,
+            name=self.application_name,
+            types=self.types,
+            version=self.version,
+            command_version=self.command_version,
+            check_command=lambda _state, command, _quota: self.check_command(node_id, command),
+        )
         node = ConsensusNode(
             node_id=node_id,
             address=self.address(node_id),
@@ -163,14 +173,7 @@ class NodeCluster:
             state_machine=store,
             network=self.network.endpoint(self.address(node_id)),
             clock=self.clock,
-            application=Application(
-                lambda: store.machine,
-                name=self.application_name,
-                types=self.types,
-                version=self.version,
-                command_version=self.command_version,
-                check_command=lambda _state, command, _quota: self.check_command(node_id, command),
-            ),
+            application=application,
             wall_clock=lambda: START_OF_TIME + self.clock.seconds() + self.wall_error,
             random=self.random,
         )

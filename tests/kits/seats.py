@@ -7,6 +7,7 @@ from typing import Any
 
 from klein import Klein
 
+from tests.kits.functions import function_application
 from zlayer_consensus import Application, ApplyContext, ConsensusNode
 
 
@@ -33,7 +34,7 @@ def _pages(node: ConsensusNode) -> Any:
 
 
 def _release(hold_ms: int, version: int = 1) -> Application:
-    return Application({}, partial(hold, hold_ms), version=version, resource=_pages)
+    return function_application({}, partial(hold, hold_ms), version=version, resource=_pages)
 
 
 first = _release(3_600_000)

@@ -1,17 +1,19 @@
-"""Runs the state machine of an ``SqliteApplication`` without a node."""
+"""Runs the state machine of an ``SqliteStateMachine`` without a node."""
 
 from __future__ import annotations
 
 import os
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 import apsw
 from twisted.internet.defer import Deferred, execute, succeed
 from zope.interface import implementer
 
-from zlayer_consensus.sqlite import Database
+from zlayer_consensus import Application
+from zlayer_consensus.sqlite import Database, SqliteStateMachine
 from zlayer_consensus.storage import ApplyContext, IExecutor
 
 NOW_MS = 1_700_000_000_000
@@ -20,6 +22,14 @@ NOW_MS = 1_700_000_000_000
 def run_statements(db: Database, statements: list[str], context: ApplyContext) -> Any:
     """Run SQL statements, and return the rows of the last one."""
     return [db.execute(statement).fetchall() for statement in statements][-1]
+
+
+def sqlite_application(apply: Any, query: Any = None, **options: Any) -> Application[Any, Any, Any]:
+    """Return an application. The options are those of ``SqliteStateMachine`` and of ``Application``."""
+    names = ("migrations", "exceptions_are_results", "next_timer", "on_timer")
+    make = partial(SqliteStateMachine, apply, **{name: options.pop(name) for name in names if name in options})
+    options.setdefault("version", max(make()._migrations, default=1))
+    return Application(make, query=query and (lambda machine, asked: machine.in_thread(query, asked)), **options)
 
 
 def opened(case: Any, application: Any, version: int = 1, executor: HeldExecutor | None = None) -> Any:

@@ -145,7 +145,8 @@ class LeaseClusterTests(ServiceTestCase):
 
     def test_leases_can_be_renewed_revoked_and_expired_while_the_store_is_over_its_quota(self) -> None:
         quota = 1 << 20
-        self.patch(APPLICATION, "check_command", lambda machine, data, _quota: machine.check_quota(data, quota))
+        limited = APPLICATION.replace(check_command=lambda machine, data, _quota: machine.check_quota(data, quota))
+        self.patch(kv, "APPLICATION", limited)
         self.start()
         for lease in (1, 2):
             self.grant_with_key(2, lease)

@@ -8,7 +8,8 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import Application, ConsensusNode, Leadership
+from tests.kits.functions import function_application
+from zlayer_consensus import ConsensusNode, Leadership
 from zlayer_consensus.errors import ApplyFailed
 from zlayer_consensus.testing import Cluster
 
@@ -29,7 +30,7 @@ def count(state: dict[str, int], command: object) -> None:
 
 class BaseExceptionTests(SynchronousTestCase):
     def start(self, apply: Any = count, size: int = 1, **options: Any) -> Cluster[Any, Any, Any]:
-        cluster: Cluster[Any, Any, Any] = Cluster(Application({"n": 0}, apply, **options), size)
+        cluster: Cluster[Any, Any, Any] = Cluster(function_application({"n": 0}, apply, **options), size)
         self.addCleanup(self.flushLoggedErrors, Interrupt)
         self.addCleanup(cluster.close)
         return cluster

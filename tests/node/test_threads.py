@@ -27,7 +27,8 @@ from twisted.internet.threads import blockingCallFromThread
 import zlayer_consensus as zc
 
 members = [zc.InitialMember(1, "127.0.0.1:7001")]
-service = zc.node_service(1, members, "data", zc.Application([], list.append), reactor=reactor)
+application = zc.Application(lambda: zc.FunctionStateMachine([], list.append))
+service = zc.node_service(1, members, "data", application, reactor=reactor)
 reactor.callWhenRunning(service.startService)
 threading.Thread(target=reactor.run, args=[False], daemon=True).start()
 blockingCallFromThread(reactor, service.node.wait.ready)
@@ -49,7 +50,8 @@ class WrongThreadTests(NodeTestCase):
         before = node.metrics().last
         for name, function in vars(ConsensusNode).items():
             if inspect.isfunction(function) and not name.startswith("_") and name not in LOOKUPS:
-                parameters = list(inspect.signature(function).parameters.values())[1:]
+                _, *parameters = inspect.signature(function).parameters.values()
+                parameters = [each for each in parameters if each.kind is not each.VAR_KEYWORD]
                 required = {each.name: ARGUMENTS.get(each.name, 1) for each in parameters if each.default is each.empty}
                 self.assert_refused(getattr(node, name), **required)
         self.assert_refused(node.read_state, len, linearizable=False)

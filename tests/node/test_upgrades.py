@@ -12,6 +12,7 @@ from typing import Any
 from twisted.logger import capturedLogs, eventAsText
 from zope.interface import implementer
 
+from tests.kits.functions import function_application
 from zlayer_consensus import Application, ConsensusNode, declare_raft_types
 from zlayer_consensus.errors import (
     CommandTooNew,
@@ -174,7 +175,7 @@ def limiter(version: int, take: Any = (KEY,), state: Any = (COUNT,)) -> Applicat
         return make_dataclass(name, [(*each[:2], *map(copy, each[2:])) for each in fields])
 
     types = declare_raft_types(declared("Take", take), list[int])
-    return Application(declared("Limits", state)(), apply, types=types, version=version)
+    return function_application(declared("Limits", state)(), apply, types=types, version=version)
 
 
 class DeclaredTypesTests(UpgradeTestCase):
@@ -227,7 +228,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         """The first leader records its initial state in the log, and restarted and new members start from it."""
 
         def release(**state: int) -> Application:
-            return Application(state, lambda state, command: None)
+            return function_application(state, lambda state, command: None)
 
         members = [self.cluster.member(node_id) for node_id in (1, 2, 3)]
         for node_id in (1, 2, 3):
@@ -240,14 +241,16 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertEqual(self.cluster.states(), [first] * 4)
 
     def test_initial_state_larger_than_one_entry_is_refused(self) -> None:
-        self.install(Application({"data": bytes(2 << 20)}, lambda state, command: None))
+        self.install(function_application({"data": bytes(2 << 20)}, lambda state, command: None))
         self.assertIn("room for the initial state", str(self.assertRaises(ConfigError, self.cluster.make, 1)))
 
     def test_replayed_command_is_applied_with_cluster_version_at_time_of_its_entry(self) -> None:
         seen: list[int] = []
 
         def release(version: int) -> Application:
-            return Application({}, lambda state, command, context: seen.append(context.version), version=version)
+            return function_application(
+                {}, lambda state, command, context: seen.append(context.version), version=version
+            )
 
         self.cluster.settings["snapshot_policy"] = "never"
         self.start_cluster(release(1))
@@ -274,7 +277,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         """Members without timers would stop at a timer entry."""
 
         def release(version: int, **timers: Any) -> Application:
-            return Application({"due": 0}, lambda state, command: None, version=version, **timers)
+            return function_application({"due": 0}, lambda state, command: None, version=version, **timers)
 
         timers = {"next_timer": lambda state: state.get("due"), "on_timer": lambda state, context: state.clear()}
         self.start_cluster(release(1))

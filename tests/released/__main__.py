@@ -25,7 +25,7 @@ from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
 from zlayer_consensus.network._stream import _frames as frames
 
-from ._cases import CASES, RELEASES, TYPES, Case, Counts, as_text, fields_of
+from ._cases import CASES, RELEASES, Case, Counts, as_text, fields_of
 
 _CONFIG = ConsensusConfig(election_timeout_min_ms=2000, election_timeout_max_ms=3000, digest_interval=0.5)
 _HEAD_END = b"\r\n\r\n"
@@ -138,7 +138,7 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
     second = admin.at(members[1].client_address)
     client: Any = ConsensusClient(reactor, [front.address], discover=False, timeout=60)
     if name != "kv":
-        client = ApplicationClient(reactor, [front.address], "stock", TYPES, discover=False, timeout=60)
+        client = ApplicationClient(reactor, CASES["plain"].application, [front.address], discover=False, timeout=60)
     propose = client.execute if name == "kv" else client.propose
 
     def read() -> Any:

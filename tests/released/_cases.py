@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 import zlayer_consensus as zc
+from tests.kits.functions import function_application
+from tests.kits.sqlite import sqlite_application
 from zlayer_consensus import kv
-from zlayer_consensus.sqlite import SqliteApplication
 
 RELEASES = Path(__file__).parent
 
@@ -96,10 +97,11 @@ CASES = {
         [kv.Revoke(9), kv.Put("a", "newer", prev_kv=True), kv.Txn([_IF_NEW], [], [kv.Range("b")]), kv.Revoke(8)],
     ),
     "plain": Case(
-        zc.Application(Stock(), _add, name="stock", types=TYPES, query=lambda state, _query: state.counts), *_STOCK
+        function_application(Stock(), _add, name="stock", types=TYPES, query=lambda state, _query: state.counts),
+        *_STOCK,
     ),
     "sqlite": Case(
-        SqliteApplication(
+        sqlite_application(
             _add_row,
             name="stock",
             migrations={1: "CREATE TABLE stock (item TEXT, count INTEGER)"},

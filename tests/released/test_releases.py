@@ -30,7 +30,7 @@ from zlayer_consensus.network._endpoints import request_limits
 from zlayer_consensus.network._stream import _frames as frames
 from zlayer_consensus.status import Status
 
-from ._cases import CASES, RELEASES, TYPES, Counts, fields_of
+from ._cases import CASES, RELEASES, Counts, fields_of
 
 _TIMEOUT = 60.0
 
@@ -39,7 +39,7 @@ def _contents(name: str, address: str) -> Any:
     if name == "kv":
         with blocking.Client([address], discover=False, timeout=_TIMEOUT) as store:
             return list(store.range().kvs)
-    with blocking.ApplicationClient([address], "stock", TYPES, discover=False, timeout=_TIMEOUT) as client:
+    with blocking.ApplicationClient(CASES[name].application, [address], discover=False, timeout=_TIMEOUT) as client:
         return client.query(Counts())
 
 

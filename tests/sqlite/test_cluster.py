@@ -1,4 +1,4 @@
-"""Tests for an ``SqliteApplication`` in a cluster."""
+"""Tests for an ``SqliteStateMachine`` in a cluster."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 import zlayer_consensus as zc
+from tests.kits.sqlite import sqlite_application
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.sqlite import Database, SqliteApplication
+from zlayer_consensus.sqlite import Database
 from zlayer_consensus.testing import Cluster, MemoryNetwork
 from zlayer_consensus.testing.simulation import simulate
 
@@ -50,8 +51,8 @@ def jobs(db: Database, query: Jobs | None = None) -> list[str]:
     return [row[0] for row in db.execute("SELECT * FROM jobs ORDER BY rowid")]
 
 
-def release(*later: Any, **options: Any) -> SqliteApplication[Any, Any]:
-    return SqliteApplication(
+def release(*later: Any, **options: Any) -> Any:
+    return sqlite_application(
         add,
         migrations=dict(enumerate((TABLE, *later), 1)),
         next_timer=lambda db: db.execute("SELECT min(due) FROM jobs").fetchone()[0],
@@ -183,7 +184,7 @@ class ClusterTests(SynchronousTestCase):
             fill_disk(db)
             db.execute("INSERT INTO jobs (name) VALUES (?)" if name else "nonsense", [name])
 
-        cluster = self.start(SqliteApplication(apply, migrations={1: TABLE}, exceptions_are_results=True), 1)
+        cluster = self.start(sqlite_application(apply, migrations={1: TABLE}, exceptions_are_results=True), 1)
         self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, "").reason, "OperationalError")
         self.assertRaises(zc.StorageFull, cluster.propose, "a" * 50_000)
         self.flushLoggedErrors()
@@ -217,6 +218,7 @@ class ClusterTests(SynchronousTestCase):
 
     def test_members_with_different_rows_raise_digest_alarm(self) -> None:
         cluster = self.start(release())
+        cluster._replicas.is_enabled = False  # it would notice the difference before the nodes do
         machine: Any = cluster.read(lambda db: db, at=2)
         machine._writer.run("INSERT INTO jobs (name) VALUES ('only here')")
         cluster.propose("a")
@@ -287,7 +289,7 @@ class ThreadTests(TestCase):
             resume.wait(60)
             return jobs(db)
 
-        application: Any = SqliteApplication(add, migrations={2: migrate}, query=slow)
+        application: Any = sqlite_application(add, migrations={2: migrate}, query=slow)
         node = await self.start(directory, application)
         await node.propose("a", timeout=60)
         reading = node.query(Jobs(), 60)
@@ -311,7 +313,7 @@ class ThreadTests(TestCase):
 
         table = "CREATE TABLE t (value); INSERT INTO t VALUES (1)"
         directory = mount(self, 128 << 20) + "/node"
-        node = await self.start(directory, SqliteApplication(update, migrations={1: table}, query=read))
+        node = await self.start(directory, sqlite_application(update, migrations={1: table}, query=read))
         refusals: list[Any] = []
         for number in range(400):  # each writes 1 MB
             if number % 10 == 0:
@@ -324,7 +326,7 @@ class ThreadTests(TestCase):
         def insert(db: Database, command: int, context: zc.ApplyContext) -> None:
             db.execute("INSERT INTO t VALUES (zeroblob(?)), (zeroblob(?1)), (zeroblob(?1))", [command])
 
-        application: Any = SqliteApplication(insert, migrations={1: "CREATE TABLE t (value)"})
+        application: Any = sqlite_application(insert, migrations={1: "CREATE TABLE t (value)"})
         node = await self.start(mount(self, 128 << 20) + "/node", application)
         await self.assertFailure(node.propose(60_000_000, timeout=60), zc.ConsensusError)
         self.assertIsInstance(await node.when_stopped(), zc.StorageFull)

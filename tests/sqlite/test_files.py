@@ -20,11 +20,11 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.cli import CliTestCase, fingerprint
 from tests.kits.served_node import served
-from tests.kits.sqlite import damage_index, other_library
+from tests.kits.sqlite import damage_index, other_library, sqlite_application
 from tests.released._cases import RELEASES
 from zlayer_consensus import blocking
 from zlayer_consensus.daemon._application import check_application
-from zlayer_consensus.sqlite import Database, SqliteApplication, _contents, _machine
+from zlayer_consensus.sqlite import Database, _contents, _machine
 
 SCHEMA = """
 CREATE TABLE users (id INTEGER PRIMARY KEY, mail TEXT CHECK (mail != ''));
@@ -79,7 +79,7 @@ class FileTestCase(CliTestCase):
         self.use(SCHEMA)
 
     def use(self, schema: str) -> None:
-        made = SqliteApplication(run, name="shop", migrations={1: schema}, types=TYPES, version=2)
+        made = sqlite_application(run, name="shop", migrations={1: schema}, types=TYPES, version=2)
         self.patch(sys.modules[__name__], "application", made)
 
     def write(self, script: str) -> None:
@@ -94,7 +94,7 @@ class FileTestCase(CliTestCase):
         """Run statements in the restored cluster; return their results, and the exported database."""
         backup, exported = self.root / "state.backup", self.root / "exported.sqlite"
         with served(application, self.root / "new" / "node-1") as address:
-            with blocking.ApplicationClient([address], "shop", TYPES, discover=False, timeout=60) as client:
+            with blocking.ApplicationClient(application, [address], discover=False, timeout=60) as client:
                 results = [client.propose(Run(each)) for each in statements]
             command = sys.executable, "-m", "zlayer_consensus.cli", "backup", str(backup), "--endpoints", address
             subprocess.run(command, check=True)

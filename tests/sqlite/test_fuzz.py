@@ -11,7 +11,8 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
-from zlayer_consensus.sqlite import Database, SqliteApplication
+from tests.kits.sqlite import sqlite_application
+from zlayer_consensus.sqlite import Database
 from zlayer_consensus.testing import Cluster
 
 SCHEMA = """
@@ -106,7 +107,7 @@ class FuzzTests(SynchronousTestCase):
     def fuzz(self, seed: int, commands: int) -> None:
         """With an odd seed, the schema changes too, and ``apply`` catches the errors of statements."""
         random, is_wild = Random(seed), seed % 2 == 1
-        application: Any = SqliteApplication(apply, migrations={1: f"{SCHEMA} CREATE TABLE seen (what)"})
+        application: Any = sqlite_application(apply, migrations={1: f"{SCHEMA} CREATE TABLE seen (what)"})
         accepted = 0
         with Cluster(application, seed=seed) as cluster:
             for number in range(1, commands + 1):

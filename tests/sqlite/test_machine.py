@@ -1,4 +1,4 @@
-"""Tests for the state machine of an ``SqliteApplication``, without a node."""
+"""Tests for the state machine of an ``SqliteStateMachine``, without a node."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from uuid import UUID
 from twisted.internet.defer import CancelledError, Deferred, execute
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.sqlite import sqlite_application
 from zlayer_consensus import (
     ApplyContext,
     ConfigError,
@@ -29,7 +30,7 @@ from zlayer_consensus import (
     StorageFull,
 )
 from zlayer_consensus.errors import RequestRefused
-from zlayer_consensus.sqlite import Database, SqliteApplication
+from zlayer_consensus.sqlite import Database
 from zlayer_consensus.testing import StateMachineContract
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
@@ -73,7 +74,7 @@ def rows(db: Database) -> list[Any]:
 
 class ContractTests(StateMachineContract, SynchronousTestCase):
     def make_machine(self) -> Any:
-        return opened(self, SqliteApplication(run_statements, migrations={1: TABLES}, exceptions_are_results=True))
+        return opened(self, sqlite_application(run_statements, migrations={1: TABLES}, exceptions_are_results=True))
 
     def commands(self) -> list[Any]:
         insert = "INSERT INTO t VALUES ({}, random()) RETURNING *"
@@ -89,7 +90,7 @@ class MachineTestCase(SynchronousTestCase):
 
     def make(self, executor: HeldExecutor | None = None, **later: Any) -> Any:
         migrations = {1: TABLES} | {int(name[1:]): migration for name, migration in later.items()}
-        return opened(self, SqliteApplication(call, migrations=migrations), executor=executor)
+        return opened(self, sqlite_application(call, migrations=migrations), executor=executor)
 
     def apply(self, *command: Any, index: int = 2) -> Any:
         return self.machine.apply(command[0] if callable(command[0]) else command, ApplyContext(index, NOW_MS, 0))
@@ -616,13 +617,12 @@ class MigrationTests(MachineTestCase):
 
 
 class ArgumentTests(SynchronousTestCase):
-    def test_sqlite_application_refuses_invalid_constructor_arguments(self) -> None:
+    def test_machine_refuses_invalid_constructor_arguments(self) -> None:
         cases: list[tuple[dict[str, Any], str]] = [
             ({"apply": lambda db, command: None}, "apply must be a function of"),
             ({"migrations": ["CREATE TABLE t (a)"]}, "dict by version"),
             ({"migrations": {0: ""}}, "versions from 1 on"),
             ({"migrations": {1: lambda db: None}}, r"migrations\[1\] must be"),
-            ({"migrations": {2: ""}, "version": 1}, "migration 2 would never run"),
             (
                 {"migrations": {1: "PRAGMA foreign_keys=OFF;\nBEGIN;\n--\nSELECT 1;\nCOMMIT;"}},
                 r"lines 1 .*, 2 .*, 5 \(",
@@ -632,4 +632,4 @@ class ArgumentTests(SynchronousTestCase):
         ]
         for arguments, message in cases:
             with self.assertRaisesRegex((TypeError, ValueError), message):
-                SqliteApplication(**{"apply": call, **arguments})
+                sqlite_application(**{"apply": call, **arguments})

@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.functions import function_application
 from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadership, kv
 from zlayer_consensus.errors import ConsensusError, DomainError, OutcomeUnknown, TypesChanged, VersionTooOld
 from zlayer_consensus.testing import Cluster
@@ -31,8 +32,8 @@ def count(state: dict[str, int]) -> int:
     return state["count"]
 
 
-COUNTER = Application({"count": 0}, add)
-ALARMS: Application = Application({}, set_alarm, next_timer=next_alarm, on_timer=ring)
+COUNTER = function_application({"count": 0}, add)
+ALARMS: Application = function_application({}, set_alarm, next_timer=next_alarm, on_timer=ring)
 
 
 class ClusterTestCase(SynchronousTestCase):
@@ -55,11 +56,11 @@ class ClientTests(ClusterTestCase):
 
     def test_propose_and_read_are_typed_with_the_types_of_the_application(self) -> None:
         """mypy checks the assert_type calls, and that the type: ignore comment is needed."""
-        with Cluster(Application(Basket(), change, types=TYPES)) as cluster:
+        with Cluster(function_application(Basket(), change, types=TYPES)) as cluster:
             self.assertEqual(assert_type(cluster.propose(Add("tea")), int), 1)
             self.assertEqual(assert_type(cluster.read(lambda basket: basket.items), list[str]), ["tea"])
             with self.assertRaises(ConsensusError):
-                cluster.propose("nonsense")  # type: ignore[arg-type]
+                cluster.propose("nonsense")  # type: ignore[call-overload]
 
     def test_wait_returns_the_result_of_a_coroutine(self) -> None:
         cluster = self.cluster()
@@ -101,7 +102,7 @@ class ClientTests(ClusterTestCase):
             self.assertIn(text, str(self.assertRaises(ValueError, call)))
         wrong: Any
         for wrong in (kv.KeyValueMachine, {}, lambda disk: None):
-            self.assertIn("zlayer_consensus.Application", str(self.assertRaises(TypeError, self.cluster, wrong)))
+            self.assertIn("or an Application", str(self.assertRaises(TypeError, self.cluster, wrong)))
 
 
 class SimulatedTimeTests(ClusterTestCase):
@@ -130,7 +131,7 @@ class SimulatedTimeTests(ClusterTestCase):
         def now(_state: list[int], _command: None, context: ApplyContext) -> int:
             return context.time_ms
 
-        cluster = self.cluster(Application([], now))
+        cluster = self.cluster(function_application([], now))
         before = cluster.propose(None)
         cluster.skip(3600)
         self.assertEqual((cluster.propose(None) - before) // 1000, 3601)
@@ -193,7 +194,7 @@ class FaultTests(ClusterTestCase):
         cluster.advance(1)
         self.assertRaises(VersionTooOld, cluster.restart, 1, old["limiter"])
         self.assertRaises(ValueError, cluster.node, 1)
-        self.assertRaises(TypesChanged, cluster.restart, 1, Application({"count": 0}, add, version=2))
+        self.assertRaises(TypesChanged, cluster.restart, 1, function_application({"count": 0}, add, version=2))
         cluster.restart(1, new["limiter"])
         self.assertTrue(cluster.propose(new["Take"]("a"), at=1))
 
@@ -209,7 +210,9 @@ class BackgroundWorkTests(ClusterTestCase):
             finally:
                 running.remove((name, node.node_id))
 
-        cluster = self.cluster(Application({}, add, main=partial(run, "main"), while_leader=partial(run, "lead")))
+        cluster = self.cluster(
+            function_application({}, add, main=partial(run, "main"), while_leader=partial(run, "lead"))
+        )
         old = cluster.leader()
         self.assertEqual(running, {("main", 1), ("main", 2), ("main", 3), ("lead", old)})
         cluster.crash(old)
@@ -229,7 +232,7 @@ class BackgroundWorkTests(ClusterTestCase):
                 await deferLater(clock, 10)
                 await leadership.propose(100)
 
-        cluster = self.cluster(Application({"count": 0}, add, while_leader=tick), clock=clock)
+        cluster = self.cluster(function_application({"count": 0}, add, while_leader=tick), clock=clock)
         cluster.advance(35)
         self.assertEqual(cluster.read(count), 3)
         cluster.close()
@@ -252,7 +255,7 @@ class BackgroundWorkTests(ClusterTestCase):
 
         works: list[dict[str, Any]] = [{"main": fail}, {"while_leader": fail}, {"main": subscribe}]
         for work in works:
-            self.assertRaises(KeyError, self.cluster(Application({"count": 0}, add, **work)).propose, 1)
+            self.assertRaises(KeyError, self.cluster(function_application({"count": 0}, add, **work)).propose, 1)
         self.flushLoggedErrors(KeyError)
 
 
@@ -262,7 +265,7 @@ class NewStateWarningTests(SynchronousTestCase):
     def warnings(self, state: Any, apply: Any, *commands: Any) -> list[str]:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", UserWarning)
-            with Cluster(Application(state, apply)) as cluster:
+            with Cluster(function_application(state, apply)) as cluster:
                 for command in commands:
                     cluster.propose(command)
         return [str(each.message) for each in caught if each.category is UserWarning]

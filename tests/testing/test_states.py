@@ -17,13 +17,14 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
+from tests.kits.functions import function_application
 from zlayer_consensus import Application, ApplyContext, IStateMachine
 from zlayer_consensus.errors import DomainError, TypesChanged
 from zlayer_consensus.node._commands._applier import Applier
 from zlayer_consensus.node._state._pauses import Pauses
+from zlayer_consensus.testing._difference import difference
 from zlayer_consensus.testing.simulation import Query, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
-from zlayer_consensus.testing.simulation._states import difference
 
 from ..kits import alarms
 from ..kits.limiters import limiter, upgrade
@@ -78,7 +79,7 @@ class ApplyFunctionTests(StatesTestCase):
         def stamp(state: dict[str, float], key: str) -> None:
             state[key] = time.time()
 
-        outcome = self.failure(Application({}, stamp), commands=keys)
+        outcome = self.failure(function_application({}, stamp), commands=keys)
         self.assertEqual(outcome.invariant, "determinism")
         self.assertRegex(outcome.text, r"entry \d+, '(.)': state\['\1'\] is [\d.]+ at .+, but [\d.]+ at node \d")
 
@@ -94,7 +95,7 @@ class ApplyFunctionTests(StatesTestCase):
             if key == "a":
                 state["other"] = state["one"]
 
-        outcome = self.failure(Application({}, share), commands=keys)
+        outcome = self.failure(function_application({}, share), commands=keys)
         self.assertEqual(outcome.invariant, "snapshot")
         self.assertIn("state['other'] is the same object as state['one']", outcome.text)
 
@@ -108,7 +109,7 @@ class ApplyFunctionTests(StatesTestCase):
         def commands(random: Random, client: int) -> Any:
             return Query(read) if random.random() < 0.4 else keys(random, client)
 
-        counts = self.passes(Scenario(Application({}, tally), commands=commands), (0,))
+        counts = self.passes(Scenario(function_application({}, tally), commands=commands), (0,))
         self.assertGreater(counts["ok read"], 10)
 
     @pytest.mark.slow
@@ -121,20 +122,22 @@ class ApplyFunctionTests(StatesTestCase):
             return result
 
         self.patch(Pauses, "run", timed)
-        self.passes(Scenario(Application({}, tally), commands=keys), (2, 12))
+        self.passes(Scenario(function_application({}, tally), commands=keys), (2, 12))
         self.assertGreater(max(seconds), 0)
 
     @pytest.mark.slow
     def test_while_leader_is_not_run_in_a_simulation(self) -> None:
         """``while_leader`` could propose commands that the simulator has no record of, which would fail the run."""
-        application: Application = Application({}, tally, while_leader=lambda node, leadership: leadership.propose("z"))
+        application: Application = function_application(
+            {}, tally, while_leader=lambda node, leadership: leadership.propose("z")
+        )
         self.passes(Scenario(application, commands=keys), (0,))
         self.assertIsNotNone(application.while_leader)
 
     @pytest.mark.slow
     def test_simulation_does_not_fail_if_initial_state_exceeds_max_proposal_bytes(self) -> None:
         """The simulator picks ``max_proposal_bytes`` at random, so a small limit is not the application's fault."""
-        scenario = Scenario(Application({str(number): 0 for number in range(50)}, tally), commands=keys)
+        scenario = Scenario(function_application({str(number): 0 for number in range(50)}, tally), commands=keys)
         seed = next(seed for seed in count() if scenario.plan(seed).knobs.config.max_proposal_bytes <= 200)
         self.assertFalse(run_seed(seed, scenario).failed)
 
@@ -144,7 +147,7 @@ class NewStateTests(StatesTestCase):
 
     @pytest.mark.slow
     def test_apply_that_returns_a_new_state_fails_with_advice(self) -> None:
-        application = Application({"count": 0}, lambda state, _: {"count": state["count"] + 1})
+        application = function_application({"count": 0}, lambda state, _: {"count": state["count"] + 1})
         failed = self.assertRaises(SimulationFailed, simulate, application, commands=keys, seeds=SEEDS)
         self.assertIn("no command has changed the state; apply must change its first argument in place", str(failed))
 
@@ -153,7 +156,7 @@ class NewStateTests(StatesTestCase):
         class State:
             count: int = 0
 
-        outcome = self.failure(Application(State(), lambda state, _: replace(state, count=1)), commands=keys)
+        outcome = self.failure(function_application(State(), lambda state, _: replace(state, count=1)), commands=keys)
         self.assertIn("apply must change its first argument in place", outcome.text)
 
 
@@ -252,15 +255,15 @@ class UpgradeTests(StatesTestCase):
 
     def test_upgrade_that_changes_the_initial_state_passes_only_if_nodes_use_the_recorded_one(self) -> None:
         """A node that started from the new version's initial state would differ from the other replicas."""
-        old, new = Application({"a": 1}, tally), Application({"a": 2, "z": 0}, tally, version=2)
+        old, new = function_application({"a": 1}, tally), function_application({"a": 2, "z": 0}, tally, version=2)
         scenario = Scenario(old, upgrade_to=new, commands=keys)
         self.passes(scenario, (0,))
         self.patch(Applier, "_start_from", lambda *_: None)
         self.assertEqual(self.failure(scenario).invariant, "upgrade")
 
     def test_upgrade_can_add_timers_to_an_application(self) -> None:
-        old: Application = Application({}, alarms.set_alarm)
-        new: Application = Application(
+        old: Application = function_application({}, alarms.set_alarm)
+        new: Application = function_application(
             {}, alarms.set_alarm, next_timer=alarms.next_alarm, on_timer=alarms.ring, version=2
         )
         self.assertGreater(self.passes(Scenario(old, upgrade_to=new, commands=alarms.commands))["timer fired"], 0)
@@ -274,10 +277,12 @@ class UpgradeTests(StatesTestCase):
         def more(state: dict[str, int], key: str) -> None:
             state[key] = state.get(key, 0) + "abcdefgh".index(key)
 
-        old: Application = Application({}, strict)
-        new: Application = Application({}, more, version=2, command_version=lambda key: 1 if key in "abcd" else 2)
+        old: Application = function_application({}, strict)
+        new: Application = function_application(
+            {}, more, version=2, command_version=lambda key: 1 if key in "abcd" else 2
+        )
         self.passes(Scenario(old, upgrade_to=new, commands=keys), (0,))
-        careless: Application = Application({}, more, version=2)
+        careless: Application = function_application({}, more, version=2)
         self.assertEqual(self.failure(old, upgrade_to=careless, commands=keys).invariant, "ValueError")
 
     def test_upgrade_of_a_state_machine_class_must_keep_behavior_and_snapshot_format(self) -> None:

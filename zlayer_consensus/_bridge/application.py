@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from .._encoding.raft_types import RaftTypes, Request, Response
+from .._encoding.raft_types import Request, Response
 from ..client import ApplicationClient, complete_settings
 from ..tls import ClientTls
 from .methods import Attribute
 from .per_process import PerProcess
+
+if TYPE_CHECKING:
+    from ..node import Application
 
 
 class BaseApplicationClient(PerProcess[ApplicationClient[Request, Response]]):
@@ -19,9 +23,8 @@ class BaseApplicationClient(PerProcess[ApplicationClient[Request, Response]]):
 
     def __init__(
         self,
-        addresses: Iterable[str] | None,
-        name: str,
-        types: RaftTypes[Request, Response],
+        application: Application[Request, Response, Any] | type[Request],
+        addresses: Iterable[str] | None = None,
         *,
         discover: bool = True,
         cluster_id: str = "",
@@ -30,4 +33,4 @@ class BaseApplicationClient(PerProcess[ApplicationClient[Request, Response]]):
         timeout: float = 10.0,
     ) -> None:
         settings = complete_settings(addresses, discover, cluster_id, tls, token)
-        super().__init__(partial(ApplicationClient, name=name, types=types, timeout=timeout), settings)
+        super().__init__(partial(ApplicationClient, application=application, timeout=timeout), settings)

@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, Final, Generic, TypeVar
 
@@ -18,9 +17,9 @@ from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response, State
 from ..client import Ending
 from ..daemon import NodeService, node_service
-from ..errors import DomainError, NodeNotStarted, NodeStopped
+from ..errors import NodeNotStarted, NodeStopped
 from ..network import ITransport
-from ..node import Application, Change, CommandApplied, ConsensusNode, InitialMember, Leadership, SnapshotRestored
+from ..node import Application, Change, ConsensusNode, InitialMember, Leadership, SnapshotRestored
 from ..storage import ILogStore, IPlainState, IStateMachineStore
 from .methods import Attribute
 from .reactor import private_reactor
@@ -50,7 +49,7 @@ class BaseNode(Generic[Request, Response, State]):
         node_id: int,
         members: Sequence[InitialMember],
         directory: str | os.PathLike[str],
-        application: Application[Request, Response, State],
+        application: Application[Request, Response, State] | type[Request],
         *,
         config: ConsensusConfig | None = None,
         join: Sequence[str] = (),
@@ -204,7 +203,7 @@ class _Buffer:
         was_skipping, self._skipped = self._skipped, change.index
         try:
             if not was_skipping and len(self.changes) < _MAX_CHANGES:
-                self.changes.append(_copy(change))
+                self.changes.append(deepcopy(change))
                 self._skipped = 0
         finally:  # a change that cannot be copied is skipped, too, and the node logs why
             self._arrived.happen()
@@ -219,10 +218,3 @@ class _Buffer:
             self._skipped = 0
         if not self.changes and self._stopped.error is not None:
             self._stopped.check()
-
-
-def _copy(change: Change) -> Change:
-    if isinstance(change, CommandApplied) and (error := change.error) is not None:
-        # A subclass of the application may have a constructor that deepcopy cannot call.
-        change = replace(change, error=DomainError(error.reason, error.message, error.details))
-    return deepcopy(change)

@@ -14,6 +14,8 @@ from .plain import PlainCodec
 from .validation import validate
 
 CONTENT_TYPE: Final = "application/cbor"
+ANY_IN_JSON: Final = "*+json"
+"""In place of an application's name: whichever the cluster runs, with calls and results in JSON."""
 MAX_CALLS: Final = 64
 """The most calls in one request."""
 RESULT, PART = 200, 206

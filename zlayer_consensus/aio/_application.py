@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, overload
 
 from .. import client
 from .._bridge.application import BaseApplicationClient
 from .._bridge.methods import async_method, bind
-from .._encoding.raft_types import Query, Request, Response
+from .._encoding.raft_types import Command, Query, Request, Response
 
 _T = TypeVar("_T")
 
@@ -21,12 +21,17 @@ class ApplicationClient(BaseApplicationClient[Request, Response]):
 
     close = async_method(client.ApplicationClient.close)
 
-    def propose(self, command: Request, *, timeout: float | None = None) -> Coroutine[Any, Any, Response]:
+    @overload
+    def propose(self, command: Command[_T, Request], *, timeout: float | None = None) -> Coroutine[Any, Any, _T]: ...
+    @overload
+    def propose(self, command: Request, *, timeout: float | None = None) -> Coroutine[Any, Any, Response]: ...
+
+    def propose(self, command: Any, *, timeout: float | None = None) -> Coroutine[Any, Any, Any]:
         """Have a command applied, at most once; see :meth:`zlayer_consensus.client.ApplicationClient.propose`."""
         return self._reactor.acall(bind(self._target.propose, command, timeout=timeout))
 
     def query(
-        self, query: Query[_T], timeout: float | None = None, *, linearizable: bool = True
+        self, query: Query[_T, Request], timeout: float | None = None, *, linearizable: bool = True
     ) -> Coroutine[Any, Any, _T]:
         """Return the result of a query; see :meth:`zlayer_consensus.client.ApplicationClient.query`."""
         return self._reactor.acall(bind(self._target.query, query, timeout, linearizable=linearizable))

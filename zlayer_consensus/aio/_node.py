@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar, Unpack, overload
 
 from .. import node as twisted
 from .._bridge.methods import Attribute, Proxy, async_method, bind
 from .._bridge.node import BaseChanges, BaseNode, Report
-from .._encoding.raft_types import Query, Request, Response, State
-from ..node import Change, ConsensusNode
+from .._encoding.raft_types import Command, Query, Request, Response, State
+from ..node import Change, ConsensusNode, ProposeOptions
 from ..status import Status
 
 _T = TypeVar("_T")
@@ -22,9 +22,18 @@ class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, 
     term = Attribute[int]()
     """The term, which is a fencing token."""
 
+    @overload
+    def propose(
+        self, request: Command[_T, Request], *, timeout: float | None = None, frees_space: bool = False
+    ) -> Coroutine[Any, Any, _T]: ...
+    @overload
     def propose(
         self, request: Request, *, timeout: float | None = None, frees_space: bool = False
-    ) -> Coroutine[Any, Any, Response]:
+    ) -> Coroutine[Any, Any, Response]: ...
+
+    def propose(
+        self, request: Any, *, timeout: float | None = None, frees_space: bool = False
+    ) -> Coroutine[Any, Any, Any]:
         """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
         return self._reactor.acall(bind(self._target.propose, request, timeout=timeout, frees_space=frees_space))
 
@@ -63,22 +72,23 @@ class Node(BaseNode[Request, Response, State]):
         """Wait until the node has stopped; return the error that has stopped it, or None after :meth:`shutdown`."""
         return await self._reactor.acall(self._service.when_stopped)
 
-    def propose(
-        self,
-        request: Request,
-        *,
-        session: int = 0,
-        sequence: int = 0,
-        timeout: float | None = None,
-        forward: bool | None = None,
-        frees_space: bool = False,
-    ) -> Coroutine[Any, Any, Response]:
+    @overload
+    def propose(self, request: Command[_T, Request], **options: Unpack[ProposeOptions]) -> Coroutine[Any, Any, _T]: ...
+    @overload
+    def propose(self, request: Request, **options: Unpack[ProposeOptions]) -> Coroutine[Any, Any, Response]: ...
+
+    def propose(self, request: Any, **options: Unpack[ProposeOptions]) -> Coroutine[Any, Any, Any]:
         """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
-        options: dict[str, Any] = {"timeout": timeout, "forward": forward, "frees_space": frees_space}
-        return self._reactor.acall(bind(self._target.propose, request, session=session, sequence=sequence, **options))
+        propose: Callable[..., Any] = self._target.propose
+        return self._reactor.acall(bind(propose, request, **options))
 
     def query(
-        self, query: Query[_T], timeout: float | None = None, *, linearizable: bool = True, forward: bool | None = None
+        self,
+        query: Query[_T, Request],
+        timeout: float | None = None,
+        *,
+        linearizable: bool = True,
+        forward: bool | None = None,
     ) -> Coroutine[Any, Any, _T]:
         """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
         return self._reactor.acall(bind(self._target.query, query, timeout, linearizable=linearizable, forward=forward))

@@ -5,14 +5,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from inspect import iscoroutinefunction
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar, Unpack, overload
 
 from .. import node as twisted
 from .._bridge.methods import Proxy, bind, blocking_method
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._bridge.reactor import PrivateReactor
-from .._encoding.raft_types import Query, Request, Response, State
-from ..node import Change, ConsensusNode
+from .._encoding.raft_types import Command, Query, Request, Response, State
+from ..node import Change, ConsensusNode, ProposeOptions
 from ..status import Status
 
 _T = TypeVar("_T")
@@ -28,7 +28,14 @@ class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, 
         self.ended = threading.Event()
         """Set when the work has to stop. To pause, call ``ended.wait(seconds)``."""
 
-    def propose(self, request: Request, *, timeout: float | None = None, frees_space: bool = False) -> Response:
+    @overload
+    def propose(
+        self, request: Command[_T, Request], *, timeout: float | None = None, frees_space: bool = False
+    ) -> _T: ...
+    @overload
+    def propose(self, request: Request, *, timeout: float | None = None, frees_space: bool = False) -> Response: ...
+
+    def propose(self, request: Any, *, timeout: float | None = None, frees_space: bool = False) -> Any:
         """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
         call = bind(self._target.propose, request, timeout=timeout, frees_space=frees_space)
         result: Response = self._reactor.call(call)
@@ -80,24 +87,23 @@ class Node(BaseNode[Request, Response, State]):
         """Wait until the node has stopped; return the error that has stopped it, or None after :meth:`shutdown`."""
         return self._reactor.call(self._service.when_stopped)
 
-    def propose(
-        self,
-        request: Request,
-        *,
-        session: int = 0,
-        sequence: int = 0,
-        timeout: float | None = None,
-        forward: bool | None = None,
-        frees_space: bool = False,
-    ) -> Response:
+    @overload
+    def propose(self, request: Command[_T, Request], **options: Unpack[ProposeOptions]) -> _T: ...
+    @overload
+    def propose(self, request: Request, **options: Unpack[ProposeOptions]) -> Response: ...
+
+    def propose(self, request: Any, **options: Unpack[ProposeOptions]) -> Any:
         """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
-        options: dict[str, Any] = {"timeout": timeout, "forward": forward, "frees_space": frees_space}
-        call = bind(self._target.propose, request, session=session, sequence=sequence, **options)
-        result: Response = self._reactor.call(call)
-        return result
+        propose: Callable[..., Any] = self._target.propose
+        return self._reactor.call(bind(propose, request, **options))
 
     def query(
-        self, query: Query[_T], timeout: float | None = None, *, linearizable: bool = True, forward: bool | None = None
+        self,
+        query: Query[_T, Request],
+        timeout: float | None = None,
+        *,
+        linearizable: bool = True,
+        forward: bool | None = None,
     ) -> _T:
         """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
         return self._reactor.call(bind(self._target.query, query, timeout, linearizable=linearizable, forward=forward))

@@ -35,6 +35,7 @@ _FILES = "/etc/zconsensus"
 _CONTAINER_USER = 10001
 """As in docs/deploy/Containerfile."""
 _CLIENTS = "clients.toml"
+_TLS_FILES = ('certificate = "certificate.pem"', 'key = "key.pem"')
 _LAST_ID = "last-id"
 """The file with the highest id that was assigned. The folders do not tell: that of a removed member may be gone."""
 
@@ -306,7 +307,7 @@ def init_command(
     \b
       zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3
       zconsensus init trial node-1 node-2 node-3
-      zconsensus init trial --application seats:app node-1 node-2 node-3
+      zconsensus init trial --application seats:Seats node-1 node-2 node-3
       zconsensus init cluster --join 10.0.0.1:7001 node-4=10.0.0.4
 
     A client's rights are read and write for all keys, read=PREFIX and write=PREFIX for some keys, and administer.
@@ -396,7 +397,7 @@ class Setup:
         """Return the folder with a node's files."""
         return os.path.join(self._directory, node.name)
 
-    def write(self, cluster_name: str | None) -> None:
+    def write(self, cluster_name: str | None, client_tls: bool = True) -> None:
         """Write the files. The CA and the tokens that the directory has already are used again."""
         # A joining node needs the existing directory: members trust only its CA, and only it has the clients' tokens.
         authority = CertificateAuthority(self._directory, create=not self._join)
@@ -408,13 +409,14 @@ class Setup:
             _make_token(tokens, client.name)
         # Clients can use any member, so a new node needs the clients of the others.
         tables = self._known + "".join(client.table for client in self._clients)
+        for_clients = ["", "[tls.client]", *_TLS_FILES] * client_tls + tables.splitlines()
         if tables != self._known:
             replace_file(os.path.join(self._directory, _CLIENTS), tables.encode(), 0o644)
         settings = {"cluster_name": cluster_name or self.cluster_name, "application": self.application}
         for node in self.nodes:
             if tables:
                 shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
-            files = {"node.toml": _configuration(node, self.nodes, settings, tables, self._join, self._restored)}
+            files = {"node.toml": _configuration(node, self.nodes, settings, for_clients, self._join, self._restored)}
             if not is_loopback(node.peer) and not self._compose:
                 files |= SYSTEMD_UNITS
             for name, text in files.items():
@@ -573,7 +575,12 @@ def _make_token(folder: str, name: str) -> None:
 
 
 def _configuration(
-    node: _Node, nodes: Sequence[_Node], settings: dict[str, str], tables: str, join: Sequence[str], existing: bool
+    node: _Node,
+    nodes: Sequence[_Node],
+    settings: dict[str, str],
+    for_clients: list[str],
+    join: Sequence[str],
+    existing: bool,
 ) -> str:
     """Return a node's configuration file.
 
@@ -586,7 +593,6 @@ def _configuration(
         port = address.rpartition(":")[2]
         return json.dumps(f"{'tcp6' if ':' in node.host else 'tcp'}:{port}{interface}")
 
-    files = ['certificate = "certificate.pem"', 'key = "key.pem"']
     lines = [
         f"# Node {node.name}. Run it with: twistd -n --pidfile= zconsensus --config node.toml",
         "# All other settings have their defaults, which twistd zconsensus --sample shows.",
@@ -602,14 +608,11 @@ def _configuration(
         f"client = {endpoint(node.client)}",
         "",
         "[tls.peer]",
-        *files,
+        *_TLS_FILES,
         'authority = "authority.pem"',
         'crl = "crl.pem"',
-        "",
-        "[tls.client]",
-        *files,
+        *for_clients,
     ]
-    lines += tables.splitlines()
     if join:
         lines += ["", "[advertise]", f"peer = {json.dumps(node.peer)}", f"client = {json.dumps(node.client)}"]
         lines += ["", "[cluster]", f"join = {json.dumps(join)}"]

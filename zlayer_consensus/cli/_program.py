@@ -10,6 +10,7 @@ import click
 from ._exit import exit_codes
 
 _COMMANDS: Final = {
+    "dev": ("_dev", "Run a temporary cluster on this machine, for development."),
     "init": ("_init", "Write the files of a new cluster."),
     "certs": ("_certs", "Create certificates for the nodes of a cluster."),
     "status": ("_cluster._status", "Show all members: who leads, who lags, who is missing."),

@@ -14,7 +14,8 @@ from ._retries import pauses as pauses
 from ._retries import SILENCE_TIMEOUT as SILENCE_TIMEOUT
 from ._sessions import Sessions as Sessions
 from ._settings import complete_settings as complete_settings
-from ._settings import DEFAULT_ENDPOINT as DEFAULT_ENDPOINT
+from ._settings import DEFAULT_ENDPOINTS as DEFAULT_ENDPOINTS
+from ._json import JsonClient as JsonClient
 from ._settings import find_settings as find_settings
 from ._settings import Settings as Settings
 from ._waiting import Ending as Ending

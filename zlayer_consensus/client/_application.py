@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable
-from typing import Any, Generic, Self, TypeVar, cast
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from .._encoding.raft_types import Query, RaftTypes, Request, Response
-from ..errors import ResultUnavailable
+from .._encoding.raft_types import Command, Description, Query, RaftTypes, Request, Response, description_of
+from ..errors import DomainError, ResultUnavailable
 from ..tls import ClientTls
 from ._calls import Calls
 from ._cluster import ClusterClient
+
+if TYPE_CHECKING:
+    from ..node import Application
 
 _T = TypeVar("_T")
 
@@ -26,19 +28,18 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
     Each method reports its errors through its Deferred, within its ``timeout`` in seconds. Cancelling the
     Deferred stops waiting, but a command may still be applied.
 
-    :param name: the name of the :class:`~zlayer_consensus.Application`. A cluster that runs another one refuses every
-        call with :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``other_application``. ``*`` stands
-        for any application.
-    :param types: the application's types, with ``client_commands`` or ``client_queries``.
-    :raises ValueError: if the name, an address, the cluster's id or the token is invalid.
+    :param application: a subclass of :class:`~zlayer_consensus.Replicated`, or an
+        :class:`~zlayer_consensus.Application`. A cluster that runs one with another name refuses every call with
+        :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``other_application``.
+    :raises TypeError: if the class has a mistake.
+    :raises ValueError: if an address, the cluster's id or the token is invalid.
     """
 
     def __init__(
         self,
         reactor: Any,
-        addresses: Iterable[str] | None,
-        name: str,
-        types: RaftTypes[Request, Response],
+        application: Application[Request, Response, Any] | type[Request],
+        addresses: Iterable[str] | None = None,
         *,
         discover: bool = True,
         cluster_id: str = "",
@@ -48,10 +49,7 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         timeout: float = 10.0,
         agent: IAgent | None = None,
     ) -> None:
-        if not re.fullmatch("[!-~]+", name):
-            raise ValueError(f"{name!r} is not the name of an application")
-        if not isinstance(types, RaftTypes):
-            raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
+        described = _described(application)
         super().__init__(
             reactor,
             addresses,
@@ -63,9 +61,9 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
             timeout=timeout,
             agent=agent,
         )
-        self._name = name
-        self._types = types
-        self._calls = Calls(self._members, self.clock, name)
+        self._name = described.name
+        self._types = described.types
+        self._calls = Calls(self._members, self.clock, self._name)
 
     def at(self, address: str) -> Self:
         """See :meth:`ClusterClient.at`."""
@@ -73,27 +71,35 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         client._calls = Calls(client._members, self.clock, self._name)
         return client
 
-    def propose(self, command: Request, *, timeout: float | None = None) -> Deferred[Response]:
-        """Replicate a command, and apply it at most once; fires with the result of ``apply``.
+    @overload
+    def propose(self, command: Command[_T, Request], *, timeout: float | None = None) -> Deferred[_T]: ...
+    @overload
+    def propose(self, command: Request, *, timeout: float | None = None) -> Deferred[Response]: ...
 
-        :raises DomainError: if ``apply`` raised it, as the command's result.
+    def propose(self, command: Any, *, timeout: float | None = None) -> Deferred[Any]:
+        """Replicate a command, and apply it at most once; fires with its result.
+
+        :raises DomainError: if the command raised it, as its result.
         :raises ResultUnavailable: the command was applied, but its result was lost, or does not fit the types.
         :raises OutcomeUnknown: the command may have been applied, or may still be.
         :raises ConsensusError: after any other error, the command is not applied. That includes ``CommandRefused``, a
             subclass of ``DomainError``, and ``ConversionError`` if the client's or the node's types do not allow it.
         """
 
-        async def run() -> Response:
+        async def run() -> Any:
             self._thread.check()
-            response = await self._calls.propose(self._types.client_command_codec.encode(command), self._limit(timeout))
+            data = self._types.client_command_codec.encode(command)
+            response = await self._with_own_refusals(self._calls.propose(data, self._limit(timeout)))
             try:
-                return self._types.decode_response(response.body)
+                return self._types.response_codec(command).decode(response.body)
             except Exception as error:  # the application's classes may raise anything
                 raise ResultUnavailable(response.log_index, str(error)) from error
 
         return Deferred.fromCoroutine(run())
 
-    def query(self, query: Query[_T], timeout: float | None = None, *, linearizable: bool = True) -> Deferred[_T]:
+    def query(
+        self, query: Query[_T, Request], timeout: float | None = None, *, linearizable: bool = True
+    ) -> Deferred[_T]:
         """Execute a query; fires with its result.
 
         :param linearizable: whether the result has to reflect every command that was acknowledged before this call.
@@ -106,7 +112,24 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         async def run() -> _T:
             self._thread.check()
             data = self._types.client_query_codec.encode(query)
-            response = await self._calls.query(data, self._limit(timeout), linearizable)
-            return cast("_T", self._types.result_codec(type(query), large=True).decode(response.body))
+            response = await self._with_own_refusals(self._calls.query(data, self._limit(timeout), linearizable))
+            return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
 
         return Deferred.fromCoroutine(run())
+
+    async def _with_own_refusals(self, call: Awaitable[_T]) -> _T:
+        try:
+            return await call
+        except DomainError as error:
+            raise self._types.own_refusal(error) from None
+
+
+def _described(application: Any) -> Description:
+    """Return the name and the types of a class or an ``Application``, without importing the node for a class.
+
+    :raises TypeError: if it is neither.
+    """
+    described = description_of(application) or application
+    if not isinstance(getattr(described, "types", None), RaftTypes):
+        raise TypeError(f"a client needs a subclass of Replicated, or an Application, not {application!r}")
+    return cast("Description", described)

@@ -11,7 +11,8 @@ import attrs
 
 from ..tls import ClientTls
 
-DEFAULT_ENDPOINT: Final = "127.0.0.1:8001"
+DEFAULT_ENDPOINTS: Final = ("127.0.0.1:8001", "127.0.0.1:8002", "127.0.0.1:8003")
+"""Those of ``zconsensus dev``."""
 _TOKEN: Final = "ZCONSENSUS_TOKEN"
 
 
@@ -91,7 +92,7 @@ def find_settings(
         # A token takes precedence over a certificate, so the operator's token would override the user's own identity.
         if not has_identity:
             token_file = node.token_file or None
-    addresses = addresses or [DEFAULT_ENDPOINT]
+    addresses = addresses or list(DEFAULT_ENDPOINTS)
     if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
         configured = tls.files if tls else ("", "", "", "")
         own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]

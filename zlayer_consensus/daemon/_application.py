@@ -14,7 +14,7 @@ from twisted.web.resource import IResource
 
 from .._config.file import ConfigFileError
 from ..errors import ConsensusError, StorageFailed
-from ..node import Application, ApplicationVersion, digest_kind_of, without_sessions
+from ..node import Application, ApplicationVersion, as_application, digest_kind_of, without_sessions
 from ..storage import RealFileSystem, newest_chunks, newest_membership, verify_machine
 from ._config._model import NodeConfig
 
@@ -55,7 +55,7 @@ def check_application(application: Application, config: NodeConfig) -> None:
 def application_named(name: str, source: str) -> Application:
     """Import an application, and check that it can create its state machine.
 
-    :param name: ``kv``, or ``package.module:attribute``, where the attribute is an :class:`Application`.
+    :param name: ``kv``, or ``package.module:attribute``, where the attribute is a class or an :class:`Application`.
     :param source: the file or option that has the name, for the error.
     :raises ConfigFileError: if it cannot be imported, or is not an application.
     """
@@ -65,7 +65,7 @@ def application_named(name: str, source: str) -> Application:
 
     module_name, _, attribute = _BUNDLED.get(name, name).partition(":")
     try:
-        found: object = importlib.import_module(module_name)
+        found: Any = importlib.import_module(module_name)
     except Exception as error:
         hint = _search_path_hint(error.name or "") if isinstance(error, ModuleNotFoundError) else ""
         raise refuse(f"{module_name} cannot be imported ({_one_line(error)}){hint}") from error
@@ -73,8 +73,10 @@ def application_named(name: str, source: str) -> Application:
         if not hasattr(found, step):
             raise refuse(f"{getattr(found, '__name__', found)} has no attribute {step}")
         found = getattr(found, step)
-    if not isinstance(found, Application):
-        raise refuse(f"must be a zlayer_consensus.Application, not a {type(found).__qualname__}")
+    try:
+        found = as_application(found)
+    except TypeError as error:
+        raise refuse(str(error)) from error
     try:
         machine = verify_machine(found.make_machine())
     except Exception as error:
@@ -84,7 +86,7 @@ def application_named(name: str, source: str) -> Application:
         ApplicationVersion(found, machine)
     except (TypeError, ValueError) as error:
         raise refuse(str(error)) from error
-    return found
+    return as_application(found)
 
 
 def _search_path_hint(module_name: str) -> str:

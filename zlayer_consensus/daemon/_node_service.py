@@ -29,7 +29,7 @@ from .._http import LimitedSite
 from .._util.admission import TimeBudget
 from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
 from ..network import ITransport
-from ..node import Application, ConsensusNode, InitialMember
+from ..node import Application, ConsensusNode, InitialMember, as_application
 from ..storage import (
     FileLogStore,
     FileStateMachine,
@@ -85,7 +85,7 @@ def node_service(
     node_id: int,
     members: Sequence[InitialMember],
     directory: str | os.PathLike[str],
-    application: Application[Request, Response, State],
+    application: Application[Request, Response, State] | type[Request],
     *,
     reactor: Any,
     config: ConsensusConfig | None = None,
@@ -130,13 +130,12 @@ def node_service(
         (:doc:`/storage`). By default it is a :class:`~zlayer_consensus.FileLogStore`.
     :param state_machine: ``state_machine(directory, machine, reactor=reactor)`` returns a store of your own for the
         snapshots of ``machine``. By default it is a :class:`~zlayer_consensus.FileStateMachine`.
-    :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`, or a part of your own does
+    :raises TypeError: if ``application`` is not one, or a part of your own does
         not provide its interface.
     :raises ConfigError: if a setting is wrong. Its text names the setting.
     :raises StorageError: if the data directory belongs to another node, or its identity cannot be read.
     """
-    if not isinstance(application, Application):
-        raise TypeError(f"wrap it in an Application(...): {application!r}")
+    application = as_application(application)
     replacements = Replacements.of(log_store, state_machine, transport)
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
     settings = config_from_arguments(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._config.consensus import ConsensusConfig
 from .._util.clock import install_monotonic_clock
-from ..node import Application
+from ..node import Application, as_application
 
 if TYPE_CHECKING:
     from ..network import ITransport
@@ -20,7 +20,7 @@ def run(
     node_id: int,
     members: Sequence[InitialMember],
     directory: str | os.PathLike[str],
-    application: Application,
+    application: Application | type[Any],
     *,
     config: ConsensusConfig | None = None,
     join: Sequence[str] = (),
@@ -48,8 +48,7 @@ def run(
     :raises SystemExit: if the node fails, after one line that says why. The exit codes are those of the daemon
         (:doc:`/running`). After an orderly stop, also by a signal, the call returns.
     """
-    if not isinstance(application, Application):
-        raise TypeError(f"wrap it in an Application(...): {application!r}")
+    application = as_application(application)
     from twisted.internet import reactor
     from twisted.logger import globalLogBeginner
 

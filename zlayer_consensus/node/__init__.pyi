@@ -1,9 +1,10 @@
 """What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
 from ._application import Application as Application
-from ._application import check_function as check_function
 from ._commands._leader_work import Leadership as Leadership
 from ._commands._proposal import Applied as Applied
+from ._application import as_application as as_application
+from ._commands._proposal import ProposeOptions as ProposeOptions
 from ._context import ChunkSizes as ChunkSizes
 from ._health._status import members_of as members_of
 from ._initial_members import decode_members as decode_members

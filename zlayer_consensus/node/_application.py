@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, cast, overload
 
-from typing_extensions import TypeForm
-
-from .._encoding.raft_types import RaftTypes, Request, Response, State, declare_raft_types
+from .._encoding.raft_types import (
+    Command,
+    Describable,
+    RaftTypes,
+    Request,
+    Response,
+    State,
+    declare_raft_types,
+    description_of,
+)
 from .._util.addresses import name_rule
-from ..storage import ApplyContext, FunctionStateMachine, IStateMachine, verify_machine
+from .._util.functions import check_function
+from ..storage import IStateMachine, verify_machine
 
 if TYPE_CHECKING:
     from twisted.web.resource import IResource
@@ -23,6 +30,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Application"]
 
+_Class = TypeVar("_Class", bound=Describable)
+_FROM_CLASS = ("name", "version", "types", "query", "frees_space", "command_version")
 _PARAMETERS = {
     "query": ("state", "query"),
     "check_command": ("state", "command", "quota_bytes"),
@@ -32,60 +41,22 @@ _PARAMETERS = {
 }
 
 
-def check_function(name: str, function: Any, *parameters: str) -> None:
-    """Refuse a function that would fail only when it is first called, or whose body would never run.
-
-    :raises TypeError: if it does not take these parameters, or is a coroutine function or a generator function.
-    """
-    wanted = f"{name} must be a function of ({', '.join(parameters)})"
-    if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
-        raise TypeError(f"{wanted}, and not a coroutine function or a generator function")
-    try:
-        inspect.signature(function).bind(*parameters)
-    except TypeError:
-        raise TypeError(f"{wanted}, not {function!r}") from None
-    except ValueError:  # a built-in function may have no signature
-        pass
-
-
 class Application(Generic[Request, Response, State]):
-    """What a cluster replicates: a state machine, with its types, its web resource and its background work.
+    """A class or a state machine, with what its host does beside replicating it: a web resource and background work.
 
     An application holds no state. Each node creates its own from it, so one ``Application`` serves any number of nodes.
     Pass it to :func:`~zlayer_consensus.run` or :func:`~zlayer_consensus.node_service`, or name it as ``application``
-    in a node's configuration file.
+    in a node's configuration file. A class that needs none of the other arguments can be passed there itself.
 
-    :param state: the initial state that ``apply`` changes. Without ``apply``: a class that implements
-        :class:`~zlayer_consensus.storage.IStateMachine`, or a function without arguments that returns a new instance.
-    :param apply: ``apply(state, command)`` or ``apply(state, command, context)``, with an
-        :class:`~zlayer_consensus.storage.ApplyContext`.
-    :param name: the name that operators see: 1 to 80 letters, digits and ``. _ -``. The log records it, so it cannot
-        change later.
-    :param types: the types of commands and results, from :func:`~zlayer_consensus.declare_raft_types`; by default plain
-        values.
-    :param query: ``query(state, query)`` returns the result of a :class:`~zlayer_consensus.Query`, and must not change
-        the state. If the state is a class, the function gets the instance, and may return a Deferred, which is
-        cancelled at the caller's timeout.
-    :param check_command: ``check_command(state, command, quota_bytes)`` is called at the leader, before it appends a
-        command to the log. To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, which the caller
-        gets as ``CommandRefused``. Otherwise it must return None. Unlike ``apply``, it may depend on the settings of
-        its node, such as ``quota_bytes``. The state does not include commands in progress, so limits are approximate.
+    :param state: a subclass of :class:`~zlayer_consensus.Replicated`. Or, at the lower level, a class or a function
+        without arguments that makes an :class:`~zlayer_consensus.storage.IStateMachine`; see :doc:`/state-machines`.
     :param check_client: ``check_client(client, command)`` is called with a client's name and its command, at the node
         that receives it. To keep the command from being proposed, it raises a ``DomainError``, which the client gets
         as ``CommandRefused``. Otherwise it must return None.
-    :param frees_space: ``frees_space(command)`` returns whether a client's command makes the state smaller. Such a
-        command of up to 16 KiB is accepted even while disks are full.
-    :param state_type: the initial state's type for conversion, for example ``dict[str, Job]``.
-    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception is then
-        returned to the proposer, and does not stop the node. See :doc:`/applications`.
-    :param next_timer: ``next_timer(state)`` returns the cluster time in ms at which ``on_timer`` is to be called, or
-        None. A class implements :class:`~zlayer_consensus.storage.IStateTimers` instead. See :doc:`/reacting`.
-    :param on_timer: ``on_timer(state, context)`` executes the timers that are due.
-    :param version: the version of the application, starting at 1. Increase it whenever you change the declared types or
-        what ``apply`` does. See :doc:`/upgrades`.
-    :param command_version: ``command_version(command)`` returns the first version that knows a command, or raises an
-        exception if this one does not. A command is refused until the cluster works at that version. Only needed for
-        what the declared types do not show. It is called for every command, so it should take microseconds.
+    :param check_command: ``check_command(state, command, quota_bytes)`` is called at the leader, before it appends a
+        command to the log. To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, which the caller
+        gets as ``CommandRefused``. Otherwise it must return None. Unlike a command, it may depend on the settings of
+        its node, such as ``quota_bytes``. The state does not include commands in progress, so limits are approximate.
     :param setup: ``setup(host)`` is called once for each node that runs as a service, before it starts. It can add
         routes, status fields and metrics to the :class:`~zlayer_consensus.Host`; see :doc:`/extending`.
     :param resource: a function that is called with the node, and returns the web resource to serve under ``/app``. If
@@ -98,36 +69,41 @@ class Application(Generic[Request, Response, State]):
         :meth:`ConsensusNode.while_leader <zlayer_consensus.node.ConsensusNode.while_leader>`.
     :raises TypeError: if an argument has the wrong type.
     :raises ValueError: if the version is not positive, or the name is invalid.
+
+    The other arguments are for a state machine. A class declares all of this itself.
+
+    :param name: the name that operators see: 1 to 80 letters, digits and ``. _ -``; by default ``app``. The log records
+        it, so it cannot change later.
+    :param types: the types of commands and results, from :func:`~zlayer_consensus.declare_raft_types`; by default plain
+        values.
+    :param query: ``query(state, query)`` returns the result of a :class:`~zlayer_consensus.Query`, and must not change
+        the state. It may return a Deferred, which is cancelled at the caller's timeout.
+    :param frees_space: ``frees_space(command)`` returns whether a client's command makes the state smaller. Such a
+        command of up to 16 KiB is accepted even while disks are full.
+    :param version: the version of the application, starting at 1. Increase it whenever you change the declared types or
+        what ``apply`` does.
+    :param command_version: ``command_version(command)`` returns the first version that knows a command, or raises an
+        exception if this one does not. A command is refused until the cluster works at that version. Only needed for
+        what the declared types do not show. It is called for every command, so it should take microseconds.
     """
 
     @overload
     def __init__(
-        self,
-        state: State,
-        apply: Callable[[State, Request], Response] | Callable[[State, Request, ApplyContext], Response],
+        self: Application[_Class, Any, _Class],
+        state: type[_Class],
         *,
-        name: str = "app",
-        types: RaftTypes[Request, Response] | None = None,
-        query: Callable[[State, Any], object] | None = None,
-        check_command: Callable[[State, Request, int], None] | None = None,
-        check_client: Callable[[str, Request], None] | None = None,
-        frees_space: Callable[[Request], bool] | None = None,
-        state_type: TypeForm[State] | None = None,
-        exceptions_are_results: bool = False,
-        next_timer: Callable[[State], int | None] | None = None,
-        on_timer: Callable[[State, ApplyContext], object] | None = None,
-        version: int = 1,
-        command_version: Callable[[Request], int] | None = None,
+        check_command: Callable[[Any, Command[Any, _Class], int], None] | None = None,
+        check_client: Callable[[str, Command[Any, _Class]], None] | None = None,
         setup: Callable[[Any], None] | None = None,
-        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
-        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
-        while_leader: _LeaderWork[Request, Response, State] | None = None,
+        resource: Callable[[ConsensusNode[_Class]], IResource] | None = None,
+        main: Callable[[ConsensusNode[_Class]], object] | None = None,
+        while_leader: _LeaderWork[_Class, Any, Any] | None = None,
     ) -> None: ...
 
     @overload
     def __init__(
         self,
-        state: Callable[[], State],
+        state: Callable[[], object],
         *,
         name: str = "app",
         types: RaftTypes[Request, Response] | None = None,
@@ -146,25 +122,31 @@ class Application(Generic[Request, Response, State]):
     def __init__(
         self,
         state: Any,
-        apply: Callable[..., Response] | None = None,
         *,
-        name: str = "app",
-        types: RaftTypes[Request, Response] | None = None,
-        query: Callable[[State, Any], object] | None = None,
-        check_command: Callable[[State, Request, int], None] | None = None,
-        check_client: Callable[[str, Request], None] | None = None,
-        frees_space: Callable[[Request], bool] | None = None,
-        state_type: TypeForm[State] | None = None,
-        exceptions_are_results: bool = False,
-        next_timer: Callable[[State], int | None] | None = None,
-        on_timer: Callable[[State, ApplyContext], object] | None = None,
-        version: int = 1,
-        command_version: Callable[[Request], int] | None = None,
+        name: str | None = None,
+        types: RaftTypes[Any, Any] | None = None,
+        query: Callable[[Any, Any], object] | None = None,
+        check_command: Callable[[Any, Any, int], None] | None = None,
+        check_client: Callable[[str, Any], None] | None = None,
+        frees_space: Callable[[Any], bool] | None = None,
+        version: int | None = None,
+        command_version: Callable[[Any], int] | None = None,
         setup: Callable[[Any], None] | None = None,
-        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
-        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
-        while_leader: _LeaderWork[Request, Response, State] | None = None,
+        resource: Callable[[Any], IResource] | None = None,
+        main: Callable[[Any], object] | None = None,
+        while_leader: Callable[[Any, Any], Awaitable[object]] | None = None,
     ) -> None:
+        self._arguments: dict[str, Any] = {key: value for key, value in locals().items() if key != "self"}
+        self.description = described = description_of(state)
+        """What the class says about itself; None for a state machine.
+
+        :meta private:
+        """
+        if described is not None:
+            if given := [each for each in _FROM_CLASS if self._arguments[each] is not None]:
+                raise TypeError(f"{' and '.join(given)} cannot be given for a class, which declares that itself")
+            state, name, version, types = described.make_machine, described.name, described.version, described.types
+        name, version = "app" if name is None else name, 1 if version is None else version
         if types is not None and not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
         if rule := name_rule(name):
@@ -186,32 +168,19 @@ class Application(Generic[Request, Response, State]):
         for what, parameters in _PARAMETERS.items():
             if functions[what] is not None:
                 check_function(what, functions[what], *parameters)
-        if query is None and types is not None and types.client_queries is not None:
+        if described is None and query is None and types is not None and types.client_queries is not None:
             raise TypeError("the types have client_queries, so the application needs a query function")
         for what in ("check_client", "frees_space"):
             if functions[what] is not None and (types is None or types.client_commands is None):
                 raise TypeError(f"{what} would never be called, because the types have no client_commands")
         if IStateMachine.providedBy(state):
             raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
-        self._make: Callable[[], object]
-        if apply is not None:
-            first = FunctionStateMachine(
-                state,
-                apply,
-                state_type=state_type,
-                exceptions_are_results=exceptions_are_results,
-                next_timer=next_timer,
-                on_timer=on_timer,
+        if not callable(state):
+            raise TypeError(
+                f"an application needs a class, not {state!r}. For a state and a function, pass "
+                "lambda: FunctionStateMachine(state, apply)"
             )
-            self._make = first.fresh
-        elif not callable(state):
-            raise TypeError("an initial state needs an apply function")
-        elif state_type is not None or exceptions_are_results:
-            raise TypeError("state_type and exceptions_are_results belong to an initial state and an apply function")
-        elif next_timer is not None or on_timer is not None:
-            raise TypeError("next_timer and on_timer belong to an initial state; a class implements IStateTimers")
-        else:
-            self._make = state
+        self._make: Callable[[], object] = state
         self.types: RaftTypes[Request, Response] = types or declare_raft_types()
         self.query = query
         self.check_command = check_command
@@ -230,13 +199,16 @@ class Application(Generic[Request, Response, State]):
 
         A function replaces the former one, which the new one may call: ``kv.APPLICATION.setup(host)``.
 
-        :raises TypeError, ValueError: as the constructor does, and for the arguments that belong to an initial state,
-            such as ``apply`` and the timers.
+        :raises TypeError, ValueError: as the constructor does.
         """
-        arguments = {name: value for name, value in vars(self).items() if not name.startswith("_")}
-        if unknown := sorted(changes.keys() - {"state", *arguments}):
-            raise TypeError(f"replace cannot change {', '.join(unknown)}; create a new application instead")
-        return Application(**{"state": self._make, **arguments, **changes})
+        return Application(**self._arguments | changes)
+
+    def query_function(self, machine: Any) -> Callable[[Any, Any], object] | None:
+        """Return the function that answers the queries of a node with this machine.
+
+        :meta private:
+        """
+        return self.query if self.description is None else lambda _state, query: machine.answer(query)
 
     def make_machine(self) -> IStateMachine:
         """Return a new state machine in the initial state.
@@ -244,3 +216,17 @@ class Application(Generic[Request, Response, State]):
         :raises TypeError: if it is no ``IStateMachine``, or does not implement exactly the interfaces that it declares.
         """
         return verify_machine(self._make()).machine
+
+
+def as_application(
+    given: Application[Request, Response, State] | type[Request],
+) -> Application[Request, Response, State]:
+    """Return an application itself, or that of a class.
+
+    :raises TypeError: if it is neither, or the class has a mistake.
+    """
+    if isinstance(given, Application):
+        return given
+    if description_of(given) is None:
+        raise TypeError(f"an application must be a subclass of Replicated, or an Application, not {given!r}")
+    return Application(cast("Any", given))

@@ -204,7 +204,7 @@ class ForwardServer(Part):
             self._node.release.check_command(command, self._core.settled_membership)
             self._command_check.check(command, session, sequence)
         proposal = self._proposals.submit(NewEntry(payload, kind, session, sequence, frees), timeout_ms / 1000)
-        proposal.forward, proposal.indexed, proposal.encoded = False, True, True
+        proposal.forward, proposal.indexed = False, True
         return proposal
 
     async def operate(self, envelope: Envelope, request: OperateRequest) -> OperateReply:

@@ -11,7 +11,7 @@ from typing import Any
 
 from .._encoding.cbor import FEW_ITEMS
 from .._encoding.plain import PlainCodec
-from .._encoding.raft_types import RaftTypes
+from .._encoding.typed import Codec
 from ..errors import ConsensusError, ConversionError, DomainError, InvariantBroken, ResultUnavailable, StorageError
 
 _OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
@@ -25,59 +25,52 @@ _HOST_ERRORS = (MemoryError, RecursionError, OSError, StorageError, InvariantBro
 
 
 class KeptReply(bytes):
-    """The encoded outcome of a session's command. :meth:`Replies.for_caller` decodes it."""
+    """The encoded outcome of a session's command. :func:`for_caller` decodes it."""
 
 
-class Replies:
-    """Converts results and refusals.
+def for_caller(index: int, value: Any, codec: Codec | None, wanted: Codec | None) -> Any:
+    """Return the outcome of a command as its caller gets it.
 
-    :param types: the application's types.
+    :param codec: that of ``value``; None if it is an error, a :class:`KeptReply` or a session's id.
+    :param wanted: that of the caller's result; None if the caller wants it encoded.
+    :raises DomainError: if the command was refused, whichever subclass ``apply`` raised.
+    :raises ResultUnavailable: if the result cannot be converted.
+    :raises ConsensusError: any other error that ``value`` is.
     """
-
-    def __init__(self, types: RaftTypes) -> None:
-        self._types = types
-
-    def for_caller(self, index: int, value: Any, as_is: bool, encoded: bool) -> Any:
-        """Return the outcome of a command as its caller gets it.
-
-        :param as_is: whether ``value`` needs no conversion: an error, a :class:`KeptReply` or a session's id.
-        :param encoded: whether the caller is another node.
-        :raises DomainError: if the command was refused, whichever subclass ``apply`` raised.
-        :raises ResultUnavailable: if the result cannot be converted.
-        :raises ConsensusError: any other error that ``value`` is.
-        """
-        if not as_is:
-            try:
-                return self._types.encode_response(value) if encoded else self._types.own_response(value)
-            except Exception as error:  # converting an odd result may raise anything
-                raise _unavailable(index, error) from error
-        if isinstance(value, KeptReply):
-            return self._read(index, value, encoded)
-        if isinstance(value, DomainError):
-            raise _own(index, value)
-        if isinstance(value, ConsensusError):
-            raise value
-        return value
-
-    def keep(self, index: int, value: Any, failed: bool) -> KeptReply:
-        """Encode a result or a domain error for the session table. If that fails, the failure is encoded instead."""
+    if codec is not None:
         try:
-            if failed:
-                return KeptReply(_DOMAIN + _REFUSAL.encode(_parts(value)))
-            return KeptReply(_OK + self._types.encode_response(value))
+            return codec.encode(value) if wanted is None else codec.copy(value)
         except Exception as error:  # converting an odd result may raise anything
-            return KeptReply(_UNAVAILABLE + _REFUSAL.encode([index, _unavailable(index, error).problem]))
-
-    def _read(self, index: int, reply: KeptReply, encoded: bool) -> Any:
-        kind, data = reply[:1], bytes(reply[1:])
-        if kind == _DOMAIN:
-            raise DomainError(*_REFUSAL.decode(data))
-        if kind == _UNAVAILABLE:
-            raise ResultUnavailable(*_REFUSAL.decode(data))
-        try:
-            return data if encoded else self._types.decode_response(data)
-        except Exception as error:  # the application may have changed the type since
             raise _unavailable(index, error) from error
+    if isinstance(value, KeptReply):
+        return _read(index, value, wanted)
+    if isinstance(value, DomainError):
+        raise _own(index, value)
+    if isinstance(value, ConsensusError):
+        raise value
+    return value
+
+
+def kept_reply(index: int, value: Any, codec: Codec | None) -> KeptReply:
+    """Encode a result or a domain error for the session table. If that fails, the failure is encoded instead."""
+    try:
+        if codec is None:
+            return KeptReply(_DOMAIN + _REFUSAL.encode(_parts(value)))
+        return KeptReply(_OK + codec.encode(value))
+    except Exception as error:  # converting an odd result may raise anything
+        return KeptReply(_UNAVAILABLE + _REFUSAL.encode([index, _unavailable(index, error).problem]))
+
+
+def _read(index: int, reply: KeptReply, wanted: Codec | None) -> Any:
+    kind, data = reply[:1], bytes(reply[1:])
+    if kind == _DOMAIN:
+        raise DomainError(*_REFUSAL.decode(data))
+    if kind == _UNAVAILABLE:
+        raise ResultUnavailable(*_REFUSAL.decode(data))
+    try:
+        return data if wanted is None else wanted.decode(data)
+    except Exception as error:  # the application may have changed the type since
+        raise _unavailable(index, error) from error
 
 
 def _own(index: int, error: DomainError) -> ConsensusError:

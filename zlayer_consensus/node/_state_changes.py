@@ -27,10 +27,11 @@ class CommandApplied(Generic[Request, Response]):
 
 @dataclass(frozen=True, slots=True)
 class TimerFired:
-    """``on_timer`` was called.
+    """Timers were run.
 
     :param index: the index of the timer entry in the log.
-    :param result: the object that ``on_timer`` returned.
+    :param result: for a class, a list with a :class:`CommandApplied` for each timer. For a state machine, the object
+        that ``on_timer`` returned.
     """
 
     index: int

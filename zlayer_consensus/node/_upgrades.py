@@ -35,7 +35,7 @@ class ApplicationVersion:
         shapes = {
             "name": self.name,
             "request": types.request_codec.shape,
-            "response": types.response_codec.shape,
+            "response": types.response_shape,
             "state": None if plain is None else plain.state_shape,
             "timers": machine.timers is not None,
         }

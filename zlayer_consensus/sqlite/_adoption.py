@@ -18,22 +18,28 @@ _NAMED = 5
 """How many differences between two schemas an error names."""
 
 
-def adopt(source: str, directory: str, migrations: Mapping[int, Migration], version: int) -> str:
+def adopt(
+    source: str, directory: str, own_tables: str, migrations: Mapping[int, Migration], version: int, then: str
+) -> str:
     """Copy a database into a directory, and check the copy; return its path.
 
     :param version: the version of the application whose tables it must have.
+    :param own_tables: a script that creates the machine's own tables, unless they exist.
+    :param then: a script that runs on the copy at the end.
     :raises ValueError: if it is refused.
     :raises sqlite3.Error: if it cannot be read or copied.
     """
     path = os.path.join(directory, "copy.sqlite")
     with closing(Writer(os.path.join(directory, "empty.sqlite"))) as empty:
         try:
-            empty.migrate(migrations, ApplyContext(1, 0, 0, version))
+            empty.migrate(own_tables, migrations, ApplyContext(1, 0, 0, version))
         except Exception as error:  # a function may raise anything
             raise ValueError(f"the application's migrations fail with {type(error).__name__}: {error}") from error
         expected = schema_of(empty)
     _copy(source, path)
     with closing(Writer(path)) as writer:
+        with writer.transaction(ApplyContext(1, 0, 0, version)):
+            writer.executescript(own_tables)
         _compare(schema_of(writer), expected)
         try:
             rebuild_indexes(writer, version)
@@ -45,6 +51,8 @@ def adopt(source: str, directory: str, migrations: Mapping[int, Migration], vers
         for table in tables_of(writer):
             if _has_largest_rowid(writer, table):
                 raise ValueError(f"the table {table} has the largest rowid, {LARGEST_ROWID}, which is not allowed")
+        with writer.transaction(ApplyContext(1, 0, 0, version)):
+            writer.executescript(then)
         writer.run("PRAGMA wal_checkpoint(FULL)")
     return path
 

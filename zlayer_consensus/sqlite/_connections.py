@@ -350,10 +350,11 @@ class Writer(_Connection):
         except sqlite3.DataError as error:
             raise DomainError("invalid_value", str(error)) from error
 
-    def migrate(self, migrations: Mapping[int, Migration], context: ApplyContext) -> None:
-        """Run the migrations that are missing for the version of ``context``, in one transaction."""
+    def migrate(self, own_tables: str, migrations: Mapping[int, Migration], context: ApplyContext) -> None:
+        """Run a script, and the migrations that are missing for the version of ``context``, in one transaction."""
         self.run("PRAGMA foreign_keys = OFF")  # so that tables can be rebuilt; it has no effect within a transaction
         with self.transaction(context):
+            self.executescript(own_tables)
             for version in sorted(each for each in migrations if self.version < each <= context.version):
                 migration = migrations[version]
                 if isinstance(migration, str):

@@ -8,12 +8,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase
-from typing import Any, Final, Generic, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias
 
 import msgspec
 from typing_extensions import TypeVar
 
-from ..storage import ApplyContext
+from .._util.functions import check_function
+
+if TYPE_CHECKING:
+    from ..storage import ApplyContext
 
 Parameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
 _Row = TypeVar("_Row", default=Any)
@@ -136,7 +139,7 @@ class Rows(Iterator[_Row], Generic[_Row]):
 
 
 class Database:
-    """The database, as ``apply``, migrations and reads get it. Do not use it after the function has returned.
+    """The database, as commands, migrations and queries get it. Do not use it after the function has returned.
 
     The methods raise the exceptions of :mod:`sqlite3`. Statements that are not allowed raise ``NotSupportedError``.
 
@@ -165,14 +168,24 @@ class Database:
             self.execute(statement)
 
 
-Migration: TypeAlias = str | Callable[[Database, ApplyContext], object]
+Migration: TypeAlias = str | Callable[[Database, "ApplyContext"], object]
 
 
-class Definition(NamedTuple):
-    """The arguments of :class:`SqliteApplication` that its state machine needs."""
+def checked_migrations(migrations: object) -> dict[int, Migration]:
+    """Return a copy of the migrations of an application.
 
-    apply: Callable[[Database, Any, ApplyContext], Any]
-    migrations: Mapping[int, Migration]
-    next_timer: Callable[[Database], int | None] | None
-    on_timer: Callable[[Database, ApplyContext], object] | None
-    exceptions_are_results: bool
+    :raises TypeError, ValueError: if they are not scripts or functions by version, or have lines such as ``BEGIN``.
+    """
+    if not isinstance(migrations, Mapping):
+        raise TypeError(f"migrations must be a dict by version, such as {{1: 'CREATE ...'}}, not {migrations!r}")
+    for number, migration in migrations.items():
+        if type(number) is not int or number < 1:
+            raise ValueError(f"the keys of migrations must be versions from 1 on, not {number!r}")
+        if not isinstance(migration, str):
+            check_function(f"migrations[{number}]", migration, "db", "context")
+            continue
+        try:
+            check_script(migration)
+        except sqlite3.NotSupportedError as error:
+            raise ValueError(f"migrations[{number}]: {error}") from None
+    return dict(migrations)

@@ -10,7 +10,7 @@ from ..node import Application
 from ._database import APPLICATION_ID, Database
 
 if TYPE_CHECKING:
-    from ._machine import SqliteMachine
+    from ._machine import SqliteStateMachine
 
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
 """The first bytes of a database file."""
@@ -40,6 +40,6 @@ def snapshot_file(application: Application, source: str, directory: str) -> str:
     if not isinstance(machine, Database):
         raise ValueError(f"the state of the application {application.name} is not in SQLite")
     try:
-        return cast("SqliteMachine", machine).adopt(source, directory, application.version)
+        return cast("SqliteStateMachine", machine).adopt(source, directory, application.version)
     except sqlite3.Error as error:
         raise ValueError(f"SQLite cannot read or copy it: {error}") from error

@@ -43,7 +43,7 @@ class Functions:
         self._vfs = vfs
         self._original = apsw.Connection(":memory:", vfs=vfs.name)
         self._max_bytes = connection.limit(apsw.SQLITE_LIMIT_LENGTH)
-        self.start(ApplyContext(0, 0, 0))
+        self._context, self._draws = ApplyContext(0, 0, 0), 0
         # A function must have the same numbers of arguments as SQLite's own. Otherwise a schema could be valid here,
         # and invalid for every reader.
         define: Callable[[str, Any, int], None] = connection.create_scalar_function
@@ -58,7 +58,8 @@ class Functions:
 
     def start(self, context: ApplyContext) -> None:
         """Use the time and the index of an entry from now on."""
-        self._context, self._draws = context, 0
+        if context is not self._context:  # the timers of one entry have a transaction each
+            self._context, self._draws = context, 0
         self._vfs.time_ms = context.time_ms
 
     def close(self) -> None:

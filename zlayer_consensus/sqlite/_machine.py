@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import weakref
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 from itertools import chain, count
@@ -17,6 +17,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import alsoProvides, implementer
 
+from .._encoding.raft_types import ThreadedQuery
+from .._util.functions import check_function
 from ..storage import (
     ApplyContext,
     IExceptionsAreResults,
@@ -30,19 +32,33 @@ from ..storage import (
     IStateVersions,
     IWorkingDirectory,
 )
+
+from ._library import LIBRARY, LIBRARY_ID  # isort: skip  # first, for its error if the extra is missing
 from . import _contents
 from ._adoption import adopt
 from ._connections import Reader, Writer
-from ._database import APPLICATION_ID, Database, Definition, Parameters, Rows
+from ._database import APPLICATION_ID, Database, Migration, Parameters, Rows, checked_migrations
 from ._jobs import Jobs
-from ._library import LIBRARY, LIBRARY_ID
 
 T = TypeVar("T")
 
 
 @implementer(IStateMachine, IStateDigest, IStateLibrary, IStateThreads, IStateVersions, IWorkingDirectory)
-class SqliteMachine(Database):
-    """A database in the working directory. As a :class:`Database`, which is what reads get, it cannot write."""
+class SqliteStateMachine(Database):
+    """A state machine that consists of an SQLite database and a function. :class:`ReplicatedDatabase` is built on it.
+
+    Reads get the machine, which is a :class:`Database` that cannot write.
+
+    :param apply: ``apply(db, command, context)`` changes the :class:`Database`, and returns the command's result. It
+        runs in one transaction, as the command of a class does.
+    :param migrations: as for a class. Give the ``Application`` at least the version of the last one.
+    :param next_timer: ``next_timer(db)`` returns the cluster time in ms at which ``on_timer`` is to be called, or None.
+    :param on_timer: ``on_timer(db, context)`` executes the timers that are due, in one transaction.
+    :param exceptions_are_results: whether the machine provides
+        :class:`~zlayer_consensus.storage.IExceptionsAreResults`. Otherwise an exception stops the node.
+    :raises TypeError: if a function does not take these arguments, or only one of the two for timers is given.
+    :raises ValueError: if a migration is not for a version, or has lines such as ``BEGIN``.
+    """
 
     digest_kind = _contents.DIGEST_KIND
     library = LIBRARY
@@ -50,15 +66,42 @@ class SqliteMachine(Database):
     """Before, Python's own ``sqlite3`` has applied the commands."""
     _log = Logger()
 
-    def __init__(self, definition: Definition) -> None:
-        self._definition = definition
-        if definition.exceptions_are_results:
+    _own_tables = ""
+    """A script that runs before the migrations, and on an ordinary file that is taken over."""
+
+    def __init__(
+        self,
+        apply: Callable[[Database, Any, ApplyContext], Any],
+        *,
+        migrations: Mapping[int, Migration] | None = None,
+        next_timer: Callable[[Database], int | None] | None = None,
+        on_timer: Callable[[Database, ApplyContext], object] | None = None,
+        exceptions_are_results: bool = False,
+    ) -> None:
+        check_function("apply", apply, "db", "command", "context")
+        self._apply = apply
+        self._migrations = checked_migrations({} if migrations is None else migrations)
+        if next_timer is not None or on_timer is not None:
+            self._add_timers(next_timer, on_timer)
+        if exceptions_are_results:
             alsoProvides(self, IExceptionsAreResults)
         self._numbers = count(1)
         self._restoring: Writer | None = None
         """The connection to a snapshot that is being made ready."""
         self._closed = False
         self.use_threads(lambda name: InlineExecutor())
+
+    def _add_timers(self, next_timer: Any, on_timer: Any) -> None:
+        def run(context: ApplyContext) -> Any:
+            with self._writer.transaction(context):
+                result = on_timer(self._writer, context)
+            self._jobs.committed()
+            return result
+
+        check_function("next_timer", next_timer, "db")
+        check_function("on_timer", on_timer, "db", "context")
+        vars(self).update(next_timer=lambda: next_timer(self) if self.version else None, on_timer=run)
+        alsoProvides(self, IStateTimers)
 
     # Opening and closing
 
@@ -102,7 +145,7 @@ class SqliteMachine(Database):
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         """See :meth:`IStateMachine.apply`."""
-        result = self._writer.apply(self._definition.apply, command, context)
+        result = self._writer.apply(self._apply, command, context)
         self._jobs.committed()
         return result
 
@@ -110,7 +153,7 @@ class SqliteMachine(Database):
         """Run the missing migrations in a thread. Reads see the old tables until this returns."""
         self._reader.begin()
         self._jobs.writer = None
-        await self._changes.run(self._writer.migrate, self._definition.migrations, context)
+        await self._changes.run(self._writer.migrate, self._own_tables, self._migrations, context)
         if not self._closed:
             self._reader.end()
             self.version = self._reader.version
@@ -122,6 +165,10 @@ class SqliteMachine(Database):
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
         """See :meth:`Database.execute`."""
         return self._reader.execute(sql, parameters)
+
+    def in_thread(self, read: Callable[[Database, Any], object], query: object) -> object:
+        """Answer a query with ``read(db, query)`` in a thread; the application's ``query`` function returns this."""
+        return ThreadedQuery(lambda convert: self.start_query(lambda db: convert(read(db, query))))
 
     def start_query(self, read: Callable[[Database], T]) -> Deferred[T]:
         """Call ``read`` in a thread, with the current state or a later one. Cancelling the Deferred interrupts it."""
@@ -197,33 +244,15 @@ class SqliteMachine(Database):
             with closing(Writer(path)) as writer:
                 _contents.take_over(writer)
 
-    def adopt(self, source: str, directory: str, version: int) -> str:
+    def adopt(self, source: str, directory: str, version: int, then: str = "") -> str:
         """Make a snapshot out of an ordinary file; see :func:`~._adoption.adopt`."""
-        return adopt(source, directory, self._definition.migrations, version)
+        return adopt(source, directory, self._own_tables, self._migrations, version, then)
 
     def _clean_up(self, executor: IExecutor, call: Callable[[], object]) -> None:
         if not self._closed:  # the store deletes the whole directory then
             _ = executor.run(call).addErrback(
                 lambda failure: self._log.failure("Cleaning up the database's files failed", failure)
             )
-
-
-@implementer(IStateTimers)
-class TimedSqliteMachine(SqliteMachine):
-    """The machine of an application that has timers."""
-
-    def next_timer(self) -> int | None:
-        """See :meth:`IStateTimers.next_timer`."""
-        assert self._definition.next_timer is not None
-        return self._definition.next_timer(self) if self.version else None
-
-    def on_timer(self, context: ApplyContext) -> Any:
-        """See :meth:`IStateTimers.on_timer`."""
-        assert self._definition.on_timer is not None
-        with self._writer.transaction(context):
-            result = self._definition.on_timer(self._writer, context)
-        self._jobs.committed()
-        return result
 
 
 def _disconnect(writer: Writer, reader: Reader) -> None:

@@ -11,6 +11,7 @@ from zope.interface import alsoProvides, implementer
 
 from .._encoding.shapes import Shape
 from .._encoding.typed import StateCodec, is_class_type
+from .._util.functions import check_function
 from ._interfaces import ApplyContext, IExceptionsAreResults, IPlainState, IStateMachine, IStateTimers
 from ._verified import verify_machine
 
@@ -77,8 +78,8 @@ class FunctionStateMachine:
             raise TypeError(f"a node would never call {cls.__qualname__}.snapshot; implement IStateMachine instead")
 
     def _add_timers(self, next_timer: Any, on_timer: Any) -> None:
-        _check_timer_function("next_timer", next_timer, "state")
-        _check_timer_function("on_timer", on_timer, "state", "context")
+        check_function("next_timer", next_timer, "state")
+        check_function("on_timer", on_timer, "state", "context")
         self._named |= {"next_timer": next_timer, "on_timer": on_timer}
         self.next_timer: Callable[[], int | None] = lambda: next_timer(self.state)
         self.on_timer: Callable[[ApplyContext], Any] = lambda context: on_timer(self.state, context)
@@ -146,19 +147,6 @@ def _takes_context(apply: Any) -> bool:
             continue
         return number == 3
     raise TypeError(f"apply{signature} must take (state, command) or (state, command, context)")
-
-
-def _check_timer_function(name: str, function: Any, *parameters: str) -> None:
-    """Refuse a function that would fail only when it is first called, and then stop every node."""
-    wanted = f"timers need a function {name}({', '.join(parameters)})"
-    if inspect.iscoroutinefunction(function):
-        raise TypeError(f"{wanted}, not a coroutine function: it runs to its end, without I/O")
-    try:
-        inspect.signature(function).bind(*parameters)
-    except ValueError:  # some builtins have no signature
-        return
-    except TypeError as error:
-        raise TypeError(f"{wanted}: {error}") from None
 
 
 def machine_from(machine: Any, apply: Callable[..., Any] | None) -> IStateMachine:

@@ -40,7 +40,7 @@ _WITH_METHODS: Final = (
 )
 _SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cluster", "use_threads")
 """The methods whose result nobody awaits."""
-_ITERATORS: Final = ("snapshot", "digest_steps")
+_ITERATORS: Final = ("snapshot", "snapshot_steps", "digest_steps")
 _SIMILARITY: Final = 0.9
 """From this ratio of ``difflib`` on, a name counts as misspelt: ``on_verison`` does, and ``version`` does not."""
 _FORMER_ATTRIBUTES: Final = {

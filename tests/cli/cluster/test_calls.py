@@ -1,4 +1,4 @@
-"""``zconsensus propose`` and ``query``, against a real node."""
+"""``zconsensus propose`` and ``query``, against a real node with a state machine of the lower level."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import zlayer_consensus as zc
 from tests.kits.cli import CliTestCase
+from tests.kits.functions import function_application
 from tests.kits.served_node import served
 
 
@@ -32,7 +33,7 @@ def pay(payments: list[Pay], command: Pay) -> int:
     return len(payments)
 
 
-PAYMENTS: Any = zc.Application(
+PAYMENTS: Any = function_application(
     [],
     pay,
     state_type=list[Pay],
@@ -44,26 +45,16 @@ PAYMENTS: Any = zc.Application(
 class CallTests(CliTestCase):
     def test_json_arguments_are_converted_to_the_applications_declared_types(self) -> None:
         options = {"env": {"ZCONSENSUS_ENDPOINTS": self.enterContext(served(PAYMENTS))}}
-        fields = {"amount": {"$Decimal": "9.90"}, "days": {"$tuple": [{"$date": "2030-01-02"}]}}
-        command = json.dumps({"Pay": {**fields, "receipt": {"$bytes": "ff"}}})
-        self.assertEqual(self.run_program("propose", "-", input=command, exit_code=0, **options).stdout, "1\n")
-        found = self.run_program("query", '{"Payment": {"position": 0}}', "--json", exit_code=0, **options)
-        expected = {"Pay": {"amount": "9.90", "days": ["2030-01-02"], "receipt": {"hex": "ff"}}}
-        self.assertEqual(json.loads(found.stdout), {"kind": "result", "result": expected})
-        for name, call, exit_code, text in (
-            ("propose", '{"Pay": {"amount": {"$Decimal": "-1"}}}', 19, "the amount is negative"),
-            ("propose", '{"Pay": {"amount": 1}}', 2, "command.amount: expected Decimal, got int"),
-            ("query", '{"Payment": {"position": 1}}', 14, "IndexError"),
-            ("query", '{"Total": {}}', 2, "expected Payment, got 'Total'"),
+        fields = {"amount": "9.90", "days": ["2030-01-02"], "receipt": "/w=="}
+        found = self.run_program("propose", "Pay", "-", input=json.dumps(fields), exit_code=0, **options)
+        self.assertEqual(found.stdout, "1\n")
+        found = self.run_program("query", "Payment", '{"position": 0}', "--json", exit_code=0, **options)
+        self.assertEqual(json.loads(found.stdout), {"kind": "result", "result": {"Pay": fields}})
+        for arguments, exit_code, text in (
+            (("propose", "Pay", '{"amount": "-1"}'), 19, "the amount is negative"),
+            (("propose", "Pay", '{"amount": []}'), 2, "command.amount: expected Decimal, got list"),
+            (("query", "Payment", '{"position": 1}'), 14, "IndexError"),
+            (("query", "Total"), 2, "Payment(position: "),
         ):
-            self.assertIn(text, self.run_program(name, call, exit_code=exit_code, **options).stderr)
+            self.assertIn(text, self.run_program(*arguments, exit_code=exit_code, **options).stderr)
         self.flushLoggedErrors(IndexError)
-
-    def test_invalid_argument_is_a_usage_error(self) -> None:
-        for name, call, text in (
-            ("propose", "{", "not valid JSON"),
-            ("propose", '{"$Decimal": "much"}', "$Decimal cannot be made from 'much'"),
-            ("query", "[]", "the name of its class"),
-            ("query", '{"Payment": {"a b": 1}}', "the name of its class"),
-        ):
-            self.assertIn(text, self.run_program(name, call, exit_code=2).stderr)

@@ -30,6 +30,7 @@ from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._cluster import _lease, _member, _remote, _status
 from zlayer_consensus.cli._exit import exit_codes
+from zlayer_consensus.client import DEFAULT_ENDPOINTS
 from zlayer_consensus.client._settings import settings_from_environment
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
@@ -317,7 +318,7 @@ class ClusterCommandTests(RemoteTestCase):
             self.node.not_ready = next(steps)
             self.cluster.down.clear()
 
-        self.cluster.down = {"127.0.0.1:8001"}
+        self.cluster.down = set(DEFAULT_ENDPOINTS)
         with patch.object(_status, "deferLater", later):
             found = self.run_program("status", "--wait")
         self.assertRegex(found.stderr, "(?s)waiting for a response: .*waiting for node-1: its log lacks entries\n$")
@@ -340,7 +341,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertEqual(steps, [])
 
     def test_status_asks_whether_nodes_are_running_if_none_responds(self) -> None:
-        self.cluster.down = {"127.0.0.1:8001"}
+        self.cluster.down = set(DEFAULT_ENDPOINTS)
         self.assertIn("are the nodes running", self.run_program("status", exit_code=14).stderr)
 
     def test_member_list_has_a_header_above_aligned_columns(self) -> None:
@@ -379,7 +380,7 @@ class ClusterCommandTests(RemoteTestCase):
         for arguments in (("add", 4, "a:1"), ("replace", 3), ("remove", 3), ("promote", 3), ("move", 3, "a:1")):
             refused = self.run_program("member", *arguments, exit_code=14).stderr
             self.assertIn("The cluster has no majority: 1 of 3 voters respond; this request has done nothing", refused)
-        self.cluster.down = {"127.0.0.1:8001"}
+        self.cluster.down = set(DEFAULT_ENDPOINTS)
         self.assertIn("are the nodes running", self.run_program("member", "add", 4, "a:1", exit_code=14).stderr)
 
     def test_doctor_also_checks_members_that_it_discovers(self) -> None:
@@ -564,7 +565,7 @@ class OptionsTests(RemoteTestCase):
             self.assertEqual(ConsensusClient(Clock(), ["b:2"], agent=self.cluster).cluster_id, "")
 
     def test_endpoints_option_overrides_the_environment_and_the_default(self) -> None:
-        self.assertEqual(self.remote().addresses, ("127.0.0.1:8001",))
+        self.assertEqual(self.remote().addresses, ("127.0.0.1:8001", "127.0.0.1:8002", "127.0.0.1:8003"))
         variables = {"ZCONSENSUS_ENDPOINTS": "a:1, b:2", "ZCONSENSUS_TOKEN": "secret"}
         remote = self.remote(env=variables)
         self.assertEqual((remote.addresses, remote.token(), remote.tls), (("a:1", "b:2"), "secret", None))

@@ -928,7 +928,7 @@ class FakeNodeTests(SynchronousTestCase):
         for name, fake in inspect.getmembers(FakeNode):
             if name.startswith("_") or name == "release":
                 continue
-            real = getattr(ConsensusNode, name)
+            real = getattr(ConsensusNode, name.removesuffix("_with_index"))  # which passes its options to propose
             self.assertEqual(isinstance(fake, property), isinstance(real, property), name)
             if callable(fake):
                 # The node may have additional parameters, if they are optional.

@@ -11,6 +11,7 @@ import cbor2
 import pytest
 
 import zlayer_consensus as zc
+from tests.kits.functions import function_application
 from zlayer_consensus._util.rights import ANYBODY, Principal, Right
 from zlayer_consensus.daemon._api._application import ApplicationCalls
 from zlayer_consensus.errors import RequestRefused
@@ -62,7 +63,7 @@ class Board:
 
     def __init__(self, **open_to_clients: Any) -> None:
         hooks: dict[str, Any] = {"check_client": check, "frees_space": lambda command: command.note == "less"}
-        self.application: zc.Application = zc.Application(
+        self.application: zc.Application = function_application(
             [],
             write,
             state_type=list[Write],

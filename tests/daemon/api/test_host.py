@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import runpy
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -13,8 +12,8 @@ from treq.testing import StubTreq
 from twisted.logger import LogLevel
 
 import zlayer_consensus as zc
-from tests import ROOT
 from tests.daemon.api._helpers import ALL, JSON, AccessTestCase
+from tests.kits.examples import example
 from tests.kits.hosts import host_of
 from zlayer_consensus import kv
 from zlayer_consensus.daemon._api._resource import client_resource
@@ -23,7 +22,7 @@ from zlayer_consensus.errors import ExitCode
 from zlayer_consensus.node import Found, ProblemKind
 from zlayer_consensus.testing import Cluster
 
-NOTES = runpy.run_path(str(ROOT / "examples" / "notes.py"))["notes"]
+NOTES, Notes = example("notes").notes, example("notes").Notes
 OPEN = zc.Policy(None)
 
 
@@ -78,7 +77,7 @@ class ExampleTests(HostTestCase):
 
     def test_path_of_the_store_gets_404_with_the_name_of_the_application(self) -> None:
         self.start(NOTES)
-        self.assertIn("runs the application notes", self.json("GET", "/v1/kv/key")["message"])
+        self.assertIn("runs the application Notes", self.json("GET", "/v1/kv/key")["message"])
 
     def test_cluster_status_has_the_field_that_clients_of_version_0_1_0_require(self) -> None:
         self.start(NOTES)
@@ -134,21 +133,21 @@ class ReportTests(HostTestCase):
 
     def test_problem_of_the_application_is_in_the_status(self) -> None:
         empty = ProblemKind("no_notes", ExitCode.HARMLESS, LogLevel.info, "", "write one")
-        self.start_with(lambda host: host.add_problems(lambda state, _: [] if state["notes"] else [Found(empty, "")]))
+        self.start_with(lambda host: host.add_problems(lambda state, _: [] if state.texts else [Found(empty, "")]))
         self.assertEqual([each["kind"] for each in self.json("GET", "/v1/status")["problems"]], ["no_notes"])
-        self.cluster.propose(b"one")
+        self.cluster.propose(Notes.add(b"one"))
         self.cluster.advance(1)
         self.assertEqual(self.json("GET", "/v1/status")["problems"], [])
 
     def test_failing_functions_are_left_out_and_reported_until_they_work_again(self) -> None:
         def collect(state: Any) -> Iterator[GaugeMetricFamily]:
-            yield GaugeMetricFamily("first" if state["notes"] else "zconsensus_term", "", 1)
+            yield GaugeMetricFamily("first" if state.texts else "zconsensus_term", "", 1)
 
         def setup(host: zc.Host) -> None:
-            host.add_status_field("first", lambda state, _: len(state["notes"][0]))
+            host.add_status_field("first", lambda state, _: len(state.texts[0]))
             host.add_status_field("good", lambda *_: 1)
             host.add_metrics(collect)
-            host.add_problems(lambda state, _: state["notes"][0][:0])
+            host.add_problems(lambda state, _: state.texts[0][:0])
 
         self.start_with(setup)
         self.patch(self.host.listener.reports, "problems", self.without_tracebacks(self.host.listener.reports.problems))
@@ -156,7 +155,7 @@ class ReportTests(HostTestCase):
         self.assertEqual(self.send("GET", "/metrics")[1].count(b"\nzconsensus_term "), 1)
         texts = " ".join(each["text"] for each in self.json("GET", "/v1/status")["problems"])
         self.assertRegex(texts, r"check .*: IndexError.*field first: IndexError.*metric zconsensus_term already")
-        self.cluster.propose(b"one")
+        self.cluster.propose(Notes.add(b"one"))
         self.cluster.advance(1)
         self.assertIn(b"\nfirst 1.0\n", self.send("GET", "/metrics")[1])
         self.assertEqual(self.json("GET", "/v1/status")["application_status"], {"first": 3, "good": 1})

@@ -16,6 +16,7 @@ from twisted.trial.unittest import TestCase
 
 import zlayer_consensus as zc
 from tests.kits import pki
+from tests.kits.functions import function_application
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from zlayer_consensus.cli._demo._local_cluster import free_ports
@@ -45,7 +46,7 @@ class EmbeddedNodeTests(CertificateTestCase, TestCase):
                 number,
                 members,
                 folder / "data",
-                zc.Application([], append),
+                function_application([], append),
                 reactor=reactor,
                 config=zc.ConsensusConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000),
                 tls={"peer": dict(zip(("certificate", "key", "authority"), paths, strict=True))},

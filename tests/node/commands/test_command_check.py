@@ -6,8 +6,9 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.functions import function_application
 from tests.kits.node_cluster import NodeTestCase
-from zlayer_consensus import Application, ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.errors import CommandRefused, ConfigError, QuotaExceeded
 from zlayer_consensus.testing import Cluster
 
@@ -52,7 +53,7 @@ class QuotaTests(SynchronousTestCase):
             if (size := len("".join(state))) >= quota_bytes:
                 raise QuotaExceeded(size, quota_bytes)
 
-        application = Application(list[str](), list.append, check_command=check)
+        application = function_application(list[str](), list.append, check_command=check)
         with Cluster(application, config=ConsensusConfig(quota_bytes=3)) as cluster:
             cluster.propose("four")
             self.assertEqual(self.assertRaises(QuotaExceeded, cluster.propose, "more").limit, 3)
@@ -61,11 +62,11 @@ class QuotaTests(SynchronousTestCase):
         def check(state: list[str], command: str, quota_bytes: int) -> Any:
             return False
 
-        with Cluster(Application(list[str](), list.append, check_command=check)) as cluster:
+        with Cluster(function_application(list[str](), list.append, check_command=check)) as cluster:
             self.assertIn("returned False", str(self.assertRaises(CommandRefused, cluster.propose, "one")))
         self.flushLoggedErrors(TypeError)
 
     def test_quota_is_refused_for_an_application_that_would_ignore_it(self) -> None:
-        application = Application(list[str](), list.append)
+        application = function_application(list[str](), list.append)
         error = self.assertRaises(ConfigError, Cluster, application, config=ConsensusConfig(quota_bytes=3))
         self.assertIn("has no check_command", str(error))

@@ -10,6 +10,7 @@ import pytest
 from twisted.internet.defer import Deferred
 
 import zlayer_consensus as zc
+from tests.kits.functions import function_application
 from zlayer_consensus.testing import Cluster
 
 
@@ -33,7 +34,7 @@ def run_query(state: dict[str, list[str]], query: Members | Count) -> object:
     return "many" if query.wrong else len(state)
 
 
-GROUPS: zc.Application[str, None, dict[str, list[str]]] = zc.Application({}, add, query=run_query)
+GROUPS: zc.Application[str, None, dict[str, list[str]]] = function_application({}, add, query=run_query)
 
 
 def test_query_sees_acknowledged_writes_and_adds_no_entry() -> None:
@@ -79,7 +80,7 @@ def test_failing_query_does_not_affect_other_queries(query: Any, error: type[Exc
 
 def test_deferred_query_result_is_cancelled_at_timeout() -> None:
     cancelled: list[object] = []
-    application: zc.Application = zc.Application({}, add, query=lambda state, query: Deferred(cancelled.append))
+    application: zc.Application = function_application({}, add, query=lambda state, query: Deferred(cancelled.append))
     with Cluster(application, 1) as cluster:
         waiting = cluster.node().query(Count(), 30)
         cluster.advance(29)
@@ -90,11 +91,11 @@ def test_deferred_query_result_is_cancelled_at_timeout() -> None:
 
 
 def test_query_without_a_query_function_raises_type_error() -> None:
-    application: zc.Application = zc.Application({}, add)
+    application: zc.Application = function_application({}, add)
     with Cluster(application, 1) as cluster, pytest.raises(TypeError, match="no query function"):
         cluster.query(Count())
     with pytest.raises(TypeError, match="needs a query function"):
-        zc.Application({}, add, types=zc.declare_raft_types(client_queries=Count))
+        function_application({}, add, types=zc.declare_raft_types(client_queries=Count))
 
 
 def test_declaration_refuses_client_types_that_the_application_cannot_serve() -> None:

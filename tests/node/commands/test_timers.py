@@ -269,9 +269,9 @@ class ApplicationMistakeTests(TimersTestCase):
 
         store: Any = MemStateMachine
         for make, text in (
-            (lambda: function_machine(on_timer=None), "on_timer(state, context)"),
-            (lambda: function_machine(next_timer=None), "next_timer(state)"),
-            (lambda: function_machine(on_timer=next_alarm), "too many"),
+            (lambda: function_machine(on_timer=None), "on_timer must be a function of (state, context)"),
+            (lambda: function_machine(next_timer=None), "next_timer must be a function of (state)"),
+            (lambda: function_machine(on_timer=next_alarm), "not <function next_alarm"),
             (lambda: function_machine(on_timer=coroutine), "not a coroutine"),
             (lambda: store(Undeclared()), "add IStateTimers"),
             (lambda: store(WithoutContext()), "on_timer(context)"),

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import Application, ApplyContext, ConsensusConfig, ConsensusNode
+from tests.kits.functions import function_application
+from zlayer_consensus import ApplyContext, ConsensusConfig, ConsensusNode
 from zlayer_consensus.status import DigestStatus
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 from zlayer_consensus.testing import Cluster
@@ -287,9 +288,9 @@ def add_unguarded(state: NewCount, step: int) -> None:
     state.value += 3 * step
 
 
-FIRST = Application(Count(), add)
-GUARDED = Application(NewCount(), add_guarded, version=2)
-UNGUARDED = Application(NewCount(), add_unguarded, version=2)
+FIRST = function_application(Count(), add)
+GUARDED = function_application(NewCount(), add_guarded, version=2)
+UNGUARDED = function_application(NewCount(), add_unguarded, version=2)
 
 
 class UpgradeTests(UpgradeTestCase):
@@ -351,7 +352,7 @@ class UpgradeTests(UpgradeTestCase):
             with Cluster(FIRST, 1, config=config) as cluster:
                 cluster.wait(cluster.node().propose_many([1] * 1000))
                 with self.assertRaises(KeyError):
-                    cluster.restart(1, Application(Count(), fail_late, version=2))
+                    cluster.restart(1, function_application(Count(), fail_late, version=2))
                     cluster.advance(10)
                 cluster.restart(1, FIRST)
                 self.assertEqual(cluster.read(lambda state: state.value), 1000)

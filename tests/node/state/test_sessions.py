@@ -292,7 +292,7 @@ class SessionTests(NodeTestCase):
             raise ValueError("the class was renamed")
 
         for node in self.cluster.nodes.values():
-            self.patch(node._types, "decode_response", renamed)
+            self.patch(node._types.response_codec(None), "decode", renamed)
         for node in (self.leader, follower):
             waiting = node.propose(["add", "a", 1], session=session, sequence=1)
             self.assertIn("the class was renamed", str(self.cluster.error(waiting, ResultUnavailable)))

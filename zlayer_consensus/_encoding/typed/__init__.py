@@ -8,6 +8,7 @@ and for declared types. A state has :class:`StateCodec`, which works in slices.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 from ...errors import ConversionError
@@ -15,11 +16,21 @@ from .. import cbor
 from ..plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
 from ..shapes import Shape
 from ._declared import Configure, declared_name, form_of, is_class_type, members_of
-from ._forms import ANY, form_of_shape, path_of_problem, shape_of, type_name
+from ._forms import ANY, Form, Union, form_of_shape, path_of_problem, shape_of, type_name
+from ._json import from_json, to_json
 from ._state import StateCodec
 from .compare import compare
 
-__all__ = ["Codec", "Configure", "StateCodec", "codec_for", "is_class_type", "members_of"]
+__all__ = [
+    "Codec",
+    "Configure",
+    "StateCodec",
+    "TypedCodec",
+    "codec_for",
+    "is_class_type",
+    "members_of",
+    "shape_of_union",
+]
 
 _RAW: Shape = [["raw"]]
 _ITEMS_PER_VALUE = 16
@@ -60,8 +71,36 @@ class Codec(Protocol):
         :raises ConversionError: if ``value`` cannot be encoded at all.
         """
 
+    def from_json(self, value: Any) -> Any:
+        """Return the value that decoded JSON stands for. It still has to be checked by :meth:`encode`.
 
-class BytesCodec:
+        :raises ConversionError: if it cannot be one of this type.
+        """
+
+    def to_json(self, value: Any) -> Any:
+        """Return a valid value as the types of JSON."""
+
+
+class _WithForm:
+    """The part of a codec that its form decides."""
+
+    form: Form = ANY
+    _what: str
+    _name = "declared"
+
+    def from_json(self, value: Any) -> Any:
+        """See :meth:`Codec.from_json`."""
+        try:
+            return from_json(self.form, value)
+        except Problem as problem:
+            raise ConversionError(self._what, self._name, problem.at(self._what)) from problem.__cause__
+
+    def to_json(self, value: Any) -> Any:
+        """See :meth:`Codec.to_json`."""
+        return to_json(self.form, value)
+
+
+class BytesCodec(_WithForm):
     """Passes bytes through unchanged."""
 
     def __init__(self, what: str) -> None:
@@ -88,7 +127,7 @@ class BytesCodec:
         return "" if old_shape == _RAW else self._what
 
 
-class UndeclaredCodec(PlainCodec):
+class UndeclaredCodec(PlainCodec, _WithForm):
     """Plain values, for which the application has declared no type."""
 
     shape = shape_of(ANY)
@@ -98,25 +137,33 @@ class UndeclaredCodec(PlainCodec):
         return _find_incompatibility(self.encode(value), old_shape, self._what)
 
 
-class TypedCodec:
+class TypedCodec(_WithForm):
     """A declared type: attrs classes, dataclasses, unions of them, and annotated containers of these.
 
     :param kind: the type.
     :param what: ``request`` or ``response``, for errors.
     :param max_items, max_depth: as for :class:`~zlayer_consensus._encoding.plain.PlainCodec`.
     :param configure: registers further hooks.
+    :param tagged: whether a single class is written with its name, so that the type can grow into a union.
     :raises TypeError: if the type, or one that it contains, cannot be converted.
     """
 
     def __init__(
-        self, kind: Any, what: str, *, max_items: int | None, max_depth: int, configure: Configure | None
+        self,
+        kind: Any,
+        what: str,
+        *,
+        max_items: int | None,
+        max_depth: int,
+        configure: Configure | None,
+        tagged: bool = True,
     ) -> None:
         self._name = declared_name(kind)
         self._what = what
         self._max_items = max_items
         self._max_depth = max_depth
-        self._form = form_of(kind, tagged=True, configure=configure)
-        self.shape = shape_of(self._form)
+        self.form = form_of(kind, tagged=tagged, configure=configure)
+        self.shape = shape_of(self.form)
 
     def encode(self, value: Any) -> bytes:
         """See :meth:`Codec.encode`."""
@@ -134,12 +181,12 @@ class TypedCodec:
             return self._check_round_trip(value, self._dumps(wire))
         if self._max_items is not None and walk.size * _ITEMS_PER_VALUE > self._max_items:
             self._dumps(wire)
-        return self._form.read(wire) if walk.mutable else value
+        return self.form.read(wire) if walk.mutable else value
 
     def decode(self, data: bytes) -> Any:
         """Decode strictly: exact types, no missing and no unknown field."""
         try:
-            return self._form.read(cbor.loads(data, max_depth=CBOR_DEPTH, max_items=self._max_items, schema=True))
+            return self.form.read(cbor.loads(data, max_depth=CBOR_DEPTH, max_items=self._max_items, schema=True))
         except Problem as problem:
             raise self._error(problem.at(self._what)) from problem.__cause__
         except cbor.CborError as error:
@@ -151,7 +198,7 @@ class TypedCodec:
 
     def _write(self, value: Any, walk: Walk) -> Any:
         try:
-            return self._form.write(value, 0, walk)
+            return self.form.write(value, 0, walk)
         except Problem as problem:
             raise self._error(problem.at(self._what)) from problem.__cause__
 
@@ -178,6 +225,11 @@ class TypedCodec:
 
     def _error(self, problem: str) -> ConversionError:
         return ConversionError(self._what, self._name, problem)
+
+
+def shape_of_union(members: Mapping[str, TypedCodec]) -> Shape:
+    """Return the shape of a union of the types of some codecs, with these tags."""
+    return shape_of(Union([], {type(tag, (), {}): codec.form for tag, codec in members.items()}))
 
 
 def _find_incompatibility(data: bytes, old_shape: Shape, what: str) -> str:

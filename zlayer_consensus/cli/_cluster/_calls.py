@@ -1,88 +1,59 @@
-"""``zconsensus propose`` and ``query``: calls of an application, as JSON.
-
-The commands do not have the application's types. They send plain values, whose encoding is that of the declared types.
-"""
+"""``zconsensus propose`` and ``query``: calls of an application, in JSON. The node converts them to its types."""
 
 from __future__ import annotations
 
-import datetime as dt
 import json
 import sys
-from collections import Counter, deque
-from collections.abc import Callable
-from dataclasses import make_dataclass
-from decimal import Decimal
-from typing import Any, Final
-from uuid import UUID
 
 import click
 
-from ..._encoding.raft_types import Query, declare_raft_types
-from .._output import Output, plain
+from .._output import Output
 from ._remote import Remote, cluster_command
 
-_TYPES: Final[dict[str, Callable[[Any], object]]] = {
-    **{f"${kind.__name__}": kind for kind in (tuple, set, frozenset, dict, deque, Counter, Decimal, UUID)},
-    **{f"${kind.__name__}": kind.fromisoformat for kind in (dt.date, dt.time, dt.datetime)},
-    "$timedelta": lambda seconds: dt.timedelta(seconds=seconds),
-    "$bytes": bytes.fromhex,
-}
-"""The types that JSON lacks. Such a value is written as an object with one of these keys."""
 
-
-def _typed(found: dict[str, Any]) -> object:
-    if len(found) == 1 and (name := next(iter(found))) in _TYPES:
-        try:
-            return _TYPES[name](found[name])
-        except (ArithmeticError, AttributeError, TypeError, ValueError):
-            raise ValueError(f"{name} cannot be made from {found[name]!r}") from None
-    return found
-
-
-def _json(_ctx: click.Context, _param: click.Parameter, text: str) -> Any:
+def _arguments(_ctx: click.Context, _param: click.Parameter, text: str) -> bytes:
+    data = sys.stdin.buffer.read() if text == "-" else text.encode(errors="surrogateescape")
     try:
-        return json.loads(sys.stdin.buffer.read() if text == "-" else text, object_hook=_typed)
+        json.loads(data)
     except (ValueError, RecursionError) as error:
         raise click.BadParameter(f"it is not valid JSON: {error}") from None
+    return data
 
 
-def _show(out: Output, result: object) -> None:
-    value = plain(result)
-    out.put("result", {"result": value}, json.dumps(value))
+def _call(remote: Remote, out: Output, name: str, arguments: bytes, is_query: bool, stale: bool = False) -> None:
+    call = b"{%b: %b}" % (json.dumps(name).encode(), arguments)
+    result = json.loads(remote.ask_in_json(lambda client: client.call(call, is_query, not stale)))
+    out.put("result", {"result": result}, json.dumps(result))
 
 
 @click.command("propose")
-@click.argument("command", callback=_json)
+@click.argument("name")
+@click.argument("arguments", default="{}", callback=_arguments)
 @cluster_command
-def propose_command(remote: Remote, out: Output, command: Any) -> None:
-    """Propose a command of the cluster's application, and print its result. Both are JSON; - reads standard input.
+def propose_command(remote: Remote, out: Output, name: str, arguments: bytes) -> None:
+    """Propose a command of the cluster's application, and print its result in JSON.
+
+    ARGUMENTS is an object of JSON; - reads standard input. An unknown NAME gets the list of commands and queries.
 
     \b
-      zconsensus propose '{"Hold": {"seat": "A1", "customer": "anna"}}'
+      zconsensus propose hold '{"seat": "A1", "customer": "anna"}'
 
-    Exit codes: 0 applied, 2 clients may not send this, 14 the cluster does not respond or refuses.
+    Exit codes: 0 applied, 2 wrong name or arguments, 14 the cluster does not respond, 19 the command was refused.
     """
-    types = declare_raft_types(client_commands=Any)
-    _show(out, remote.ask_application(types, lambda client: client.propose(command)))
+    _call(remote, out, name, arguments, is_query=False)
 
 
 @click.command("query")
-@click.argument("query", callback=_json)
+@click.argument("name")
+@click.argument("arguments", default="{}", callback=_arguments)
 @click.option("--stale", is_flag=True, help="Accept a member's state as it is, even without a leader.")
 @cluster_command
-def query_command(remote: Remote, out: Output, query: Any, stale: bool) -> None:
-    """Send a query to the cluster's application, and print its result. Both are JSON; - reads standard input.
+def query_command(remote: Remote, out: Output, name: str, arguments: bytes, stale: bool) -> None:
+    """Send a query to the cluster's application, and print its result in JSON.
+
+    NAME and ARGUMENTS are as for zconsensus propose, and so are the exit codes.
 
     \b
-      zconsensus query '{"Customer": {"seat": "A1"}}'
-
-    Exit codes: 0 printed, 2 clients may not send this, 14 the cluster does not respond or refuses.
+      zconsensus query is_free '{"seat": "A1"}'
     """
-    try:
-        [(name, fields)] = query.items()
-        kind: Any = make_dataclass(name, [(field, Any) for field in fields], bases=(Query,))
-        asked = kind(**fields)
-    except (AttributeError, TypeError, ValueError):
-        raise click.UsageError('a query is the name of its class, with its fields: {"NAME": {"FIELD": 1}}') from None
-    types = declare_raft_types(client_queries=kind)
-    _show(out, remote.ask_application(types, lambda client: client.query(asked, linearizable=not stale)))
+    _call(remote, out, name, arguments, is_query=True, stale=stale)

@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from zope.interface import provider
 
 from ..._util.clock import install_monotonic_clock
-from ...client import DEFAULT_ENDPOINT, ApplicationClient, Settings, find_settings
+from ...client import DEFAULT_ENDPOINTS, JsonClient, Settings, find_settings
 from ...errors import (
     ClusterUnreachable,
     ConsensusError,
@@ -39,10 +39,10 @@ from .._options import FILE, common_options
 from .._output import Output
 
 if TYPE_CHECKING:
-    from ..._encoding.raft_types import RaftTypes
+    pass
 
 _T = TypeVar("_T")
-_Client = TypeVar("_Client", ConsensusClient, ApplicationClient)
+_Client = TypeVar("_Client", ConsensusClient, JsonClient)
 _TIMEOUT = 10.0
 _LONG_TIMEOUT = 300.0
 """The timeout for long operations in seconds, which is also the longest that a node accepts."""
@@ -157,11 +157,9 @@ class Remote(Settings):
         """Like :meth:`ask`, but the function gets the reactor, too."""
         return self._ask(self.client, action)
 
-    def ask_application(self, types: RaftTypes, action: Callable[[ApplicationClient], Awaitable[_T]]) -> _T:
+    def ask_in_json(self, action: Callable[[JsonClient], Awaitable[_T]]) -> _T:
         """Like :meth:`ask`, with a client of whichever application the cluster runs."""
-        return self._ask(
-            lambda reactor: self._connect(ApplicationClient, reactor, "*", types), lambda client, _: action(client)
-        )
+        return self._ask(lambda reactor: self._connect(JsonClient, reactor), lambda client, _: action(client))
 
     def _ask(self, connect: Callable[[Any], _Client], action: Callable[[_Client, Any], Awaitable[_T]]) -> _T:
         async def ask(reactor: Any) -> _T:
@@ -175,7 +173,8 @@ class Remote(Settings):
             return run(ask)
         except ConsensusError as error:
             # Here the value that does not convert is an argument, and not a node's state.
-            code = ExitCode.CONFIGURATION if isinstance(error, ConversionError) else error.exit_code
+            is_unknown = isinstance(error, RequestRefused) and error.reason == "unknown_method"
+            code = ExitCode.CONFIGURATION if is_unknown or isinstance(error, ConversionError) else error.exit_code
             raise CommandFailed(f"{error}{self._advice(error)}", code) from error
 
     def client(self, reactor: Any) -> ConsensusClient:
@@ -185,12 +184,11 @@ class Remote(Settings):
         """
         return self._connect(ConsensusClient, reactor)
 
-    def _connect(self, kind: Callable[..., _T], reactor: Any, *arguments: object) -> _T:
+    def _connect(self, kind: Callable[..., _T], reactor: Any) -> _T:
         try:
             return kind(
                 reactor,
                 self.addresses,
-                *arguments,
                 discover=self.discover,
                 cluster_id=self.cluster_id,
                 tls=self.tls,
@@ -297,7 +295,7 @@ _OPTIONS = (
         envvar="ZCONSENSUS_ENDPOINTS",
         callback=_endpoints,
         metavar="HOST:PORT,…",
-        help=f"Client addresses of one or more members; by default {DEFAULT_ENDPOINT}.",
+        help=f"Client addresses of one or more members; by default {','.join(DEFAULT_ENDPOINTS)}.",
     ),
     click.option(
         "--only-endpoints",

@@ -1,1 +1,1 @@
-"""``make demo`` and ``make cluster``: a cluster of real ``twistd`` processes on this machine."""
+"""``make demo``: a cluster of real ``twistd`` processes on this machine."""

@@ -24,7 +24,7 @@ _T = TypeVar("_T")
 _HOST = "127.0.0.1"
 TIMEOUT = 60.0
 """Seconds for each step: an election on a busy machine may take several attempts."""
-_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+_ROOT = str(Path(__file__).absolute().parents[3])
 # Runs twistd without depending on an installed script.
 TWISTD = [sys.executable, "-c", "from twisted.scripts.twistd import run; run()"]
 
@@ -157,12 +157,13 @@ def run_with_cluster(main: Callable[[str, list[Node]], None]) -> int:
         print(f"FAILED: {error}\nThe nodes' directories are in {directory}", file=sys.stderr)
         return ExitCode.UNAVAILABLE
     finally:
-        _stop([node.process for node in nodes])
+        stop_processes([node.process for node in nodes])
     shutil.rmtree(directory)
     return code
 
 
-def _stop(processes: list[subprocess.Popen[bytes]]) -> None:
+def stop_processes(processes: list[subprocess.Popen[bytes]]) -> None:
+    """Stop processes with SIGTERM, or else with SIGKILL, and wait for them."""
     for process in processes:
         process.terminate()
     for process in processes:

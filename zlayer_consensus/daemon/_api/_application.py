@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 
 from ..._util.admission import RefusalLog
 from ..._util.rights import ANYBODY, Principal, Right
-from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused, ResultUnavailable
+from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused
 from ...node import Application, Applied, ConsensusNode, describe
 
 
@@ -35,7 +35,7 @@ class ApplicationCalls:
     ) -> Deferred[Applied[bytes]]:
         """Propose an encoded command; fires with the index of its entry, and its encoded result."""
         try:
-            _need(client, Right.WRITE, "propose commands")
+            need(client, Right.WRITE, "propose commands")
             command = _decode(self._types.client_command_codec.decode, data, "command")
             frees_space = self._check(client, command)
         except ConsensusError as error:
@@ -43,21 +43,13 @@ class ApplicationCalls:
 
         def propose(seconds: float) -> Deferred[Applied[Any]]:
             # The node encodes the command again. So no client chooses the bytes in the log, and all limits hold.
-            return self._node.propose_with_index(
+            return self._node.propose_encoded(
                 command, session=session, sequence=sequence, timeout=seconds, frees_space=frees_space
             )
 
         if session and client is not ANYBODY:
-            applied = self._node.check_session(session, client.name, timeout).addCallback(propose)
-        else:
-            applied = propose(timeout)
-        return applied.addCallback(self._encode_result)
-
-    def _encode_result(self, applied: Applied[Any]) -> Applied[bytes]:
-        try:
-            return Applied(applied.index, self._types.encode_response(applied.result))
-        except Exception as error:  # any other error would tell the client that the command was not applied
-            raise ResultUnavailable(applied.index, describe(error)) from error
+            return self._node.check_session(session, client.name, timeout).addCallback(propose)
+        return propose(timeout)
 
     def _check(self, client: Principal, command: Any) -> bool:
         """Have the application check a command; return whether it frees space."""
@@ -74,7 +66,7 @@ class ApplicationCalls:
     def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
         try:
-            _need(client, Right.READ, "send queries")
+            need(client, Right.READ, "send queries")
             query = _decode(self._types.client_query_codec.decode, data, "query")
         except ConsensusError as error:
             return fail(error)
@@ -86,10 +78,11 @@ class ApplicationCalls:
 
         return self._node.query_encoded(query, timeout).addErrback(failed)
 
-    def _failed(self, code: str, what: str, client: Principal, call: object, failure: Failure) -> RequestRefused:
+    def _failed(self, code: str, what: str, client: Principal, call: Any, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""
         assert failure.value is not None
-        message = f"{what} {type(call).__qualname__} has failed with {describe(failure.value)}"
+        name = type(call).__qualname__ if self._application.description is None else call.name
+        message = f"{what} {name} has failed with {describe(failure.value)}"
         self._failures.log(
             "A call of client {client} is refused, because {problem}",
             client=client.name,
@@ -99,7 +92,8 @@ class ApplicationCalls:
         return RequestRefused(code, message)
 
 
-def _need(client: Principal, right: Right, action: str) -> None:
+def need(client: Principal, right: Right, action: str) -> None:
+    """Refuse a client that lacks a right for all keys."""
     if not client.may(right):
         message = f'the client {client.name} may not {action}; that needs {right.value} = [""]'
         raise RequestRefused("forbidden", message, {"right": right.value})

@@ -10,6 +10,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from ..._encoding.calls import (
+    ANY_IN_JSON,
     CONTENT_TYPE,
     PART,
     RESULT,
@@ -67,6 +68,7 @@ class CallsApi:
         self,
         node: ConsensusNode,
         handler: CallHandler,
+        json_handler: CallHandler | None,
         streams: Streams,
         errors: ErrorResponses,
         clock: IReactorTime,
@@ -74,7 +76,8 @@ class CallsApi:
         site: LimitedSite | None,
     ) -> None:
         self._node = node
-        self._handler = handler
+        self._name = handler.name
+        self._handlers = {handler.name.encode(): handler, b"*": handler, ANY_IN_JSON.encode(): json_handler}
         self._streams = streams
         self._errors = errors
         self._clock = clock
@@ -86,9 +89,11 @@ class CallsApi:
         head = request.head
         if b"?" in head.target:
             Options(head.target, ())
-        wanted, name = head.header(b"x-zlayer-application") or b"", self._handler.name
-        if wanted not in (name.encode(), b"*"):
+        wanted, name = head.header(b"x-zlayer-application") or b"", self._name
+        if (handler := self._handlers.get(wanted)) is None:
             message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"
+            if wanted in self._handlers:
+                message = f"the application {name!r} has no commands and queries that clients can send in JSON"
             raise ApiError(409, "other_application", message, application=name)
         try:
             calls = decode_calls(request.body)
@@ -97,10 +102,12 @@ class CallsApi:
         stream = self._streams.create(request, content_type=CONTENT_TYPE.encode())
         replies = _Replies(len(calls), self._clock, self._site)
         for position, call in enumerate(calls):
-            replies.calls.append(Deferred.fromCoroutine(self._serve_call(request, replies, position, call)))
+            replies.calls.append(Deferred.fromCoroutine(self._serve_call(handler, request, replies, position, call)))
         return stream.respond(replies.send(stream))
 
-    async def _serve_call(self, request: HttpRequest, replies: _Replies, position: int, call: Call) -> None:
+    async def _serve_call(
+        self, handler: CallHandler, request: HttpRequest, replies: _Replies, position: int, call: Call
+    ) -> None:
         started, site = self._clock.seconds(), self._site
         admission = site.admission if site is not None and position else None  # the first has the request's slot
         try:
@@ -108,7 +115,7 @@ class CallsApi:
                 assert site is not None
                 raise Overloaded("calls", site.limits.slots()[RequestKind.DATA])
             try:
-                log_index, data = await self._execute(request.principal, replies, position, call)
+                log_index, data = await self._execute(handler, request.principal, replies, position, call)
             finally:
                 if admission is not None:
                     admission.leave(RequestKind.DATA)
@@ -122,7 +129,9 @@ class CallsApi:
             site.count_request(label, reply.status, self._clock.seconds() - started)
         replies.add(reply)
 
-    async def _execute(self, client: Principal, replies: _Replies, position: int, call: Call) -> tuple[int, bytes]:
+    async def _execute(
+        self, handler: CallHandler, client: Principal, replies: _Replies, position: int, call: Call
+    ) -> tuple[int, bytes]:
         end = self._clock.seconds() + call.timeout_ms / 1000
         if call.kind is CallKind.QUERY:
             # All queries that wait here continue in the same turn. Their work and their results are paced below.
@@ -133,9 +142,9 @@ class CallsApi:
         timeout = max(0.001, end - self._clock.seconds())
         if call.kind is CallKind.COMMAND:
             session, sequence = call.session, call.sequence
-            return await self._handler.propose(client, call.data, session=session, sequence=sequence, timeout=timeout)
+            return await handler.propose(client, call.data, session=session, sequence=sequence, timeout=timeout)
         on_part = partial(self._send_part, client, replies, position)
-        return 0, await self._handler.query(client, call.data, timeout=timeout, on_part=on_part)
+        return 0, await handler.query(client, call.data, timeout=timeout, on_part=on_part)
 
     async def _send_part(self, client: Principal, replies: _Replies, position: int, data: bytes) -> None:
         replies.add(Reply(position, PART, data, 0))

@@ -23,6 +23,7 @@ from ._application import ApplicationCalls
 from ._calls import CallHandler
 from ._components import Components
 from ._errors import ErrorResponses
+from ._json_calls import JsonCalls
 from ._reports import Reports
 from ._streams import Streams
 
@@ -181,6 +182,7 @@ class Listener:
         self.routes: dict[tuple[str, str], tuple[Policy, Callable[[HttpRequest], object]]] = {}
         """By method and path."""
         self.calls: CallHandler | None = None
+        self.json_calls: JsonCalls | None = None
         self.serve_http2: Callable[[LimitedSite], object] | None = None
         """Called with the node's own site once the node has started, to take over its HTTP/2 connections."""
         self.is_complete = False
@@ -206,7 +208,8 @@ def make_host(application: Application, node: ConsensusNode, budget: TimeBudget,
     """Return the host of a node, after the application's ``setup``, whose exceptions pass through."""
     host, types = Host(node, budget, listener), application.types
     if types.client_commands is not None or types.client_queries is not None:
-        listener.calls = ApplicationCalls(node, application)
+        calls = listener.calls = ApplicationCalls(node, application)
+        listener.json_calls = JsonCalls(node, calls, types, listener.config.effective_proposal_timeout)
     if application.setup is not None:
         result: object = application.setup(host)
         if inspect.iscoroutine(result):

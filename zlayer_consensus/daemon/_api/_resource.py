@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 # The application's paths do not name keys, so they need the right for all keys.
 _APP_READ: Final = Policy(Right.READ, RequestKind.DATA, "app", 2 << 20, proposes_body=True)
 _APP_WRITE: Final = attrs.evolve(_APP_READ, right=Right.WRITE)
+_JSON_CALL: Final = attrs.evolve(CALLS, label="call")
 _PAGE: Final = Policy(None, RequestKind.PUBLIC, "ui", MAX_JSON_BYTES, public=True)
 
 
@@ -61,8 +62,12 @@ def client_resource(
     router = Router(errors, partial(ApiError, 404, "not_found", f"there is nothing at this path; {runs}"))
     for (method, path), (policy, serve) in listener.routes.items():
         router.add_direct(method, path, policy, serve)
-    calls = CallsApi(node, listener.calls, listener.streams, errors, clock, host.budget, components.site)
+    calls = CallsApi(
+        node, listener.calls, listener.json_calls, listener.streams, errors, clock, host.budget, components.site
+    )
     router.add_direct("POST", "/v1/calls", CALLS, calls.serve)
+    if listener.json_calls is not None:
+        router.add_direct("POST", "/v1/calls/...", _JSON_CALL, listener.json_calls.serve)
     router.add(AdminApi(node, components, listener.clients))
     router.add(MetricsApi(NodeCollector(node, components), clock))
     router.add(BackupApi(node, clock))

@@ -16,7 +16,6 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from ..._encoding import cbor
-from ..._encoding.raft_types import RaftTypes
 from ...errors import (
     ConsensusError,
     InvalidMessage,
@@ -160,7 +159,6 @@ class ForwardClient(Part):
         core: RaftCore,
         driver: Driver,
         state: AppliedState,
-        types: RaftTypes,
         book: AddressBook,
         peers: Peers,
         *,
@@ -169,7 +167,6 @@ class ForwardClient(Part):
         super().__init__(node)
         self._core = core
         self._driver = driver
-        self._types = types
         self._book = book
         self._peers = peers
         self._has_become_leader = has_become_leader
@@ -369,7 +366,7 @@ class ForwardClient(Part):
         value: Any = outcome.index
         try:
             if proposal.entry.kind == EntryKind.COMMAND:
-                value = self._types.decode_response(outcome.payload)
+                value = outcome.payload if proposal.codec is None else proposal.codec.decode(outcome.payload)
         except Exception as error:  # an error in the application's conversion concerns this proposal only
             proposal.fail(ResultUnavailable(outcome.index, describe(error)))
         else:

@@ -32,7 +32,8 @@ class QueryCall:
     ) -> None:
         if function is None:
             raise TypeError("the application has no query function")
-        codec = types.result_codec(type(query))
+        query = query if encoded else types.own_query(query)
+        codec = types.result_codec(query)
         convert = codec.encode if encoded else codec.copy
         deadline = clock.seconds() + timeout
 
@@ -40,8 +41,8 @@ class QueryCall:
             raise DeadlineExceeded("query", timeout)
 
         def convert_large(result: object) -> object:
-            data = types.encode_large_result(type(query), result)
-            return data if encoded else types.result_codec(type(query), large=True).decode(data)
+            data = types.encode_large_result(query, result)
+            return data if encoded else types.result_codec(query, large=True).decode(data)
 
         @wraps(function)  # the report of a slow read names it
         def read(state: Any) -> None:

@@ -17,8 +17,8 @@ from ..._encoding.plain import PlainCodec
 from ...errors import ConversionError, DomainError
 from ...storage import (
     ApplyContext,
-    FunctionStateMachine,
     IExceptionsAreResults,
+    IPlainState,
     IRestoresInPlace,
     IStateMachine,
     IStateVersions,
@@ -26,11 +26,12 @@ from ...storage import (
     MemStateMachine,
 )
 from .._contracts._state_machine import apply_like_node, restore_snapshot, result_now
+from .._difference import difference, short
 from .._in_place import RULE, InPlaceCheck
 from ._actions import Action, Propose, ask
 from ._checker import Checker
 from ._scenario import Scenario, Version
-from ._states import Summary, difference, short, summarize
+from ._states import Summary, summarize
 
 _REFUSAL = PlainCodec("refusal")
 _ROUND_TRIP = 8
@@ -67,6 +68,12 @@ class Executed(NamedTuple):
     summary: Summary
     state: bytes
     source: Source
+
+
+class _Result(bytes):
+    """The outcome of a command that was not refused."""
+
+    codec: Any
 
 
 class Ledger:
@@ -141,7 +148,7 @@ class Ledger:
         :param previous: the index of the command or timer that it applied before this one.
         :param result: the result or domain error.
         """
-        index, outcome = context.index, b"" if raw is None else self._outcome_at(source, machine, result)
+        index, outcome = context.index, b"" if raw is None else self._outcome_at(source, machine, raw, result)
         known = self.entries.get(index)
         expected = (raw, context, self._indexes[-1]) if known is None else known[:3]
         if (raw, context, previous) != expected or (known is None and index < previous):
@@ -153,7 +160,7 @@ class Ledger:
             return
         try:
             summary = summarize(machine)
-            state = b"".join(machine.snapshot_steps()) if isinstance(machine, FunctionStateMachine) else b""
+            state = b"".join(machine.snapshot_steps()) if IPlainState.providedBy(machine) else b""
         except ConversionError as error:
             raise self._unsaved(source, raw, context, error) from error
         self.entries[index] = Executed(raw, context, previous, outcome, summary, state, source)
@@ -197,13 +204,14 @@ class Ledger:
         if not state:
             return None
         one, other = self._replica(self._scenario.new), self._replica(self._scenario.new)
+        # The machine's own snapshot would refuse a field that is too new for the cluster.
+        limit, machine.cluster_shape = machine.cluster_shape, None
         try:
-            # The machine's own snapshot would refuse a field that is too new for the cluster.
-            unlimited = machine.fresh()
-            unlimited.state = machine.state
-            one.start_from(b"".join(unlimited.snapshot_steps()))
+            one.start_from(b"".join(machine.snapshot_steps()))
         except ConversionError:
             return None
+        finally:
+            machine.cluster_shape = limit
         other.start_from(state)
         return difference(one.state, other.state)
 
@@ -224,13 +232,15 @@ class Ledger:
         text = f"entry {context.index}, {self.show(raw)}: the state cannot be saved: {error}"
         return self._checker.violated(invariant, text)
 
-    def _outcome_at(self, source: Source, machine: Any, result: Any) -> bytes:
+    def _outcome_at(self, source: Source, machine: Any, raw: bytes, result: Any) -> bytes:
         """Like :meth:`outcome`, for a result in the classes of a machine's own version."""
         try:
-            return self.outcome(result if isinstance(result, DomainError) else source.version.client_result(result))
+            return self.outcome(
+                raw, result if isinstance(result, DomainError) else source.version.client_result(raw, result)
+            )
         except ConversionError as error:
             text = f"apply has returned {short(result)}, which cannot be sent: {error}"
-            is_state = isinstance(machine, FunctionStateMachine) and type(result) is type(machine.state)
+            is_state = IPlainState.providedBy(machine) and type(result) is type(machine.state)
             raise self._checker.violated("responses", f"{text}; {RULE}" if is_state else text) from error
 
     def _too_often(self, raw: bytes, done: list[int]) -> Exception:
@@ -242,11 +252,14 @@ class Ledger:
             return self._checker.violated("definite failures", f"{where}, and the client was told that it was not done")
         return self._checker.violated("exactly once", f"{where}, and was proposed {allowed} times")
 
-    def outcome(self, result: Any) -> bytes:
-        """Encode a result or a domain error, for comparisons."""
+    def outcome(self, raw: bytes, result: Any) -> bytes:
+        """Encode the result or the domain error of a command, for comparisons."""
         if isinstance(result, DomainError):
             return b"!" + self._refusal(result)
-        return b"=" + self._types.encode_response(result)
+        codec = self._scenario.new.result_codec(raw)
+        outcome = _Result(b"=" + codec.encode(result))
+        outcome.codec = codec
+        return outcome
 
     def _refusal(self, error: DomainError) -> bytes:
         refusal = error.reason, error.message, error.details
@@ -264,7 +277,11 @@ class Ledger:
 
     def show_outcome(self, outcome: bytes) -> str:
         """Return a result as text."""
-        return short(_REFUSAL.decode(outcome[1:]) if outcome[:1] == b"!" else self._types.decode_response(outcome[1:]))
+        return (
+            short((outcome.codec if isinstance(outcome, _Result) else _REFUSAL).decode(outcome[1:]))
+            if outcome
+            else "none"
+        )
 
     # The clients
 
@@ -285,7 +302,7 @@ class Ledger:
         :param floor: the highest index that any client knew of when the command was proposed.
         :param index: the index in the response, if it has one.
         """
-        outcome = self.outcome(result)
+        outcome = self.outcome(raw, result)
         asked = [index] if index is not None else self._done.get(raw, [])
         found = [(at, self.entries.get(at)) for at in asked]
         places = [at for at, entry in found if entry is not None and (entry.raw, entry.outcome) == (raw, outcome)]
@@ -425,7 +442,7 @@ class Ledger:
             raise self._diverged(entry, ("the snapshot", *_excerpts(mine, theirs)), source, other, "determinism")
 
     def _apply(self, source: Source, machine: IStateMachine, raw: bytes, context: ApplyContext) -> bytes:
-        held = IExceptionsAreResults.providedBy(machine)
+        held = IExceptionsAreResults.providedBy(machine) and source.version.application.description is None
         before = b"".join(_snapshot(machine, context.version)) if held else b""
         try:
             result = apply_like_node(machine, source.version.types.decode_request(raw), context)
@@ -434,7 +451,7 @@ class Ledger:
                 text = f"{self.show(raw)} was refused with {short(error)}, but has changed the state"
                 raise self._checker.violated("exceptions are results", text) from error
             result = error
-        return self._outcome_at(source, machine, result)
+        return self._outcome_at(source, machine, raw, result)
 
     def _compare_read(self, machine: IStateMachine, index: int, read: Any, result: Any) -> None:
         expected = _seen(read, machine)
@@ -448,7 +465,7 @@ class Ledger:
         Only for the state of a function: for a class, reads may be all that compares the states of the two versions.
         """
         old, entry = self._scenario.old, self.entries.get(self.last_change(index))
-        if old is self._scenario.new or not isinstance(machine, FunctionStateMachine):
+        if old is self._scenario.new or not IPlainState.providedBy(machine):
             return False
         replica = self._replica(old)
         if entry is not None:
@@ -526,7 +543,7 @@ class Ledger:
 
 
 def _seen(read: Callable[[Any], Any], machine: IStateMachine) -> Any:
-    return _by_value(ask(read, machine.state if isinstance(machine, FunctionStateMachine) else machine))
+    return _by_value(ask(read, machine.state if IPlainState.providedBy(machine) else machine))
 
 
 def _by_value(outcome: Any) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 from twisted.internet.defer import maybeDeferred
 
 from ...errors import DomainError
-from ...storage import ApplyContext, FunctionStateMachine, IStateTimers, IStateVersions
+from ...storage import ApplyContext, IPlainState, IStateTimers, IStateVersions
 from .._contracts._state_machine import apply_like_node, result_now
 from ._checker import Checker
 from ._ledger import Ledger, Source
@@ -55,7 +55,7 @@ class Replica:
             replaced["next_timer"] = lambda: None if timers_hidden() else machine.next_timer()
         if IStateVersions.providedBy(machine):
             replaced["on_version"] = self._on_version
-        if not isinstance(machine, FunctionStateMachine):  # the ledger saves such a state after every command
+        if not IPlainState.providedBy(machine):  # the ledger saves such a state after every command
             replaced["snapshot"] = self._snapshot
         self.watched: Any = _Proxy(machine, replaced)
         """The proxy of the machine that is passed to the node."""

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from random import Random
 from typing import Any
 
+from ..._encoding import raft_types
+from ..._encoding.typed import Codec
 from ...errors import CommandTooNew
-from ...node import Application, ApplicationVersion
+from ...node import Application, ApplicationVersion, as_application
 from ...raft import Membership
-from ...storage import FunctionStateMachine, IStateMachine, verify_machine
+from ...storage import IPlainState, IStateMachine, verify_machine
+from .._contracts._state_machine import result_now
 from ..linearizability import Model
 from ._actions import Action, Propose, Query
 from ._plan import Plan
@@ -28,10 +31,10 @@ class Scenario:
 
     The application's ``main``, ``while_leader`` and ``resource`` do not run. Let the clients propose their commands.
 
-    :param application: an :class:`~zlayer_consensus.Application`.
+    :param application: a subclass of :class:`~zlayer_consensus.Replicated`, or an ``Application``.
     :param commands: ``commands(random, client)`` returns the next request of client number ``client``: a command, a
-        :class:`Propose` or a :class:`Query`. All randomness must come from ``random``. If the commands all differ, the
-        simulator can tell a command that is applied twice from two equal commands.
+        query of the class, a :class:`Propose` or a :class:`Query`. All randomness must come from ``random``.
+        If the commands all differ, the simulator can tell a command that is applied twice from two equal commands.
     :param read: a function that clients pass to ``read_state`` between their commands. The result is copied
         (``copy.deepcopy``) and compared by value (``==``). A :class:`~zlayer_consensus.errors.DomainError` is a result,
         too. None: clients read only if ``commands`` returns a :class:`Query`.
@@ -48,11 +51,11 @@ class Scenario:
 
     def __init__(
         self,
-        application: Application[Any, Any, Any],
+        application: Application[Any, Any, Any] | type[Any],
         *,
         commands: Callable[[Random, int], Any],
         read: Callable[[Any], Any] | None = None,
-        upgrade_to: Application[Any, Any, Any] | None = None,
+        upgrade_to: Application[Any, Any, Any] | type[Any] | None = None,
         model: Model | None = None,
     ) -> None:
         self.new = Version(application if upgrade_to is None else upgrade_to)
@@ -89,6 +92,8 @@ class Scenario:
 
         def draw(random: Random, client: int) -> Action:
             command = self._commands(random, client)
+            if isinstance(command, raft_types.Query) and self.new.application.description is not None:
+                return Query(partial(_answer, command))
             return command if isinstance(command, Propose | Query) else Propose(command)
 
         def choose(random: Random, client: int) -> Action:
@@ -127,7 +132,7 @@ class Scenario:
     def replica(self, version: Version) -> IStateMachine:
         """Return a machine outside the cluster in the cluster's initial state, to compare the nodes with."""
         machine = version.application.make_machine()
-        if isinstance(machine, FunctionStateMachine) and version.release.initial_state != self.initial_state:
+        if IPlainState.providedBy(machine) and version.release.initial_state != self.initial_state:
             machine.start_from(self.initial_state)
         return machine
 
@@ -143,11 +148,9 @@ class Version:
     :param later: the version whose classes the clients use, if it is not this one.
     """
 
-    def __init__(self, application: Application[Any, Any, Any], later: Version | None = None) -> None:
-        if not isinstance(application, Application):
-            raise TypeError(f"application must be a zlayer_consensus.Application, not {application!r}")
+    def __init__(self, application: Application[Any, Any, Any] | type[Any], later: Version | None = None) -> None:
         # That work would propose commands that the ledger does not know.
-        self.application = application.replace(while_leader=None)
+        self.application = as_application(application).replace(while_leader=None)
         self.number, self.types = self.application.version, self.application.types
         self._later = later
 
@@ -161,10 +164,22 @@ class Version:
         later = self._later
         return command if later is None else later.types.decode_request(self.types.encode_request(command))
 
-    def client_result(self, result: Any) -> Any:
-        """Return a result of this version in the classes that the clients use."""
+    def result_codec(self, raw: bytes) -> Codec:
+        """Return the codec for the result of an encoded command."""
+        is_class = self.application.description is not None  # otherwise all commands have the same
+        return self.types.response_codec(self.types.decode_request(raw) if is_class else None)
+
+    def client_result(self, raw: bytes, result: Any) -> Any:
+        """Return this version's result of an encoded command in the classes that the clients use."""
         later = self._later
-        return result if later is None else later.types.decode_response(self.types.encode_response(result))
+        return result if later is None else later.result_codec(raw).decode(self.result_codec(raw).encode(result))
+
+
+def _answer(query: Any, state: Any) -> Any:
+    """Return a copy of the result of a class's query, for its instance or its database."""
+    if isinstance(state, raft_types.Describable):
+        return copy.deepcopy(getattr(state, query.name)(**query.arguments))
+    return result_now(state.answer(query).start(lambda result: result))
 
 
 def _check_upgrade(old: Version, new: Version) -> None:

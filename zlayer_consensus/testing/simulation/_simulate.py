@@ -37,11 +37,11 @@ class SimulationFailed(AssertionError):
 
 
 def simulate(
-    application: Application[Any, Any, Any] | Scenario | None = None,
+    application: Application[Any, Any, Any] | type[Any] | Scenario | None = None,
     *,
     commands: Callable[[Random, int], Any] | None = None,
     read: Callable[[Any], Any] | None = None,
-    upgrade_to: Application[Any, Any, Any] | None = None,
+    upgrade_to: Application[Any, Any, Any] | type[Any] | None = None,
     model: Model | None = None,
     seeds: Iterable[int] = range(20),
     plan: Plan | str | Path | None = None,

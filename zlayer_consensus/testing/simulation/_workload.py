@@ -213,7 +213,7 @@ class Workload:
                     leader = error.leader_id
         elif task.effect:
             index, value = result if isinstance(result, Applied) else (None, result)
-            value = attempt.process.version.client_result(value)
+            value = attempt.process.version.client_result(task.raw, value)
             # A repeated command of a session has an entry of its own, at which it is not applied again.
             result = self._executed(task, attempt, None if task.session else index, value) or None, value
         if kind == "ok" and (task.session or task.name == "register"):
@@ -249,7 +249,7 @@ class Workload:
         :returns: the index at which it was applied; 0 if that is ambiguous.
         """
         place = self._ledger.acknowledged(task.raw, task.floor, index, value)
-        outcome = (place, self._ledger.outcome(value))
+        outcome = (place, self._ledger.outcome(task.raw, value))
         if task.first is None:
             task.first = outcome
             if task.sent == 1 and place:

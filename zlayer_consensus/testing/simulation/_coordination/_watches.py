@@ -10,10 +10,10 @@ from twisted.internet.task import deferLater
 from ...._util.rights import ANYBODY
 from ....errors import ConsensusError, DomainError, RequestRefused
 from ....kv import TO_THE_END, Changes, Event, KeyValueClient, KeyValueService, Watch, Watcher, prefix_end
+from ..._difference import short
 from .._checker import Checker
 from .._context import Context
 from .._host import Process
-from .._states import short
 from ._reference import Reference, in_range
 
 _RANGES = (

@@ -1,0 +1,286 @@
+"""Tests for commands, queries, refusals and timers of a class, on plain objects and in SQLite."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+
+import pytest
+
+import zlayer_consensus as zc
+from tests.kits.examples import example
+from zlayer_consensus.errors import CommandRefused
+from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing.simulation import simulate
+
+seats = example("seats")
+Seats = seats.Seats
+
+
+class Refused(zc.DomainError):
+    def __init__(self, number: int) -> None:
+        super().__init__(f"{number} is refused", details={"number": number})
+
+
+class WithReason(zc.DomainError):
+    def __init__(self) -> None:
+        super().__init__("own_reason")
+
+
+class Alarms(zc.Replicated):
+    """The methods that both kinds of state share."""
+
+    def record(self, text: str) -> None:
+        raise NotImplementedError
+
+    @zc.command
+    def set(self, texts: list[str], after: Any) -> int:
+        for text in texts:
+            self.timers.set(Alarms._ring(text), after=after)
+        return self.context.elapsed_ms
+
+    @zc.command
+    def cancel(self, text: str) -> bool:
+        return self.timers.cancel(Alarms._ring(text))
+
+    @zc.command
+    def _ring(self, text: str) -> int:
+        match text.split():
+            case ["refuse"]:
+                raise Refused(7)
+            case ["cancel", other]:
+                self.cancel(other)
+            case ["set", other]:
+                self.set([other], 0)
+        self.record(text)
+        return self.context.elapsed_ms
+
+    @zc.command
+    def refuse(self, own_reason: bool = False) -> None:
+        raise WithReason() if own_reason else Refused(7)
+
+    @zc.query
+    def misbehave(self, how: str) -> None:
+        if how == "refuse":
+            raise Refused(7)
+        _ = self.timers if how == "timer" else self.cancel("a")
+
+
+@dataclass
+class InObjects(Alarms):
+    texts: list[str] = field(default_factory=list)
+
+    def record(self, text: str) -> None:
+        self.texts.append(text)
+
+    @zc.query
+    def rung(self) -> list[str]:
+        return self.texts
+
+
+class InDatabase(Alarms, ReplicatedDatabase):
+    migrations = {1: "CREATE TABLE rung (text, luck DEFAULT (random()) UNIQUE)"}  # noqa: RUF012
+
+    def record(self, text: str) -> None:
+        self.db.execute("INSERT INTO rung (text) VALUES (?)", [text])
+
+    @zc.query
+    def rung(self) -> list[str]:
+        return [text for (text,) in self.db.execute("SELECT text FROM rung ORDER BY rowid")]
+
+    @zc.command
+    def set_and_refuse(self) -> None:
+        self.set(["a"], 1)
+        self.refuse()
+
+
+class Running:
+    """A cluster, and the calls of timers that one of its followers has seen."""
+
+    def __init__(self, cluster: Cluster, kind: Any) -> None:
+        self.cluster, self.kind = cluster, kind
+        self.follower = cluster.leader() % 3 + 1
+        self.entries: list[list[Any]] = []
+        cluster.node(self.follower).on_state_change(self.changed)
+
+    def changed(self, change: zc.Change) -> None:
+        if isinstance(change, zc.TimerFired):
+            self.entries.append(change.result)
+
+    def rung(self, after: float) -> Any:
+        self.cluster.advance(after)
+        return self.cluster.query(self.kind.rung())
+
+
+@pytest.fixture(params=[InObjects, InDatabase])
+def app(request: pytest.FixtureRequest) -> Iterator[Running]:
+    with Cluster(request.param) as cluster:
+        yield Running(cluster, request.param)
+
+
+def test_each_method_has_its_own_result_at_every_node_and_in_a_session(app: Running) -> None:
+    for node in map(app.cluster.node, (1, 2, 3)):
+        assert type(app.cluster.wait(node.propose(Alarms.set([], 0)))) is int
+        session = app.cluster.wait(node.register_session())
+        for _ in range(2):
+            assert app.cluster.wait(node.propose(Alarms.cancel("a"), session=session, sequence=1)) is False
+
+
+def test_refusal_keeps_its_class_at_every_node_in_a_session_and_from_a_query(app: Running) -> None:
+    for node in map(app.cluster.node, (1, 2, 3)):
+        options: Any = {"session": app.cluster.wait(node.register_session()), "sequence": 1}
+        calls = [node.propose(Alarms.refuse()), *(node.propose(Alarms.refuse(), **options) for _ in range(2))]
+        for call in (*calls, node.query(Alarms.misbehave("refuse"))):
+            with pytest.raises(Refused, match="7 is refused") as caught:
+                app.cluster.wait(call)
+            assert (caught.value.reason, caught.value.details) == ("Refused", {"number": 7})
+
+
+def test_subclass_that_passes_a_reason_keeps_it(app: Running) -> None:
+    with pytest.raises(zc.DomainError) as caught:
+        app.cluster.propose(Alarms.refuse(own_reason=True))
+    assert caught.value.reason == "own_reason"
+    assert seats.SeatTaken("taken", "A1 is taken").reason == "taken"
+
+
+def test_reason_does_not_select_a_class_of_another_application_or_turn_a_check_into_a_result() -> None:
+    types = zc.Application(InObjects).types
+    for error in (zc.DomainError("NotHeld"), CommandRefused("Refused"), zc.DomainError("CommandRefused")):
+        assert zc.Application(example("jobs").Jobs).types.own_refusal(error) is error
+    assert type(types.own_refusal(CommandRefused("Refused"))) is CommandRefused
+
+
+def test_wrong_call_is_refused_before_anything_is_proposed(app: Running) -> None:
+    wrong: Any = 5
+    last = app.cluster.node().metrics().last
+    for call, text in (
+        (Alarms.cancel(wrong), "Alarms.cancel: the argument text: expected str, got int"),
+        (Alarms.misbehave(""), "Alarms.misbehave is not a command"),
+        (Seats.hold("A1", "anna"), "Seats.hold is a method of another class"),
+        (wrong, "make a call with a method"),
+    ):
+        with pytest.raises(zc.ConversionError, match=text):
+            app.cluster.propose(call)
+    with pytest.raises(zc.ConversionError, match="the argument how"):
+        app.cluster.query(Alarms.misbehave(wrong))
+    assert app.cluster.node().metrics().last == last
+
+
+def test_query_can_neither_set_a_timer_nor_call_a_command(app: Running) -> None:
+    for how, text in (("timer", "a query cannot use self.timers"), ("command", "cannot call the command")):
+        with pytest.raises(Exception, match=text):
+            app.cluster.query(Alarms.misbehave(how))
+
+
+def test_timers_run_in_the_order_of_their_deadlines_and_never_early(app: Running) -> None:
+    deadlines = {
+        text: app.cluster.propose(Alarms.set([text], after)) + after * 1000
+        for text, after in zip("abc", (3, 1.5, 2), strict=True)
+    }
+    assert (app.rung(1), app.rung(3)) == ([], ["b", "c", "a"])
+    assert all(each.result >= deadlines[each.command.arguments["text"]] for entry in app.entries for each in entry)
+
+
+def test_timer_of_an_equal_call_is_replaced_or_cancelled(app: Running) -> None:
+    app.cluster.propose(Alarms.set(["a", "b", "c"], 1))
+    app.cluster.propose(Alarms.set(["a"], 5))
+    assert [app.cluster.propose(Alarms.cancel("b")) for _ in range(2)] == [True, False]
+    assert (app.rung(2), app.rung(9)) == (["c"], ["c", "a"])
+
+
+def test_entry_runs_a_limited_number_of_timers_and_none_that_it_has_set_or_cancelled(app: Running) -> None:
+    again, gone, many = "A", "B", [f"{number:09}" for number in range(300)]
+    first = app.cluster.node().propose(Alarms.set([f"set {again}", f"cancel {gone}"], 1))
+    app.cluster.propose(Alarms.set([again, gone, *many], 1.001))  # in the same batch, so at the same time
+    app.cluster.wait(first)
+    app.cluster.skip(2)
+    texts = [[each.command.arguments["text"] for each in entry] for entry in app.entries]
+    assert texts == [["set A", "cancel B", *many[:196]], [*many[196:], again]]
+
+
+def test_refused_timer_is_dropped_and_reported_and_the_others_run(app: Running) -> None:
+    app.cluster.propose(Alarms.set(["a", "refuse", "the last"], 1))
+    assert app.rung(5) == ["a", "the last"]
+    assert [[each.error and each.error.reason for each in entry] for entry in app.entries] == [[None, "Refused", None]]
+
+
+@pytest.mark.parametrize("after", [-1, float("nan"), float("inf"), 10**16, "1", None])
+def test_invalid_time_of_a_timer_is_a_refusal(app: Running, after: object) -> None:
+    with pytest.raises(zc.DomainError) as caught:
+        app.cluster.propose(Alarms.set(["a"], after))
+    assert caught.value.reason == "invalid_timer"
+
+
+def test_timers_survive_snapshots_and_restarts(app: Running) -> None:
+    texts = [f"{number:04}" for number in range(2500)]
+    app.cluster.propose(Alarms.set(texts, 100))
+    for node_id in (1, 2, 3):
+        app.cluster.restart(node_id)
+    app.cluster.skip(100)
+    assert app.rung(0) == texts  # within the one second that skip advances
+
+
+def test_timer_in_a_database_is_rolled_back_with_its_command() -> None:
+    with Cluster(InDatabase, 1) as cluster:
+        with pytest.raises(Refused):
+            cluster.propose(InDatabase.set_and_refuse())
+        assert cluster.propose(Alarms.cancel("a")) is False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [InObjects, InDatabase])
+def test_class_with_timers_passes_the_simulator(kind: Any) -> None:
+    def commands(random: Random, client: int) -> Any:
+        text = random.choice(["a", "b", "refuse", "set a", "cancel b"])
+        calls = [Alarms.set([text], random.random()), Alarms.cancel(text), Alarms.refuse(), kind.rung()]
+        return random.choices(calls, [6, 1, 1, 2])[0]
+
+    assert simulate(kind, commands=commands, seeds=range(1, 4)).verdicts["passed"] >= 2
+
+
+@dataclass
+class Faulty(zc.Replicated):
+    values: list[float] = field(default_factory=list)
+
+    @zc.command
+    def add(self, is_random: bool) -> None:
+        self.values.append(time.perf_counter() if is_random else 0.0)
+
+    @zc.command
+    def draw(self) -> bytes:
+        return os.urandom(8)
+
+    @zc.command
+    def misspell(self) -> None:
+        self.value = 1
+
+    @zc.query
+    def pop(self) -> float:
+        return self.values.pop()
+
+
+def test_cluster_fails_a_test_whose_members_differ() -> None:
+    for calls, text in (
+        ([Faulty.add(True)], r"differ after Faulty.add\(is_random=True\)"),
+        ([Faulty.draw()], r"the result of Faulty.draw\(\) is"),
+        ([Faulty.add(False)] * 30 + [Faulty.add(True)], r"differ: state.values\[30\] is"),
+    ):
+        with pytest.raises(AssertionError, match=text), Cluster(Faulty) as cluster:
+            for call in calls:
+                cluster.propose(call, timeout=5)
+
+
+def test_cluster_fails_a_test_whose_query_changes_the_state() -> None:
+    with pytest.raises(AssertionError, match=r"Faulty.pop\(\) has changed the state"), Cluster(Faulty, 1) as cluster:
+        cluster.propose(Faulty.add(False))
+        cluster.query(Faulty.pop(), 5)
+
+
+def test_cluster_fails_a_test_whose_state_cannot_be_saved() -> None:
+    with pytest.raises(zc.ConversionError, match="value"), Cluster(Faulty, 1) as cluster:
+        cluster.propose(Faulty.misspell())

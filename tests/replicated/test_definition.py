@@ -1,0 +1,196 @@
+"""Tests for the definition of a class: its calls, its name, and the mistakes that are refused."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import subprocess
+import sys
+import textwrap
+from dataclasses import dataclass, field
+from types import ModuleType
+from typing import Any
+
+import attrs
+import pytest
+
+import zlayer_consensus as zc
+from tests.kits.examples import EXAMPLES, example
+from zlayer_consensus.testing import Cluster
+
+Seats = example("seats").Seats
+HEAD = """
+import functools, pydantic
+from dataclasses import dataclass, field
+import zlayer_consensus as zc
+from zlayer_consensus.sqlite import ReplicatedDatabase
+"""
+
+
+@dataclass
+class Names(zc.Replicated):
+    names: list[str] = field(default_factory=list)
+
+    @zc.command
+    def add(self, name: str, arguments: int = 1, *, method: bool = False) -> int:
+        self.names.append(name)
+        return self.count()
+
+    @zc.query
+    def count(self) -> int:
+        return len(self.names)
+
+
+def test_call_is_a_value_with_the_name_and_the_arguments_of_its_method() -> None:
+    call = Names.add("anna", method=True)
+    assert (isinstance(call, zc.Command), isinstance(Names.count(), zc.Query)) == (True, True)
+    assert (call.name, call.arguments) == ("add", {"name": "anna", "arguments": 1, "method": True})
+    assert repr(call) == "Names.add(name='anna', method=True)"
+    assert call == copy.deepcopy(call) == pickle.loads(pickle.dumps(call)) != Names.add("anna")
+
+
+def test_call_that_is_used_as_a_result_says_to_send_it() -> None:
+    with pytest.raises(TypeError, match=r"Names.count\(\) is only a call.*client.query"):
+        bool(Names.count())
+
+
+def test_missing_argument_is_named_when_the_call_is_made() -> None:
+    with pytest.raises(TypeError, match=r"Seats.hold\(\) missing 1 required positional argument: 'customer'"):
+        Seats.hold("A1")
+
+
+def test_methods_are_ordinary_ones_on_an_instance_which_has_no_context() -> None:
+    assert Names().add("anna") == 1
+    with pytest.raises(RuntimeError, match=r"self.timers .*Cluster\(Seats\)"):
+        Seats().hold("A1", "anna")
+    with pytest.raises(RuntimeError, match=r"self.db .*Cluster\(Jobs\)"):
+        example("jobs").Jobs().ready()
+
+
+def test_log_holds_only_the_name_of_the_method_and_the_arguments_that_differ_from_their_defaults() -> None:
+    types: Any = zc.Application(Names).types
+    assert types.encode_request(Names.add("a")) == b"\xa1\x63add\xa1\x64name\x61a"
+
+
+@pytest.mark.parametrize("decorator", [dataclass, dataclass(slots=True), attrs.define])
+def test_keywords_and_super_survive_a_decorator_that_makes_the_class_again(decorator: Any) -> None:
+    @decorator
+    class Base(zc.Replicated):
+        total: int = 0
+
+        @zc.command
+        def add(self, number: int) -> int:
+            self.total += number
+            return self.total
+
+    @decorator
+    class Doubling(Base, name="double"):
+        @zc.command
+        def add(self, number: int) -> int:
+            return super().add(2 * number)
+
+    assert (zc.Application(Base).name, zc.Application(Doubling).name) == ("Base", "double")
+    with Cluster(Doubling, 1) as cluster:
+        assert [cluster.propose(kind.add(1)) for kind in (Doubling, Base)] == [2, 4]
+
+
+def test_error_after_a_rename_says_which_name_to_write() -> None:
+    with Cluster(Names, 1) as cluster:
+        with pytest.raises(zc.WrongApplication, match="write name='Names'"):
+            cluster.restart(1, type("Renamed", (Names,), {}))
+        cluster.restart(1, type("Renamed", (Names,), {}, name="Names"))
+        assert cluster.propose(Names.add("anna")) == 1
+
+
+def define(source: str, monkeypatch: pytest.MonkeyPatch) -> Any:
+    module = ModuleType("defined")
+    monkeypatch.setitem(sys.modules, "defined", module)
+    exec(compile(HEAD + textwrap.dedent(source), "defined", "exec", dont_inherit=True), vars(module))
+    return module
+
+
+@pytest.mark.parametrize(
+    ("body", "text"),
+    [
+        ("@zc.command\nasync def f(self) -> None: ...", "App.f must not be async"),
+        ("@zc.query\ndef f(self) -> list: yield", "must not be a generator"),
+        ("@zc.command\ndef f(self, a) -> None: ...", "needs a type for its parameter a"),
+        ("@zc.command\ndef f(self): ...", "needs a type for its result"),
+        ("@zc.command\ndef f(self, *a: int) -> None: ...", "cannot have the variadic positional parameter a"),
+        ("@zc.command\ndef f(self, a: list = []) -> None: ...", "mutable default for a"),
+        ("@zc.command\ndef f(a: int) -> None: ...", "must have self"),
+        ("@zc.command\n@staticmethod\ndef f() -> None: ...", "must be a plain method"),
+        ("@staticmethod\n@zc.command\ndef f(self) -> None: ...", "outermost decorator"),
+        ("@zc.command\ndef f(self, a: object) -> None: ...", "a type of App.f cannot be replicated: f.a"),
+        ("@zc.query\ndef f(self) -> 'Missing': ...", "annotations of App.f cannot be resolved"),
+        ("def timers(self): ...", "App.timers would hide self.timers"),
+        ("context: int = 0", "App.context would hide self.context"),
+        ("count: int", "App.count needs a default"),
+        ("count = 0", "App.count needs an annotation"),
+        ("count: int = field(default=0, init=False)", "App.count would not be saved"),
+        ("@functools.cached_property\ndef f(self): ...", "not replicated"),
+        ("class M(pydantic.BaseModel): ...\nm: M | None = None", "use pydantic.dataclasses.dataclass"),
+    ],
+)
+def test_mistake_in_the_body_of_a_class_is_named(body: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(TypeError, match=text):
+        Cluster(define(f"@dataclass\nclass App(zc.Replicated):\n{textwrap.indent(body, '  ')}", monkeypatch).App)
+
+
+@pytest.mark.parametrize(
+    ("source", "text"),
+    [
+        ("class App(zc.Replicated): a: int = 0", "App needs the decorator @dataclass"),
+        ("@dataclass\nclass A(zc.Replicated): ...\nclass App(A): a: int = 0", "App.a would not be saved"),
+        ("class App(zc.Replicated, nmae='a'): ...", "unknown keyword nmae"),
+        ("class App(zc.Replicated, name='a b'): ...", "the name of App"),
+        ("@dataclass\nclass A(zc.Replicated): ...\nApp = A()", "pass the class A, not an instance"),
+        ("class App(ReplicatedDatabase): a: int = 0", "App.a would not be replicated"),
+        ("class App(ReplicatedDatabase):\n  def db(self): ...", "would hide self.db"),
+        ("class App(ReplicatedDatabase): migrations = {1: 'BEGIN'}", r"App.migrations\[1\]: delete line 1"),
+        ("class App(ReplicatedDatabase, version=1): migrations = {2: ''}", "migration 2 of App would never run"),
+        (f"from {__name__} import Names\nclass App(Names):\n  def add(self): ...", "needs the same decorator"),
+    ],
+)
+def test_mistake_in_a_class_is_named(source: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(TypeError, match=text):
+        Cluster(define(source, monkeypatch).App)
+
+
+def test_application_refuses_arguments_that_a_class_declares_itself() -> None:
+    options: Any = {"name": "other", "version": 2}
+    with pytest.raises(TypeError, match="name and version cannot be given for a class"):
+        zc.Application(Names, **options)
+
+
+def test_dataclasses_of_pydantic_work_as_arguments_results_and_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = """
+        @pydantic.dataclasses.dataclass
+        class Item:
+            name: str = pydantic.Field(min_length=1)
+            count: pydantic.PositiveInt = 1
+            tags: list[str] = pydantic.Field(default_factory=list)
+
+        @dataclass
+        class App(zc.Replicated):
+            items: list[Item] = field(default_factory=list)
+
+            @zc.command
+            def add(self, item: Item) -> list[Item]:
+                self.items.append(item)
+                return self.items
+    """
+    module = define(source, monkeypatch)
+    items = [module.Item(name="tea", count=2, tags=["hot"]), module.Item(name="milk")]
+    with Cluster(module.App, 1) as cluster:
+        cluster.propose(module.App.add(items[0]))
+        cluster.restart(1)
+        assert cluster.propose(module.App.add(items[1])) == items
+
+
+def test_importing_a_class_and_making_its_calls_loads_neither_the_node_nor_twisted_nor_apsw() -> None:
+    program = (
+        "import sys, jobs, seats; jobs.Jobs.claim(); seats.Seats.hold('A1', 'anna');"
+        "print([name for name in ('twisted', 'apsw', 'zlayer_consensus.node') if name in sys.modules])"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=EXAMPLES, text=True) == "[]\n"

@@ -1,0 +1,84 @@
+"""Right and wrong uses of a class. mypy checks this file, and reports an ``ignore`` where it finds no error."""
+
+# pyright: reportUnnecessaryTypeIgnoreComment=true
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, assert_type
+
+import zlayer_consensus as zc
+from zlayer_consensus import aio, blocking, client
+from zlayer_consensus.sqlite import Database, ReplicatedDatabase
+from zlayer_consensus.testing import Cluster
+
+
+@dataclass
+class Part(zc.Replicated):
+    @zc.command(frees_space=True)
+    def clear(self) -> bool:
+        return True
+
+
+@dataclass
+class Seats(Part, name="seats"):
+    @zc.command
+    def hold(self, seat: str, seconds: float = 600) -> int:
+        self.timers.set(Seats.hold(seat), after=seconds)
+        self.timers.set(Part.clear(), after=seconds)
+        self.timers.set(Jobs.add(), after=seconds)  # type: ignore[arg-type]
+        self.timers.cancel(Seats.customer(seat))  # type: ignore[arg-type]
+        assert_type(self.clear(), bool)
+        assert_type(self.customer(seat), str | None)
+        return self.context.index
+
+    @zc.query
+    def customer(self, seat: str) -> str | None:
+        return None
+
+
+class Jobs(ReplicatedDatabase):
+    @zc.command
+    def add(self) -> None:
+        assert_type(self.db, Database)
+
+    @zc.query
+    def count(self) -> int:
+        return 0
+
+
+def call() -> None:
+    shop = blocking.ApplicationClient(Seats)
+    assert_type(shop.propose(Seats.hold("A1")), int)
+    assert_type(shop.propose(Seats.clear(), timeout=2), bool)
+    assert_type(shop.query(Seats.customer("A1"), timeout=2), str | None)
+    Seats.hold(1)  # type: ignore[arg-type]
+    Seats.hold("A1", second=1)  # type: ignore[call-arg]
+    shop.propose(Seats.customer("A1"))  # type: ignore[call-overload]
+    shop.propose(Jobs.add())  # type: ignore[arg-type]
+    shop.query(Seats.hold("A1"))  # type: ignore[arg-type]
+    shop.query(Jobs.count())  # type: ignore[arg-type]
+    assert_type(Cluster(Seats).propose(Seats.hold("A1"), at=1), int)
+    assert_type(Cluster(Jobs).query(Jobs.count()), int)
+    assert_type(blocking.Node(1, [], "data", Seats).propose(Seats.hold("A1"), forward=False), int)
+
+
+async def main(node: zc.ConsensusNode[Seats]) -> None:
+    assert_type(await node.propose(Seats.hold("A1")), int)
+    assert_type(await node.query(Seats.customer("A1")), str | None)
+    await node.propose(Jobs.add())  # type: ignore[arg-type]
+
+
+async def lead(node: zc.ConsensusNode[Seats], leadership: zc.Leadership[Seats]) -> None:
+    assert_type(await leadership.propose(Seats.clear()), bool)
+
+
+def check(name: str, command: zc.Command[Any, Seats]) -> None:
+    assert_type(command.name, str)
+
+
+async def call_with_await(reactor: Any) -> None:
+    application = zc.Application(Seats, main=main, while_leader=lead, check_client=check)
+    assert_type(await aio.ApplicationClient(application).propose(Seats.hold("A1")), int)
+    assert_type(await client.ApplicationClient(reactor, Seats).query(Seats.customer("A1")), str | None)
+    assert_type(await aio.Node(1, [], "data", application).propose(Seats.hold("A1")), int)

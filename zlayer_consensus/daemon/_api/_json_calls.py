@@ -1,0 +1,103 @@
+"""Commands and queries in JSON, for ``curl``, the command line and other languages."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, Final
+
+import msgspec
+
+from ..._encoding.json import STRICT_NUMBERS
+from ..._encoding.raft_types import RaftTypes
+from ..._http import HttpRequest, HttpResponse, Options, write_options
+from ..._util.rights import Principal, Right
+from ...errors import ConversionError, RequestRefused, ResultUnavailable
+from ...node import Applied, ConsensusNode, describe
+from ._application import ApplicationCalls, need
+
+_MAX_VALUES: Final = 1 << 14
+"""Converting that many takes about 50 ms."""
+_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
+
+
+class JsonCalls:
+    """Converts a call from JSON, and its result to JSON. In between, it is like the call of any other client."""
+
+    def __init__(self, node: ConsensusNode, calls: ApplicationCalls, types: RaftTypes, timeout: float) -> None:
+        self.name = calls.name
+        self._node = node
+        self._calls = calls
+        self._types = types
+        self._timeout = timeout
+        self._commands, self._queries = types.signatures(queries=False), types.signatures(queries=True)
+
+    async def serve(self, request: HttpRequest) -> HttpResponse:
+        """Serve ``POST /v1/calls/NAME``, whose body has the arguments."""
+        name = b"/".join(request.segments[2:]).decode("utf-8", "replace")
+        client, data = request.principal, b"{%b: %b}" % (json.dumps(name).encode(), request.body or b"{}")
+        if name in self._queries:
+            given = Options(request.head.target, ("stale", "timeout"))
+            end = self._node.clock.seconds() + (given.timeout or self._timeout)
+            need(client, Right.READ, "send queries")
+            if given.choice("stale", ("yes", "no")) != "yes":
+                await self._node.ensure_linearizable(given.timeout)
+            result = await self.query(client, data, timeout=max(0.001, end - self._node.clock.seconds()))
+        else:
+            timeout = Options(request.head.target, ("timeout",)).timeout or self._timeout
+            options = write_options(request.head)
+            session, sequence = options.get("session", 0), options.get("sequence", 0)
+            _, result = await self.propose(client, data, session=session, sequence=sequence, timeout=timeout)
+        return HttpResponse.of(b'{"result":%b}\n' % result, "application/json")
+
+    async def propose(
+        self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
+    ) -> Applied[bytes]:
+        """See :meth:`CallHandler.propose`."""
+        command = self._convert(client, data, is_query=False)
+        data = self._types.client_command_codec.encode(command)
+        index, result = await self._calls.propose(client, data, session=session, sequence=sequence, timeout=timeout)
+        try:
+            return Applied(index, _as_json(self._types.response_codec(command), result))
+        except Exception as error:  # any other error would tell the client that the command was not applied
+            raise ResultUnavailable(index, describe(error)) from error
+
+    async def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> bytes:
+        """See :meth:`CallHandler.query`."""
+        query = self._convert(client, data, is_query=True)
+        result = await self._calls.query(client, self._types.client_query_codec.encode(query), timeout=timeout)
+        return _as_json(self._types.result_codec(query), result)  # it refuses what would block the event loop
+
+    def _convert(self, client: Principal, data: bytes, is_query: bool) -> Any:
+        what, known = ("query", self._queries) if is_query else ("command", self._commands)
+        need(client, Right.READ if is_query else Right.WRITE, "send queries" if is_query else "propose commands")
+        try:
+            if _marks_in(data) > _MAX_VALUES and _marks_in(_STRING.sub(b"", data)) > _MAX_VALUES:
+                raise ValueError(f"it has more than {_MAX_VALUES} values; send it with a client in Python")
+            [(name, arguments)] = json.loads(data, **STRICT_NUMBERS).items()
+        except (AttributeError, ValueError, RecursionError) as error:
+            raise ConversionError(what, "JSON", str(error)) from None
+        if name not in known and (is_query or self._types.client_commands is not Any):
+            lists = (("commands", self._commands), ("queries", self._queries))
+            listed = "".join(
+                f"\n{title}:" + "".join(f"\n  {each}" for each in it.values()) for title, it in lists if it
+            )
+            details = {title: list(it.values()) for title, it in lists}
+            raise RequestRefused(
+                "unknown_method", f"{self.name} has no {what} {name[:80]!r} for clients{listed}", details
+            )
+        if not isinstance(arguments, dict):
+            raise ConversionError(what, name, "the arguments must be an object of JSON, by name")
+        try:
+            codec = self._types.client_query_codec if is_query else self._types.client_command_codec
+            return codec.from_json({name: arguments})
+        except RecursionError:
+            raise ConversionError(what, name, "it is nested too deeply") from None
+
+
+def _marks_in(data: bytes) -> int:
+    return sum(map(data.count, b",[{"))
+
+
+def _as_json(codec: Any, data: bytes) -> bytes:
+    return msgspec.json.encode(codec.to_json(codec.decode(data)))

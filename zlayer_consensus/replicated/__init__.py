@@ -1,0 +1,8 @@
+"""Classes with commands and queries, as a state machine."""
+
+from lazy_loader import attach_stub
+
+__getattr__, _, _ = attach_stub(__name__, __file__)
+
+__all__ = ["Replicated", "Timers", "command", "query"]
+__dir__ = __all__.copy

@@ -1,0 +1,41 @@
+"""Describes how two states differ."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+from .._encoding.plain import MAPPINGS, shown
+from .._encoding.typed.compare import contents
+
+
+def difference(one: Any, other: Any, path: str = "state") -> tuple[str, str, str] | None:
+    """Find the first difference between two decoded states of one type.
+
+    :returns: its path, and what each state has there, as text; None if there is none.
+    """
+    if type(one) is type(other):
+        mine, theirs = dict(contents(one)), dict(contents(other))
+        indexed = type(one) in (list, tuple, deque, *MAPPINGS)
+        for key in {**mine, **theirs}:
+            place = f"{path}[{shown(key)}]" if indexed else f"{path}.{key}"
+            if key not in mine or key not in theirs:
+                return place, _item(mine, key), _item(theirs, key)
+            if found := difference(mine[key], theirs[key], place):
+                return found
+        if list(mine) != list(theirs):
+            return f"the order of the keys of {path}", short(list(mine)), short(list(theirs))
+        # Comparing the repr distinguishes 0.0 from -0.0, and treats NaN as equal to itself.
+        if mine or (one == other if isinstance(one, set | frozenset) else repr(one) == repr(other)):
+            return None
+    return path, short(one), short(other)
+
+
+def _item(items: dict[Any, Any], key: Any) -> str:
+    return short(items[key]) if key in items else "missing"
+
+
+def short(value: Any) -> str:
+    """Return a value as text for a message."""
+    text = repr(value)
+    return text if len(text) <= 200 else f"{text[:150]}… ({len(text)} characters)"

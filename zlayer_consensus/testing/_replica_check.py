@@ -1,0 +1,123 @@
+"""Notices in a test that members differ, or that a query changes the state."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+from twisted.internet.defer import maybeDeferred
+
+from .._encoding.raft_types import RaftTypes
+from ..errors import ConversionError
+from ..node import CommandApplied, ConsensusNode, TimerFired
+from ..storage import IPlainState, IStateDigest
+from ._difference import difference
+from ._node_internals import NodeInternals
+
+_CHECKED: Final = 20
+"""How many changes, and queries of each kind, are checked one by one. Hashing a large state each time would be slow."""
+_RULE: Final = (
+    "A command must have the same effect everywhere: it must not use a clock, random numbers, the order of a set, or "
+    "anything else outside its arguments and the state. A query must change nothing"
+)
+
+
+class ReplicaCheck:
+    """Compares the results of all commands, and the states after the first ones and at the end."""
+
+    def __init__(self, is_enabled: bool) -> None:
+        self.is_enabled = is_enabled
+        self.failure = ""
+        self._outcomes: dict[int, tuple[int, object, str]] = {}
+        """By index: the first node that has applied a command, its encoded outcome, and that as text."""
+        self._digests: dict[int, tuple[int, object]] = {}
+        self._queries = Counter[object]()
+
+    def watch(self, node: ConsensusNode, types: RaftTypes) -> None:
+        """Check the changes and the queries of a node from now on."""
+
+        def changed(change: object) -> None:
+            if self.is_enabled and isinstance(change, CommandApplied):
+                with suppress(ConversionError):  # its caller is told
+                    self._compare_outcome(node.node_id, change, types)
+            if self.is_enabled and isinstance(change, CommandApplied | TimerFired):
+                self._compare_state(node, change)
+
+        def checked(answer: Any, state: object, query: Any) -> object:
+            self._queries[kind := getattr(query, "method", type(query))] += 1
+            if not self.is_enabled or self._queries[kind] > _CHECKED or not IPlainState.providedBy(node.machine):
+                return answer(state, query)
+            before = _digest(node)
+            try:
+                return answer(state, query)
+            finally:
+                if _digest(node) != before:
+                    self.failure = f"the query {query!r} has changed the state, and only at node {node.node_id}"
+
+        node.on_state_change(changed)
+        NodeInternals(node).wrap_queries(checked)
+
+    def _compare_outcome(self, node_id: int, change: CommandApplied, types: RaftTypes) -> None:
+        error, shown = change.error, repr(change.error or change.result)[:200]
+        outcome = error.reason if error else types.response_codec(change.command).encode(change.result)
+        first_id, first, first_shown = self._outcomes.setdefault(change.index, (node_id, outcome, shown))
+        if outcome != first:
+            found = f"{first_shown} at node {first_id}, but {shown} at node {node_id}"
+            self.failure = self.failure or f"the result of {change.command!r} is {found}. {_RULE}"
+
+    def _compare_state(self, node: ConsensusNode, change: CommandApplied | TimerFired) -> None:
+        if change.index in self._digests or len(self._digests) < _CHECKED:
+            digest = _digest(node)
+            first_id, first = self._digests.setdefault(change.index, (node.node_id, digest))
+            if _differ(first, digest):
+                after = repr(change.command) if isinstance(change, CommandApplied) else "a timer"
+                self.failure = self.failure or f"the nodes {first_id} and {node.node_id} differ after {after}. {_RULE}"
+
+    def compare(self, nodes: Iterable[ConsensusNode]) -> None:
+        """Compare the nodes that have applied the same entries, and check that a plain state can be saved.
+
+        :raises AssertionError: if they differ.
+        """
+        seen: dict[int, tuple[ConsensusNode, object]] = {}
+        for node in nodes:
+            digest, machine = _digest(node), node.machine
+            first, expected = seen.setdefault(node.metrics().last_applied, (node, digest))
+            if _differ(expected, digest):
+                where = ""
+                if IPlainState.providedBy(machine) and (found := difference(machine.state, _state_of(first))):
+                    where = ": {} is {} and {}".format(*found)
+                self.is_enabled = False
+                raise AssertionError(f"the nodes {node.node_id} and {first.node_id} differ{where}. {_RULE}")
+            if first is node and IPlainState.providedBy(machine):
+                for _ in machine.snapshot_steps():
+                    pass
+
+    def raise_failure(self, nodes: Iterable[ConsensusNode]) -> None:
+        """Raise ``AssertionError``, once, if a difference was noticed here, or by the nodes themselves."""
+        if self.is_enabled and not self.failure:
+            self.failure = next(filter(None, (NodeInternals(node).digest_alarm for node in nodes)), "")
+        if failure := self.failure:
+            self.failure, self.is_enabled = "", False
+            raise AssertionError(failure)
+
+
+def _state_of(node: ConsensusNode) -> object:
+    return IPlainState(node.machine).state
+
+
+def _digest(node: ConsensusNode) -> tuple[object, object] | None:
+    """Return the kind of a node's digest, and the digest; None if there is none at the moment."""
+    machine, found = node.machine, list[bytes]()
+    if IStateDigest.providedBy(machine):
+        _ = maybeDeferred(machine.state_digest).addCallbacks(found.append, lambda _: None)
+        return (machine.digest_kind, found[0]) if found else None
+    with suppress(ConversionError):  # the snapshot at the end reports it
+        if IPlainState.providedBy(machine):
+            return "", list(machine.digest_steps())[-1]
+    return None
+
+
+def _differ(one: Any, other: Any) -> bool:
+    return bool(one and other and one[0] == other[0] and one[1] != other[1])
