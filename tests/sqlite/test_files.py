@@ -145,6 +145,8 @@ class RestoreTests(FileTestCase):
             (f"{SCHEMA} INSERT INTO users VALUES ({2**63 - 1}, 'a')", "users has the largest rowid"),
             (f"{SCHEMA} INSERT INTO orders VALUES (7, 'a')", "row 1 of orders refers to a row that is missing"),
             (f"{SCHEMA} PRAGMA ignore_check_constraints = ON; INSERT INTO users VALUES (1, '')", "CHECK constraint"),
+            (f"{SCHEMA} PRAGMA writable_schema = ON; CREATE TABLE sqlite_sequence (a, b, c)", "table sqlite_sequence"),
+            (f"{SCHEMA} INSERT INTO orders VALUES (NULL, zeroblob(68000000))", "too big"),
             (f"PRAGMA encoding = 'UTF-16le'; {SCHEMA}", "not UTF-8"),
         ):
             with self.subTest(reason):

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
-from twisted.internet.defer import CancelledError, Deferred, execute
+from twisted.internet.defer import CancelledError, Deferred, execute, succeed
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.sqlite import sqlite_application
@@ -30,7 +30,7 @@ from zlayer_consensus import (
     StorageFull,
 )
 from zlayer_consensus.errors import RequestRefused
-from zlayer_consensus.sqlite import Database
+from zlayer_consensus.sqlite import Database, _jobs
 from zlayer_consensus.testing import StateMachineContract
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
@@ -222,6 +222,12 @@ class CommandTests(MachineTestCase):
         self.apply("ALTER TABLE t ADD b DEFAULT 1")
         self.assertEqual(self.apply("SELECT * FROM sqlite_temp_master"), [])
         self.assert_usable()
+
+    def test_index_or_column_that_builds_json_is_refused_but_a_default_is_not(self) -> None:
+        """SQLite would compute another value for the index than from the stored row, and call that damage."""
+        for sql in ("CREATE INDEX i ON t (json_array(value))", "ALTER TABLE t ADD c AS (json_quote(value))"):
+            self.assertRaises(sqlite3.NotSupportedError, self.apply, sql)
+        self.apply("CREATE TABLE u (a DEFAULT (json_array()))", "CREATE INDEX i ON t (value ->> 'a')")
 
     def test_table_with_the_most_columns_can_be_hashed(self) -> None:
         self.apply(f"CREATE TABLE u ({', '.join(f'c{n}' for n in range(2000))})", "INSERT INTO u DEFAULT VALUES")
@@ -420,6 +426,32 @@ class QueryThreadTests(MachineTestCase):
         self.write(70)
         self.assertEqual(self.failureResultOf(query, RequestRefused).value.reason, "query_interrupted")
 
+    def test_large_commands_do_not_outrun_the_checkpoints(self) -> None:
+        thread = self.machine._jobs._checkpoints = HeldExecutor()
+        for number in range(20):
+            self.apply(f"REPLACE INTO t VALUES (1, zeroblob(10000000) || {number})", "UPDATE t SET value = 1 || value")
+            thread.release()
+            thread.held = True
+        self.assertLess(self.wal.stat().st_size, 40 << 20)
+
+    def test_interrupted_query_that_is_busy_outside_sqlite_lets_the_wal_start_over(self) -> None:
+        def busy(db: Database) -> None:
+            unread = db.execute("SELECT 1 UNION SELECT 2")
+            self.write(150)
+            self.assertLess(self.wal.stat().st_size, 100 << 20)
+            errors.append(self.assertRaises(sqlite3.OperationalError, unread.fetchall))
+
+        errors: list[Exception] = []
+        query = self.machine.start_query(busy)
+        self.threads[0].release()
+        self.assertEqual((self.failureResultOf(query).type, len(errors)), (RequestRefused, 1))
+
+    def test_close_does_not_wait_for_a_query_that_has_outlasted_its_timeout(self) -> None:
+        self.machine.start_query(bool).addErrback(lambda _: None).cancel()
+        self.patch(self.threads[0], "stop", Deferred)
+        self.successResultOf(self.machine._jobs.close())
+        self.patch(self.threads[0], "stop", lambda: succeed(None))
+
     def test_digest_does_not_give_way_to_the_wal(self) -> None:
         expected = self.successResultOf(self.machine.state_digest())
         thread = self.machine._digests = HeldExecutor()
@@ -451,6 +483,7 @@ class ClosingTests(MachineTestCase):
 
     def test_close_interrupts_a_checkpoint_in_another_thread(self) -> None:
         thread = self.machine._jobs._checkpoints = HeldExecutor()
+        self.patch(_jobs, "_INLINE_BYTES", 0)
         self.apply("INSERT INTO t VALUES (2, zeroblob(10000000))")
         self.assertTrue(thread.calls)
         self.successResultOf(self.machine.close())
@@ -566,6 +599,10 @@ class DigestTests(MachineTestCase):
             "CREATE TRIGGER i AFTER INSERT ON t BEGIN SELECT 'A'; END",
             "CREATE TABLE i (a)",
             "CREATE TABLE i (a NOT NULL)",
+            "CREATE TABLE i (a UNIQUE)",
+            'CREATE TABLE i (a "UNIQUE")',
+            'CREATE TABLE i (a DEFAULT "new")',
+            'CREATE TABLE i (a DEFAULT "NEW")',
         )
         self.assertEqual(len({self.digest(schema) for schema in schemas}), len(schemas))
 
@@ -596,6 +633,11 @@ class MigrationTests(MachineTestCase):
         self.successResultOf(self.upgrade(2))
         self.assertEqual(self.apply("SELECT * FROM child"), [(1,)])
         self.assertEqual(self.apply("DELETE FROM t", "SELECT * FROM child"), [])
+
+    def test_migration_fails_for_a_trigger_that_cannot_run(self) -> None:
+        for event, value in (("INSERT", '"added"'), ("UPDATE OF value", "last_insert_rowid()"), ("DELETE", "new.id")):
+            self.machine = self.make(v2=f"CREATE TRIGGER g AFTER {event} ON t BEGIN SELECT {value}; END")
+            self.assertIn("the trigger g cannot run", self.failureResultOf(self.upgrade(2)).getErrorMessage())
 
     def test_foreign_key_violation_rolls_back_all_migrations(self) -> None:
         self.machine = self.make(v2="INSERT INTO t VALUES (1, 1)", v3="INSERT INTO child VALUES (7)")

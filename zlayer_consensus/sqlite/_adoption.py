@@ -11,7 +11,7 @@ import apsw
 
 from ..storage import ApplyContext
 from ._connections import LARGEST_ROWID, Writer, as_sqlite3
-from ._contents import damage_in, rebuild_indexes, rowid_names, schema_of, tables_of
+from ._contents import damage_in, digest, rebuild_indexes, rowid_names, schema_of, tables_of
 from ._database import Migration, quoted
 
 _NAMED = 5
@@ -48,6 +48,7 @@ def adopt(
             writer.check_foreign_keys()
         except sqlite3.IntegrityError as error:
             raise ValueError(str(error)) from error
+        digest(writer)  # it fails for a value that is too large
         for table in tables_of(writer):
             if _has_largest_rowid(writer, table):
                 raise ValueError(f"the table {table} has the largest rowid, {LARGEST_ROWID}, which is not allowed")
@@ -83,7 +84,7 @@ def _compare(found: Mapping[str, list[str]], expected: Mapping[str, list[str]]) 
         more = f", and {len(differences) - _NAMED} more" if len(differences) > _NAMED else ""
         raise ValueError(
             f"its schema is not the one that the application's migrations make: {', '.join(differences[:_NAMED])}"
-            f"{more}. The command .schema of the sqlite3 shell prints a migration that fits"
+            f"{more}. The command .schema of the sqlite3 shell prints the statements for a migration"
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import os
+import re
 import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -20,13 +21,25 @@ import apsw
 
 from ..errors import DomainError, StorageFailed, StorageFull
 from ..storage import ApplyContext
-from ._database import SCHEMA_PRAGMAS, Database, InvalidValue, Migration, Parameters, Rows, statements_of, words_of
+from ._database import (
+    SCHEMA_PRAGMAS,
+    Database,
+    InvalidValue,
+    Migration,
+    Parameters,
+    Rows,
+    quoted,
+    statements_of,
+    words_of,
+)
 from ._functions import LOCAL, MAX_ARGUMENTS, UNSAFE, Functions
 from ._library import LIBRARY_ID, WriterVfs, translated
 
 LARGEST_ROWID: Final = 2**63 - 1
 """Once a table has it, SQLite chooses rowids at random, so members would differ."""
 MAX_ROW_BYTES: Final = 64 << 20
+_BUILDS_JSON: Final = re.compile("jsonb?_(array|array_insert|insert|object|quote|replace|set)")
+_SHOWN: Final = 80
 _CACHE_KIB: Final = 16 << 10
 _STEPS_PER_CHECK: Final = 100_000
 """How many instructions SQLite executes between two checks for an interruption that came just before its statement."""
@@ -201,6 +214,17 @@ class Reader(_Connection):
 
     def __init__(self, path: str) -> None:
         super().__init__(path, "query_only = ON")
+        self.may_be_abandoned = self.is_abandoned = False
+        self._in_use = threading.Lock()
+
+    def abandon(self) -> None:
+        """End the transaction of an interrupted query whose thread is busy outside SQLite. Any thread may call this."""
+        if self.may_be_abandoned and self._in_use.acquire(blocking=False):
+            try:
+                self.close()
+                self.is_abandoned = True
+            finally:
+                self._in_use.release()
 
     def _forbidden(self, action: int, name: str, schema: str | None) -> str:
         if action == apsw.SQLITE_SAVEPOINT:
@@ -226,12 +250,26 @@ class ThreadReader(Reader):
         super().__init__(path)
         self.begin()
 
+    def _start(self, sql: str, parameters: Parameters) -> tuple[Iterable[Any], Callable[[], list[str]]]:
+        with self._in_use:
+            return super()._start(sql, parameters)
+
+    def _columns_of(self, sql: str, parameters: Parameters) -> list[str]:
+        with self._in_use:
+            return super()._columns_of(sql, parameters)
+
     def _fetch(self, cursor: apsw.Cursor, sql: str, parameters: Parameters) -> Iterator[Any]:
-        try:
-            for row in cursor:  # noqa: UP028  # "yield from" would close the cursor in whichever thread frees this
-                yield row
-        except _ERRORS_OF_VALUES as error:
-            raise self._error(error, sql, parameters) from None
+        while True:
+            with self._in_use:
+                if self.is_interrupted:
+                    raise sqlite3.OperationalError("interrupted")
+                try:
+                    row = next(cursor, None)
+                except _ERRORS_OF_VALUES as error:
+                    raise self._error(error, sql, parameters) from None
+            if row is None:
+                return
+            yield row
 
 
 class Writer(_Connection):
@@ -274,6 +312,8 @@ class Writer(_Connection):
         """See :meth:`Database.execute`."""
         self._check()
         sql, keyword = _single(sql)
+        if keyword in ("create", "alter"):
+            _check_definition(sql)
         self.raw.set_last_insert_rowid(LARGEST_ROWID)  # stands for none
         try:
             rows, columns = self._start(sql, parameters)
@@ -356,16 +396,41 @@ class Writer(_Connection):
         with self.transaction(context):
             self.executescript(own_tables)
             for version in sorted(each for each in migrations if self.version < each <= context.version):
-                migration = migrations[version]
-                if isinstance(migration, str):
-                    self.executescript(migration)
-                else:
-                    migration(self, context)
+                self._run_migration(version, migrations[version], context)
                 self.version = version
             self.check_foreign_keys()
+            self._check_triggers()
             self.mark(context.version)
         self.version = context.version
         self.run("PRAGMA foreign_keys = ON")
+
+    def _run_migration(self, version: int, migration: Migration, context: ApplyContext) -> None:
+        where = f"migration {version}"
+        try:
+            if not isinstance(migration, str):
+                migration(self, context)
+                return
+            for line, statement in statements_of(migration):
+                where = f"migration {version}, line {line} ({' '.join(statement.split())[:_SHOWN]})"
+                self.execute(statement)
+        except sqlite3.Error as error:
+            error.args = (f"{where}: {error}",)
+            raise
+
+    def _check_triggers(self) -> None:
+        """Compile each trigger. SQLite would notice a mistake in one only when a command needs it."""
+        for name, table, sql in self.run("SELECT name, tbl_name, sql FROM sqlite_master WHERE type = 'trigger'"):
+            columns = [quoted(row[1]) for row in self.run(f"PRAGMA table_info({quoted(table)})")]
+            statements = {
+                "insert": f"INSERT INTO {quoted(table)} DEFAULT VALUES",
+                "delete": f"DELETE FROM {quoted(table)}",
+                "update": f"UPDATE {quoted(table)} SET {', '.join(f'{each} = {each}' for each in columns)}",
+            }
+            self._explanation = ""
+            try:
+                self._compile(next(statements[word] for word in words_of(sql) if word in statements), ())
+            except apsw.Error as error:
+                raise sqlite3.OperationalError(f"the trigger {name} cannot run: {self._explanation or error}") from None
 
     def check_foreign_keys(self) -> None:
         """Check all foreign keys.
@@ -411,6 +476,19 @@ def _single(sql: str) -> tuple[str, str]:
             if word == ")" and not depth and following not in (",", "as"):
                 return statement, following
     return statement, keyword
+
+
+def _check_definition(sql: str) -> None:
+    """Refuse a table or an index that computes JSON from its columns.
+
+    Whether such a function takes a text for JSON depends on where the value comes from, which SQLite forgets when it
+    stores the row. So an index would not match its table.
+    """
+    words = list(words_of(sql))
+    if {"index", "table"} & set(words[:3]) and "select" not in words:
+        for default, _, function, bracket in zip(words, words[1:], words[2:], words[3:], strict=False):
+            if bracket == "(" and default != "default" and _BUILDS_JSON.fullmatch(function):
+                raise sqlite3.NotSupportedError(f"{function}() is not allowed in an index, a constraint or a column")
 
 
 def _as_text(_cursor: apsw.Cursor, position: int, value: object) -> str:

@@ -28,35 +28,77 @@ _SPARE_BYTES: Final = 32 << 20
 """The disk space that a copy leaves for the commands that are applied meanwhile."""
 _COLUMNS_PER_SELECT: Final = 1000
 """A table can have as many columns as a result, which then has no room for the rowid."""
+_WHOLE_BYTES, _TABLE_GROUPS = 16, 23
+"""With two bytes for the schema and for each group of tables, a digest has the 64 bytes that are allowed."""
+_KEYWORDS: Final = frozenset(
+    [
+        "as",
+        "autoincrement",
+        "check",
+        "collate",
+        "constraint",
+        "default",
+        "desc",
+        "false",
+        "foreign",
+        "generated",
+        "not",
+        "null",
+        "primary",
+        "references",
+        "true",
+        "unique",
+    ]
+)
+"""The words that change a definition, and that a name in quotes could be mistaken for."""
 _VIRTUAL_COLUMN, _EXPRESSION = 2, -2
 
 
 def schema_of(database: Reader | Writer) -> dict[str, list[str]]:
     """Return the definitions of tables, indexes, views and triggers, by kind and name, however they are spelt."""
-    rows = database.run("SELECT type, name, sql FROM sqlite_master WHERE sql IS NOT NULL AND name != 'sqlite_sequence'")
-    return dict(sorted((f"{kind} {''.join(words_of(quoted(name)))}", list(words_of(sql))) for kind, name, sql in rows))
+    rows = database.run(
+        "SELECT format('%s', type), format('%s', name), format('%s', sql) FROM sqlite_master "
+        "WHERE sql IS NOT NULL AND sql != 'CREATE TABLE sqlite_sequence(name,seq)'"
+    )
+    named = ((f"{kind} {''.join(words_of(quoted(name)))}", sql) for kind, name, sql in rows)
+    return {name: list(words_of(sql, _KEYWORDS)) for name, sql in sorted(named)}
 
 
 def tables_of(database: Reader | Writer) -> list[str]:
     """Return the names of all tables, in order."""
-    return [name for (name,) in database.run("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")]
+    return [name for (name,) in database.run("SELECT name || '' FROM sqlite_master WHERE type = 'table' ORDER BY 1")]
 
 
-def digest(reader: Reader) -> bytes:
-    """Hash the version, the schema, and all rows with their rowids."""
-    total = sha256(encode([reader.version, schema_of(reader)]))
-    for table in tables_of(reader):
-        values, ending = _select(reader, table)
+def digest(reader: Reader | Writer) -> bytes:
+    """Hash the version, the schema, and all rows with their rowids. Short hashes of these parts follow."""
+    parts = [sha256(encode([reader.version, schema_of(reader)])), *(sha256() for _ in range(_TABLE_GROUPS))]
+    for number, table in enumerate(tables_of(reader)):
+        part, (values, ending) = parts[1 + number % _TABLE_GROUPS], _select(reader, table)
         for start in range(0, len(values), _COLUMNS_PER_SELECT):
             some = values[start : start + _COLUMNS_PER_SELECT]
             try:
-                total.update(_hash_rows(reader, some, ending))
+                part.update(_hash_rows(reader, some, ending))
             except UnicodeDecodeError:  # SQLite does not enforce valid UTF-8
-                total.update(_hash_rows(reader, [f"iif(typeof({v}) = 'text', hex({v}), {v})" for v in some], ending))
-    return total.digest()
+                part.update(
+                    _hash_rows(reader, [f"iif(typeof({v}) = 'text', CAST({v} AS BLOB), {v})" for v in some], ending)
+                )
+    digests = [each.digest() for each in parts]
+    return sha256(b"".join(digests)).digest()[:_WHOLE_BYTES] + b"".join(each[:2] for each in digests)
 
 
-def _hash_rows(reader: Reader, values: list[str], ending: str) -> bytes:
+def explain(tables: list[str], one: bytes, other: bytes) -> str:
+    """Name what differs between two digests. With many tables, several share a hash, and all of these are named."""
+    schema, *groups = (one[at : at + 2] != other[at : at + 2] for at in range(_WHOLE_BYTES, 64, 2))
+    if not one or not other:
+        return ""
+    if schema:
+        return "the schema"
+    return " and ".join(
+        f"the table {' or '.join(tables[n::_TABLE_GROUPS])}" for n, differs in enumerate(groups) if differs
+    )
+
+
+def _hash_rows(reader: Reader | Writer, values: list[str], ending: str) -> bytes:
     total = sha256()
     with as_sqlite3(), closing(reader.raw.execute(f"SELECT {', '.join(values)} {ending}")) as rows:
         for row in rows:
@@ -64,7 +106,7 @@ def _hash_rows(reader: Reader, values: list[str], ending: str) -> bytes:
     return total.digest()
 
 
-def _select(reader: Reader, table: str) -> tuple[list[str], str]:
+def _select(reader: Reader | Writer, table: str) -> tuple[list[str], str]:
     """Return the stored columns of a table, and the rest of a statement that reads them in the order of its key."""
     if table == "sqlite_sequence":
         return ["name", "seq"], "FROM sqlite_sequence ORDER BY name, seq"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase
@@ -43,14 +43,21 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def words_of(sql: str) -> Iterator[str]:
-    """Yield the tokens of SQL, in a form that does not depend on white space, comments, case and quoting of names."""
-    for found in _TOKEN.finditer(sql):
-        if not (word := found[1]):
-            continue
-        if word[0] in '"`[':
-            word = word[1:-1].replace(2 * word[-1], word[-1])
-        yield word if word.startswith("'") else word.translate(_LOWER_CASE)
+def words_of(sql: str, keywords: Container[str] = ()) -> Iterator[str]:
+    """Yield the tokens of SQL, in a form that does not depend on white space, comments, case and quoting of names.
+
+    :param keywords: in lower case. These keep their quotes, without which they would mean something else.
+    """
+    word = ""
+    for token in filter(None, (found[1] for found in _TOKEN.finditer(sql))):
+        if token[0] == "'" or (word == "default" and token[0] in '"`['):  # it is a text
+            word = token
+        elif token[0] in '"`[':
+            word = token[1:-1].replace(2 * token[-1], token[-1]).translate(_LOWER_CASE)
+            word = f'"{word}"' if word in keywords else word
+        else:
+            word = token.translate(_LOWER_CASE)
+        yield word
 
 
 def statements_of(script: str) -> Iterator[tuple[int, str]]:
@@ -83,8 +90,8 @@ def check_script(script: str) -> None:
                 lines.append(f"{line} ({' '.join(statement.split())[:40]})")
     if lines:
         raise sqlite3.NotSupportedError(
-            f"delete line{'s' * (len(lines) > 1)} {', '.join(lines)}: that is not allowed in a replicated database. "
-            "The node starts and commits the transaction, and chooses SQLite's settings"
+            f"delete line{'s' * (len(lines) > 1)} {', '.join(lines)}: "
+            "the node itself handles transactions, settings, statistics and SQLite's own tables"
         )
 
 

@@ -12,6 +12,7 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing
+from math import inf
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
@@ -31,6 +32,8 @@ _WAIT_BYTES: Final = 1 << 30
 _WAIT_SHARE, _INTERRUPT_SHARE = 1 / 16, 1 / 3
 """New queries wait if the log has ``_WAIT_BYTES``, or the first share of the space that it could take. At the second,
 running ones are interrupted."""
+_INLINE_BYTES: Final = 64 << 20
+"""More than this is copied on the event loop only if the disk is getting full."""
 _KEPT_BYTES: Final = 16 << 20
 """A longer file of the log is shortened. A short one is reused, which is faster."""
 
@@ -46,6 +49,7 @@ class _Job(Deferred[Any]):
     def interrupt(self, error: Exception | None = None) -> None:
         if self.reader is not None:
             self.reader.interrupt()
+            self.reader.abandon()
         if error is not None and not self.called:
             self.errback(error)
 
@@ -92,20 +96,24 @@ class Jobs:
         self._regulate_queries()
         return job
 
-    def committed(self) -> None:
-        """Note that the log has grown."""
+    def committed(self, is_command: bool = True) -> None:
+        """Note that the log has grown, by a command or by work in a thread."""
         if self.writer is not None and self.writer.log_pages >= CHECKPOINT_PAGES:
-            if not self._running:
-                self._shorten_log()
+            if not self._reading():
+                self._shorten_log(before=0 if is_command else inf)
             self._regulate_queries()
 
     async def close(self) -> None:
         """Interrupt all jobs, and wait for the threads that are started here."""
         self._closed, self.writer = True, None
+        # A query that has outlasted its timeout may be in a call that cannot be interrupted, and last for hours.
+        stuck = [self._running[job] for job in self._queries() if job.called]
         for job in (*self._waiting, *self._running):
             job.interrupt(NodeStopped(None) if self._running.get(job) is not self._checkpoints else None)
         for executor in (self._checkpoints, *self._query_threads):
-            await executor.stop()
+            stopped = executor.stop()
+            if executor not in stuck:
+                await stopped
 
     def _run(self, job: _Job, executor: IExecutor, connect: Callable[[], Reader]) -> None:
         try:
@@ -129,6 +137,10 @@ class Jobs:
         self._running[job] = executor
         _ = executor.run(run).addBoth(ended)
 
+    def _reading(self) -> bool:
+        """Return whether a job has a connection that keeps the log from starting over."""
+        return any(job.reader is not None and not job.reader.is_abandoned for job in self._running)
+
     def _queries(self) -> list[_Job]:
         return [job for job, executor in self._running.items() if executor in self._query_threads]
 
@@ -136,9 +148,8 @@ class Jobs:
         """Start waiting queries, unless the log is too long; interrupt running ones if it would fill the disk."""
         writer, queries = self.writer, self._queries()
         others = [each for each in self._running.values() if each not in (self._checkpoints, *self._query_threads)]
-        if writer is not None and writer.log_pages >= CHECKPOINT_PAGES and self._running and not others:
-            length = writer.log_pages * writer.page_bytes
-            room = shutil.disk_usage(os.path.dirname(self.path)).free + self._log_file_bytes()
+        if writer is not None and writer.log_pages >= CHECKPOINT_PAGES and self._reading() and not others:
+            length, room = writer.log_pages * writer.page_bytes, self._room()
             if length > _INTERRUPT_SHARE * room:
                 message = "the query was interrupted, because the changes since its start would have filled the disk"
                 for job in queries:
@@ -149,15 +160,22 @@ class Jobs:
             if not (job := self._waiting.popleft()).called:
                 self._run(job, idle[0], lambda: ThreadReader(self.path))
 
-    def _shorten_log(self) -> None:
-        """Copy the log into the database. A thread does that, except for a short rest, after which the log is empty."""
+    def _shorten_log(self, before: float = inf) -> None:
+        """Copy the log into the database. A thread does that, except for a rest, after which the log is empty.
+
+        :param before: how many pages were left before the last attempt in a thread.
+        """
         writer = self.writer
         if writer is None or self._checkpoints in self._running.values():
             return
         left = writer.log_pages - writer.copied_pages
-        if left > 2 * CHECKPOINT_PAGES:
+        # If commands write as fast as the thread copies, it never gets to the end. They have to wait then.
+        must_wait = left > 0.75 * before and not self._reading()
+        if must_wait and left * writer.page_bytes > _INLINE_BYTES:
+            must_wait = writer.log_pages * writer.page_bytes > _WAIT_SHARE * self._room()
+        if left > 2 * CHECKPOINT_PAGES and not must_wait:
             self._in_background(writer, checkpoint)
-        elif self._running:
+        elif self._reading():
             return
         elif self._log_file_bytes() > _KEPT_BYTES:
             before = self._log_file_bytes()
@@ -177,11 +195,15 @@ class Jobs:
             if has_advanced:
                 writer.copied_pages = copied
             if has_advanced or (work is None and not isinstance(result, Failure)):
-                self._shorten_log()
+                self._shorten_log(left or inf)
 
+        left = writer.log_pages - writer.copied_pages
         job = _Job(work or (lambda _reader: (0, 0)))
         _ = job.addBoth(done)
         self._run(job, self._checkpoints, lambda: Reader(writer.path))
+
+    def _room(self) -> int:
+        return shutil.disk_usage(os.path.dirname(self.path)).free + self._log_file_bytes()
 
     def _log_file_bytes(self) -> int:
         try:

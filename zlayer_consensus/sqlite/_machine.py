@@ -172,7 +172,12 @@ class SqliteStateMachine(Database):
 
     def start_query(self, read: Callable[[Database], T]) -> Deferred[T]:
         """Call ``read`` in a thread, with the current state or a later one. Cancelling the Deferred interrupts it."""
-        return self._jobs.query(read)
+
+        def run(reader: Reader) -> T:
+            reader.may_be_abandoned = True
+            return read(reader)
+
+        return self._jobs.query(run)
 
     def state_digest(self) -> Deferred[bytes]:
         """See :meth:`IStateDigest.state_digest`."""
