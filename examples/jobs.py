@@ -5,8 +5,6 @@ from dataclasses import dataclass
 import zlayer_consensus as zc
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
-ATTEMPTS = 3
-
 
 @dataclass
 class Job:
@@ -16,6 +14,7 @@ class Job:
 
 
 class Jobs(ReplicatedDatabase):
+    ATTEMPTS = 3
     migrations = {
         1: """
             CREATE TABLE jobs (id INTEGER PRIMARY KEY, body TEXT, attempt INT DEFAULT 0, state TEXT DEFAULT 'ready');
@@ -47,7 +46,7 @@ class Jobs(ReplicatedDatabase):
     @zc.command
     def retry(self, id: int, attempt: int) -> None:
         self.timers.cancel(Jobs.retry(id, attempt))
-        state = "ready" if attempt < ATTEMPTS else "dead"
+        state = "ready" if attempt < self.ATTEMPTS else "dead"
         self.db.execute("UPDATE jobs SET state = ? WHERE id = ? AND attempt = ?", [state, id, attempt])
 
     @zc.query

@@ -94,4 +94,3 @@ class NextNumberExampleTests(ClientTestCase):
 
 with patch.object(sys, "path", [str(EXAMPLES), *sys.path]):
     TransportTests: Any = runpy.run_path(str(EXAMPLES / "test_transport.py"))["TcpNetworkTests"]
-    UpgradeTests: Any = pytest.mark.slow(runpy.run_path(str(EXAMPLES / "test_limiter.py"))["UpgradeTests"])

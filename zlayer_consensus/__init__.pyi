@@ -67,6 +67,8 @@ from ._encoding.raft_types import Command as Command
 from .replicated import command as command
 from .replicated import query as query
 from .replicated import Replicated as Replicated
+from .errors import CallFailed as CallFailed
+from .errors import CodeChanged as CodeChanged
 from .errors import WrongApplication as WrongApplication
 from .errors import WrongIdentity as WrongIdentity
 from .network import HttpNetwork as HttpNetwork

@@ -14,7 +14,15 @@ from msgspec import Struct, field
 from ._util.histogram import Histogram
 from .errors import ExitCode
 
-__all__ = ["ClusterStatus", "LogPosition", "MemberStatus", "MembershipStatus", "Problem", "Status"]
+__all__ = [
+    "ClusterStatus",
+    "LogPosition",
+    "MemberStatus",
+    "MembershipStatus",
+    "MethodStatus",
+    "Problem",
+    "Status",
+]
 
 
 class Problem(Struct, frozen=True):
@@ -136,6 +144,27 @@ class LoopStatus(Struct, frozen=True):
     own_stalls: int = 0
 
 
+class MethodStatus(Struct, omit_defaults=True):
+    """The calls of one method of the application at a node since its start, including those that it has replayed.
+
+    :param calls: how often it has run: as a command, a timer or a query.
+    :param seconds: how long that has taken in total. For a query in a thread, it includes the wait for the thread.
+    :param refused: how many calls have raised a ``DomainError``.
+    :param failed: how many have raised another exception.
+    :param exception: the type of the last such exception.
+    :param text: its text. Over HTTP, it is empty for a client that may not read.
+    :param failed_at_ms: when that was, in milliseconds since 1970 by the node's clock.
+    """
+
+    calls: int = 0
+    seconds: float = 0.0
+    refused: int = 0
+    failed: int = 0
+    exception: str = ""
+    text: str = ""
+    failed_at_ms: int = 0
+
+
 class DigestStatus(Struct, frozen=True):
     """How the state compares with the other members'.
 
@@ -249,6 +278,11 @@ class Status(Struct, frozen=True, kw_only=True):
     :param library: the library that computes its state, with its version, as for a state in SQLite; usually empty.
     :param application_version: the version of the application that this node runs.
     :param cluster_version: the version at which the cluster works; see :doc:`/upgrades`.
+    :param applied_version: the version of its state, which follows once the state is converted; 0 if it is not known.
+    :param unused_versions: those of the class's predecessors that this node's data no longer needs.
+    :param methods: the calls of the application's methods, by name.
+    :param pending_timers: for an application that is a class, the number of its timers; otherwise None.
+    :param state_bytes: for a class, the size of its database, or of its encoded fields when they were last hashed.
     :param toolkit_level: the feature level of zlayer-consensus that this node understands.
     :param cluster_toolkit_level: the level at which the cluster works.
     :param held_back_by: at a leader, the members that keep the cluster below the leader's version or level: they run
@@ -317,6 +351,8 @@ class Status(Struct, frozen=True, kw_only=True):
     library: str = ""
     application_version: int = 1
     cluster_version: int = 1
+    applied_version: int = 0
+    unused_versions: tuple[int, ...] = ()
     toolkit_level: int = 1
     cluster_toolkit_level: int = 1
     held_back_by: tuple[int, ...] = ()
@@ -336,6 +372,9 @@ class Status(Struct, frozen=True, kw_only=True):
     calls: dict[int, CallStatus] = field(default_factory=dict)
     loop: LoopStatus | None = None
     digest: DigestStatus | None = None
+    methods: dict[str, MethodStatus] = field(default_factory=dict)
+    pending_timers: int | None = None
+    state_bytes: int | None = None
 
     time_ms: int = 0
     application_status: dict[str, Any] = field(default_factory=dict)

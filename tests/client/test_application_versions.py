@@ -37,7 +37,7 @@ def release(version: int) -> Any:
     add, get = declare("Add"), declare("Get", bases=(query_base[result],))
     types = zc.declare_raft_types(add, result, client_commands=add, client_queries=get)
     counter: Any = function_application([], count, types=types, query=total, version=version)
-    return SimpleNamespace(Add=add, Get=get, application=counter)
+    return SimpleNamespace(Add=add, Get=get, application=counter, types=types)
 
 
 OLD, NEW = release(1), release(2)
@@ -57,14 +57,11 @@ def call(address: str, own: Any, value: Any, name: str = "app") -> Any:
     return reactor.call(send)
 
 
-def test_older_client_gets_result_unavailable_if_it_cannot_decode_the_result() -> None:
+def test_older_client_ignores_new_fields_of_a_result() -> None:
     with served(NEW.application) as address:
         assert call(address, OLD, OLD.Add()).count == call(address, OLD, OLD.Get()).count == 1
-        with pytest.raises(zc.ResultUnavailable, match="unknown field 'new'"):
-            call(address, OLD, OLD.Add())
-        with pytest.raises(zc.ConversionError, match="unknown field 'new'"):
-            call(address, OLD, OLD.Get())
-        assert call(address, NEW, NEW.Get()).count == 2
+        assert call(address, OLD, OLD.Add()).count == call(address, OLD, OLD.Get()).count == 2
+        assert call(address, NEW, NEW.Get()).new
 
 
 def test_newer_client_is_refused_only_if_it_sets_an_unknown_field() -> None:

@@ -1,4 +1,4 @@
-"""The rate limiter of the upgrade guide, for the simulator, optionally with a bug edited into version 2."""
+"""A rate limiter of the lower level, for the simulator, optionally with a bug edited into version 2."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _numbers = count()
 
 def limiter(version: int, *edit: str) -> Any:
     """Return the module of a version, in whose source one text may be replaced by another."""
-    source = (ROOT / "examples" / f"limiter_{version}.py").read_text(encoding="utf-8")
+    source = (ROOT / "tests" / "kits" / f"limiter_{version}.py").read_text(encoding="utf-8")
     if edit:
         assert edit[0] in source, edit
         source = source.replace(edit[0], edit[1])

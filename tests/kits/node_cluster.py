@@ -131,11 +131,11 @@ class NodeCluster:
         self.make_machine: Callable[[], Any] = lambda: MemStateMachine({}, apply)
         self.make_log: Callable[..., Any] = MemLogStore
         self.types = declare_raft_types()
+        self.application: Any = None
+        """If set, it replaces the following attributes and ``types``."""
         self.application_name = "app"
         self.version = 1
         self.command_version: Callable[[Any], int] | None = None
-        self.application: Application | None = None
-        """If set, the nodes run this one, and not one with the attributes above."""
         test.addCleanup(self.close)
 
     def address(self, node_id: int) -> str:

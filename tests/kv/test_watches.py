@@ -66,8 +66,8 @@ class WatchTests(ServiceTestCase):
     def assert_nothing_left(self) -> None:
         self.cluster.advance(0)
         observers = self.cluster.node()._observers
-        # The two subscribers are those of the test cluster.
-        self.assertEqual((self.service.watches, len(observers.subscribers), observers._state_waits), (0, 2, {}))
+        # The three subscribers are those of the test cluster.
+        self.assertEqual((self.service.watches, len(observers.subscribers), observers._state_waits), (0, 3, {}))
         self.assertEqual((self.service._watches.idle._filed, self.service._watches.idle._lengths), ({}, {}))
         self.assertEqual([call for call in self.cluster.clock.getDelayedCalls() if call.getTime() > 9000], [])
 

@@ -12,6 +12,7 @@ from typing import Any
 from twisted.logger import capturedLogs, eventAsText
 from zope.interface import implementer
 
+from tests import ROOT
 from tests.kits.functions import function_application
 from zlayer_consensus import Application, ConsensusNode, declare_raft_types
 from zlayer_consensus.errors import (
@@ -307,7 +308,7 @@ class DeclaredTypesTests(UpgradeTestCase):
             (limiter(2, [("key", bytes)]), "request.Take.key has changed its type from str to bytes"),
             (limiter(2, [KEY, ("cost", int)]), "request.Take.cost is new, and has no constant default"),
             (limiter(2, state=[("count", int, field(default=1))]), "state.count has another constant default"),
-            (Application(lambda: Counter(1), types=limiter(2).types, version=2), "a state machine class"),
+            (Application(lambda: Counter(1), types=limiter(2).types, version=2), "the kind of state"),
         ):
             self.assertIn(change, self.refusal(1, application, TypesChanged).changes)
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [1, 1])
@@ -415,11 +416,11 @@ class ApplicationNameTests(UpgradeTestCase):
         self.assertRaises(ValueError, Application, lambda: Counter(1), name="two words")
 
 
-class GuideTests(UpgradeTestCase):
-    """The rate limiter of the documentation."""
+class GuardTests(UpgradeTestCase):
+    """A rate limiter that guards its changes."""
 
     def test_example_can_be_upgraded_from_version_1_to_version_2(self) -> None:
-        old, new = (runpy.run_path(str(EXAMPLES / f"limiter_{version}.py")) for version in (1, 2))
+        old, new = (runpy.run_path(f"{ROOT}/tests/kits/limiter_{version}.py") for version in (1, 2))
         self.install(old["limiter"])
         self.cluster.bootstrap(1, 2, 3)
         result, nodes = self.cluster.result, self.cluster.nodes

@@ -58,6 +58,7 @@ class Shop(zc.Replicated):
         if payment.amount < 0:
             raise Negative("the amount is negative")
         self.payments.append(payment)
+        assert note != "bug", "it is a bug"
         return len(self.payments)
 
     @zc.command
@@ -66,6 +67,7 @@ class Shop(zc.Replicated):
 
     @zc.query
     def last(self) -> Payment | None:
+        assert not self.payments or self.payments[-1].receipt != b"bug"
         return self.payments[-1] if self.payments else None
 
 
@@ -102,6 +104,16 @@ def test_client_gets_results_and_refusals_as_the_classes_of_the_application(addr
             client.propose(Shop.pay(Payment(Decimal(-1))))
         with pytest.raises(CommandRefused, match="anybody may not pay"):
             client.propose(Shop.pay(Payment(Decimal(1)), "forbidden"))
+
+
+def test_bug_fails_a_command_once_and_a_query_and_the_node_goes_on(address: str) -> None:
+    with blocking.ApplicationClient(Shop, [address], timeout=60) as client:
+        count = client.propose(Shop.pay(Payment(Decimal(1))))
+        with pytest.raises(zc.CallFailed, match="AssertionError: it is a bug"):
+            client.propose(Shop.pay(Payment(Decimal(1), receipt=b"bug"), "bug"))
+        with pytest.raises(zc.CallFailed, match="AssertionError"):
+            client.query(Shop.last())
+        assert client.propose(Shop.pay(Payment(Decimal(1)))) == count + 2
 
 
 def test_method_with_an_underscore_is_refused_by_the_client_and_by_the_node(address: str) -> None:
@@ -163,6 +175,7 @@ def test_shell_sends_calls_by_name_and_lists_the_methods(address: str) -> None:
     assert json.loads(run("query", "last")[1])["amount"] == "2.5"
     for arguments, code, text in (
         (("propose", "pay", '{"payment": {"amount": "-1"}}'), 19, "the amount is negative"),
+        (("propose", "pay", '{"payment": {"amount": "1"}, "note": "bug"}'), 9, "failed with AssertionError"),
         (("propose", "pay", '{"payment": 1}'), 2, "the argument payment"),
         (("propose", "pay", "{"), 2, "not valid JSON"),
         (("propose", "last"), 2, "\n  last() -> "),

@@ -12,14 +12,14 @@ from typing import Any
 
 import apsw
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 import zlayer_consensus as zc
 from tests.kits.sqlite import sqlite_application
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.sqlite import Database
+from zlayer_consensus.sqlite import Database, SqliteStateMachine
 from zlayer_consensus.testing import Cluster, MemoryNetwork
 from zlayer_consensus.testing.simulation import simulate
 
@@ -168,9 +168,10 @@ class ClusterTests(SynchronousTestCase):
         cluster.advance(1)
         self.assertEqual([type(change) for change in changes], [zc.SnapshotRestored])
 
-    def test_failed_migration_stops_the_node_until_a_corrected_release_starts(self) -> None:
+    def test_migration_that_fails_despite_its_trial_stops_the_node_until_a_corrected_release_starts(self) -> None:
         cluster = self.start(release(), 1)
         cluster.propose("a")
+        self.patch(SqliteStateMachine, "try_version", lambda _self, _context, _copied: succeed(None))
         with self.assertRaisesRegex(sqlite3.OperationalError, "no such table: typo"):
             cluster.restart(1, release("DELETE FROM jobs; DROP TABLE typo"))
             cluster.advance(10)
@@ -185,7 +186,7 @@ class ClusterTests(SynchronousTestCase):
             db.execute("INSERT INTO jobs (name) VALUES (?)" if name else "nonsense", [name])
 
         cluster = self.start(sqlite_application(apply, migrations={1: TABLE}, exceptions_are_results=True), 1)
-        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, "").reason, "OperationalError")
+        self.assertEqual(self.assertRaises(zc.CallFailed, cluster.propose, "").exception, "OperationalError")
         self.assertRaises(zc.StorageFull, cluster.propose, "a" * 50_000)
         self.flushLoggedErrors()
 
@@ -214,7 +215,8 @@ class ClusterTests(SynchronousTestCase):
         for sql in (numbers.format(3, "zeroblob(3000000)"), numbers.format(160_000, "1, 1, 1, 1, 1, 1")):
             with self.assertRaisesRegex(zc.ConversionError, "select fewer rows"):
                 cluster.query(Select(sql))
-        self.assertRaises(sqlite3.DataError, cluster.query, Select("SELECT zeroblob(200000000)"))
+        self.assertRaisesRegex(zc.CallFailed, "too big", cluster.query, Select("SELECT zeroblob(200000000)"))
+        self.flushLoggedErrors(sqlite3.DataError)
 
     def test_members_with_different_rows_raise_digest_alarm(self) -> None:
         cluster = self.start(release())

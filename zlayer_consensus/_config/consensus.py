@@ -60,6 +60,8 @@ class ConsensusConfig:
         are still written. It is capped at an eighth of the file system, as ``snapshot_bytes_since_last`` is;
         ``max_pending_bytes`` is capped at a sixteenth.
     :param quota_bytes: the limit that the application's ``check_command`` is given; see :ref:`quota`.
+    :param accept_changed_code: for emergencies: start with a class whose code has changed without a new version, and
+        let an exception in the replay of the log fail its command, although that may have been acknowledged.
     :param digest_interval: seconds after which the leader compares the members' states again; 0 turns it off.
     """
 
@@ -84,6 +86,7 @@ class ConsensusConfig:
     forward_proposals: bool = True
     replace_lost: bool = False
     hold_feature_levels: bool = False
+    accept_changed_code: bool = False
     session_ttl_ms: Annotated[int, Meta(ge=1, le=1 << 50)] = 3_600_000
     max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
     low_space_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = 128 << 20

@@ -74,8 +74,10 @@ class _Comparison:
                 yield Change(f"{path} can no longer be {name}", False)
             elif member not in before:
                 yield Change(f"{path} can now be {_text(self._new, after[member]) if kind == 'other' else name}", True)
+            elif kind == "tag":  # the results of methods can have any type
+                yield from self.types(before[member], after[member], f"{path}.{name}")
             elif kind != "scalar":
-                yield from self._nodes(before[member], after[member], f"{path}.{name}" if kind == "tag" else path)
+                yield from self._nodes(before[member], after[member], path)
 
     def _nodes(self, old: int, new: int, path: str) -> Iterator[Change]:
         if (old, new) in self._compared:

@@ -10,7 +10,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
 from .._encoding.raft_types import Command, Description, Query, RaftTypes, Request, Response, description_of
-from ..errors import DomainError, ResultUnavailable
+from ..errors import DomainError, RequestRefused, ResultUnavailable, for_python
 from ..tls import ClientTls
 from ._calls import Calls
 from ._cluster import ClusterClient
@@ -80,6 +80,7 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         """Replicate a command, and apply it at most once; fires with its result.
 
         :raises DomainError: if the command raised it, as its result.
+        :raises CallFailed: if it raised another exception. It may have changed the state, and is not retried.
         :raises ResultUnavailable: the command was applied, but its result was lost, or does not fit the types.
         :raises OutcomeUnknown: the command may have been applied, or may still be.
         :raises ConsensusError: after any other error, the command is not applied. That includes ``CommandRefused``, a
@@ -104,8 +105,8 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
 
         :param linearizable: whether the result has to reflect every command that was acknowledged before this call.
             Otherwise a member uses its own state, which needs no leader.
-        :raises DomainError: if the application's function raised it. Any other exception of that function is a
-            ``RequestRefused`` with the reason ``query_failed``.
+        :raises DomainError: if the application's function raised it.
+        :raises CallFailed: if it raised another exception.
         :raises ConversionError: if the query or its result does not fit the client's or the node's types.
         """
 
@@ -120,8 +121,9 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
     async def _with_own_refusals(self, call: Awaitable[_T]) -> _T:
         try:
             return await call
-        except DomainError as error:
-            raise self._types.own_refusal(error) from None
+        except (DomainError, RequestRefused) as error:
+            own = for_python(self._types.own_refusal(error) if isinstance(error, DomainError) else error)
+            raise own from own.__cause__
 
 
 def _described(application: Any) -> Description:

@@ -5,17 +5,20 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, contextmanager
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final
 
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 
 from .._config.file import ConfigFileError
-from ..errors import ConsensusError, StorageFailed
+from ..errors import ConfigError, StorageError
 from ..node import Application, ApplicationVersion, as_application, digest_kind_of, without_sessions
-from ..storage import RealFileSystem, newest_chunks, newest_membership, verify_machine
+from ..storage import ApplyContext, RealFileSystem, VerifiedMachine, needed_memberships, newest_chunks, verify_machine
 from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
@@ -35,21 +38,50 @@ def load_application(config: NodeConfig) -> Application:
 def check_application(application: Application, config: NodeConfig) -> None:
     """Check an application against a node's settings and its data directory, as the start of the node does.
 
-    :raises ConfigError: if the initial state is too large, or the state's library cannot take over the newest snapshot.
-    :raises WrongApplication, VersionTooOld, ClusterTooOld, TypesChanged: if it does not fit the cluster.
+    :raises ConfigError: if the initial state is too large, or the newest snapshot cannot be taken over or converted.
+    :raises WrongApplication, VersionTooOld, ClusterTooOld, TypesChanged, CodeChanged: if it does not fit the cluster.
     :raises StorageFailed: if the data directory cannot be read.
     """
     files, machine = RealFileSystem(), verify_machine(application.make_machine())
-    release = ApplicationVersion(application, machine)
+    release = ApplicationVersion(application, machine, config.consensus.accept_changed_code)
     release.check_config(config.consensus)
-    release.check_cluster(newest_membership(files, config.data_dir))
-    if machine.library is not None and (chunks := newest_chunks(files, config.data_dir)) is not None:
-        try:
+    memberships = needed_memberships(files, config.data_dir)
+    for each in memberships:
+        release.check_cluster(each)
+    if (chunks := newest_chunks(files, config.data_dir)) is None:
+        return
+    try:
+        if machine.trial is not None and memberships[-1].levels.application < release.version:
+            _try_conversion(machine, without_sessions(chunks), release.version)
+        elif machine.library is not None:
             machine.library.check_snapshot(without_sessions(chunks))
-        except ConsensusError:
-            raise
-        except Exception as error:  # as for restore, the machine may raise anything
-            raise StorageFailed("a check of the newest snapshot", config.data_dir, _one_line(error)) from error
+    except (ConfigError, StorageError):
+        raise
+    except Exception as error:  # the application's conversion may raise anything
+        rule = f"cannot take over the newest snapshot in {config.data_dir}: {_one_line(error)}"
+        raise ConfigError("version", release.version, rule) from error
+
+
+def _try_conversion(verified: VerifiedMachine, chunks: Iterator[bytes], version: int) -> None:
+    """Restore a snapshot into a machine without threads, and convert it to a version."""
+    machine: Any = verified.machine
+
+    async def each() -> AsyncIterator[bytes]:
+        for chunk in chunks:
+            yield chunk
+
+    async def convert() -> None:
+        async with AsyncExitStack() as stack:
+            if verified.has_working_directory:
+                machine.open(stack.enter_context(TemporaryDirectory(prefix="zconsensus-")))
+                stack.push_async_callback(machine.close)
+            await machine.restore(each())
+            await machine.on_version(ApplyContext(0, 0, 0, version))
+
+    failures: list[Failure] = []
+    _ = Deferred.fromCoroutine(convert()).addErrback(failures.append)
+    for failure in failures:
+        failure.raiseException()
 
 
 def application_named(name: str, source: str) -> Application:

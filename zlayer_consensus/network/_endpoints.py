@@ -83,6 +83,7 @@ _ENDPOINTS = (
         reply_limit=messages.MAX_EVENTS * (4 * 1024 + 32) + messages.MAX_STATUS_BYTES + _SMALL,
     ),
     Endpoint("probe", "probe", messages.ProbeRequest, messages.ProbeReply),
+    Endpoint("failure", "control", messages.FailureRequest, messages.FailureReply),
 )
 
 ENDPOINTS = {endpoint.name: endpoint for endpoint in _ENDPOINTS}

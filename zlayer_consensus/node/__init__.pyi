@@ -16,6 +16,9 @@ from ._problems import Found as Found
 from ._problems import ProblemKind as ProblemKind
 from ._problems import TASK_FAILED as TASK_FAILED
 from ._replies import describe as describe
+from ._replies import call_failed as call_failed
+from ._replies import is_of_host as is_of_host
+from ._commands._failures import CallsRaised as CallsRaised
 from ._replies import refusal_for as refusal_for
 from ._state._digests import digest_kind_of as digest_kind_of
 from ._state._recovery import recover as recover

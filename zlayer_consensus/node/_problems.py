@@ -187,6 +187,34 @@ STATES_DIFFER: Final = ProblemKind(
     'keep data and logs, and see "Members whose states differ" in the troubleshooting guide',
     ended="has found no members whose states differ in its latest comparison",
 )
+CALLS_FAIL: Final = ProblemKind(
+    "calls_fail",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Their callers get CallFailed, and the cluster goes on.",
+    "fix the application in a new version; the node's log has the traceback",
+)
+AWAITS_FAILURE: Final = ProblemKind(
+    "awaits_failure",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "Until then it applies nothing, and serves no reads.",
+    'start the members that are down, and see "An exception in the application" in the troubleshooting guide',
+)
+MEMBER_FAILED: Final = ProblemKind(
+    "member_failed",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "Starting it again may not be enough.",
+    'its log has the traceback; see "An exception in the application" in the troubleshooting guide',
+)
+UPGRADE_FAILS: Final = ProblemKind(
+    "upgrade_fails",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "The cluster keeps working at its version, and the leader tries again from time to time.",
+    "correct the data with commands, or deploy a corrected release of the new version, or go back to the old one",
+)
 UPGRADE_HELD_BACK: Final = ProblemKind(
     "upgrade_held_back",
     ExitCode.HARMLESS,

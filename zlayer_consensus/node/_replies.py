@@ -12,7 +12,15 @@ from typing import Any
 from .._encoding.cbor import FEW_ITEMS
 from .._encoding.plain import PlainCodec
 from .._encoding.typed import Codec
-from ..errors import ConsensusError, ConversionError, DomainError, InvariantBroken, ResultUnavailable, StorageError
+from ..errors import (
+    CallFailed,
+    ConsensusError,
+    ConversionError,
+    DomainError,
+    InvariantBroken,
+    ResultUnavailable,
+    StorageError,
+)
 
 _OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
 _REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
@@ -20,7 +28,7 @@ _REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
 _MAX_ERROR_TEXT = 240
 """The maximum length of an error's text. It fits into the space that a leader's reply reserves for each outcome."""
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
-_HOST_ERRORS = (MemoryError, RecursionError, OSError, StorageError, InvariantBroken)
+_HOST_ERRORS = (MemoryError, RecursionError, StorageError, InvariantBroken)
 """Errors that are caused by the host on which a command runs, and not by the command."""
 
 
@@ -92,12 +100,11 @@ def _unavailable(index: int, error: Exception) -> ResultUnavailable:
     return ResultUnavailable(index, describe(error))
 
 
-def refusal_for(error: BaseException, around: BaseException | None) -> DomainError | None:
-    """Return an exception of ``apply`` as a result, for applications whose exceptions are results.
+def is_of_host(error: BaseException, around: BaseException | None, *others: type[BaseException]) -> bool:
+    """Return whether an exception, or one of its causes, comes from this host, and so must stop the node.
 
-    Return None if the exception or one of its causes may be specific to this host, and so not occur on other nodes.
-
-    :param around: the exception that was being handled when ``apply`` was called. It is not a cause.
+    :param around: the exception that was being handled when the application was called. It is not a cause.
+    :param others: further types that count.
     """
     seen = {id(None), id(around)}
     pending: list[Any] = [error]
@@ -105,10 +112,23 @@ def refusal_for(error: BaseException, around: BaseException | None) -> DomainErr
         if id(each) in seen:
             continue
         seen.add(id(each))
-        if isinstance(each, _HOST_ERRORS) or not isinstance(each, Exception):
-            return None
+        if isinstance(each, _HOST_ERRORS + others) or not isinstance(each, Exception):
+            return True
         pending += [each.__cause__, each.__context__, *(each.exceptions if isinstance(each, ExceptionGroup) else ())]
-    return DomainError(type(error).__name__, _bounded(_text(error)))
+    return False
+
+
+def call_failed(error: BaseException) -> CallFailed:
+    """Return the error for the caller of a method that has raised an exception."""
+    failed = CallFailed(type(error).__name__, _bounded(_text(error)))
+    failed.__cause__ = error
+    return failed
+
+
+def refusal_for(error: BaseException) -> DomainError:
+    """Return an exception as the result of its command, in the form in which that is sent and kept."""
+    failed = call_failed(error)
+    return DomainError(failed.code, str(failed), failed.attributes())
 
 
 def describe(error: BaseException) -> str:
@@ -126,6 +146,6 @@ def _text(error: BaseException) -> str:
 
 
 def _bounded(text: str) -> str:
-    text = _ADDRESS.sub("", text)
+    text = _ADDRESS.sub("", text).encode(errors="backslashreplace").decode()
     # The end is kept, too: it has the last part of a long path to a value, and the value's type.
     return text if len(text) <= _MAX_ERROR_TEXT else f"{text[: _MAX_ERROR_TEXT // 2]}...{text[-_MAX_ERROR_TEXT // 2 :]}"

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias
 
 from .._encoding.raft_types import Request, Response
-from ..errors import DomainError
+from ..errors import CallFailed, DomainError
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,13 +16,13 @@ class CommandApplied(Generic[Request, Response]):
     :param index: the index of the command's entry in the log.
     :param command: the object that ``apply`` received.
     :param result: the object that ``apply`` returned; None if it refused the command.
-    :param error: the error with which ``apply`` refused the command, or None.
+    :param error: the error with which ``apply`` refused the command, ``CallFailed`` after a bug, or None.
     """
 
     index: int
     command: Request
     result: Response | None
-    error: DomainError | None = None
+    error: DomainError | CallFailed | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from functools import lru_cache
 from typing import Any
 
@@ -9,12 +10,13 @@ from .._config.consensus import DEFAULT_QUOTA, ConsensusConfig
 from .._encoding import cbor
 from .._encoding.shapes import Change, changes
 from .._util.addresses import name_rule
-from ..errors import ClusterTooOld, CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
+from ..errors import ClusterTooOld, CodeChanged, CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
 from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership
-from ..storage import VerifiedMachine
-from ._application import Application
+from ..storage import VerifiedMachine, verify_machine
+from ._application import Application, as_application
 from ._replies import describe
 
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _MAX_SCHEMA_BYTES = 64 << 10
 """The limit for the encoded types of an application. Each configuration entry and each snapshot has a copy."""
 
@@ -24,21 +26,32 @@ class ApplicationVersion:
 
     :param application: has the name, the version and the types.
     :param machine: its state machine.
+    :param accept_changed_code: see the setting of that name.
     :raises ValueError: if the description of the types is too large.
+    :raises TypeError: if a class does not fit its predecessor.
     """
 
-    def __init__(self, application: Application, machine: VerifiedMachine) -> None:
+    def __init__(self, application: Application, machine: VerifiedMachine, accept_changed_code: bool = False) -> None:
         self.name = application.name
         self.version = application.version
         self.levels = FeatureLevels(TOOLKIT_LEVEL, self.version)
         types, plain = application.types, machine.plain
-        shapes = {
+        shapes: dict[str, Any] = {
             "name": self.name,
             "request": types.request_codec.shape,
             "response": types.response_shape,
             "state": None if plain is None else plain.state_shape,
             "timers": machine.timers is not None,
         }
+        described = application.description
+        self.is_class = described is not None
+        self._code = None if described is None or accept_changed_code else described.code
+        self._has_source = described is not None and described.code is not None
+        if described is not None and described.code is not None:
+            shapes["code"] = {"python": _PYTHON, "hashes": described.code}
+        self._migrations = None if machine.trial is None else list(machine.trial.migrations)
+        if self._migrations is not None:
+            shapes["migrations"] = [each for each in self._migrations if each <= self.version]
         self.schema = cbor.dumps(shapes, canonical=True)
         """The name, and the shapes of the declared types, as the log records them."""
         if len(self.schema) > _MAX_SCHEMA_BYTES:
@@ -49,6 +62,28 @@ class ApplicationVersion:
         self._checks_commands = application.check_command is not None
         self._library = machine.library
         self._misfit = types.request_codec.find_incompatibility
+        self._previous: ApplicationVersion | None = None
+        if described is not None and described.previous_class is not None:
+            earlier: Application = as_application(described.previous_class)
+            self._previous = ApplicationVersion(earlier, verify_machine(earlier.make_machine()), accept_changed_code)
+            self._check_growth(self._previous, described.converts_state)
+
+    def _check_growth(self, previous: ApplicationVersion, converts_state: bool) -> None:
+        old, new = shapes_in(previous.schema), shapes_in(self.schema)
+        if converts_state and old["state"] is not None:
+            old = {**old, "state": new["state"] or old["state"]}
+        if incompatible := [each.sentence for each in _changes(old, new) if not each.compatible]:
+            rule = "Calls and results can only grow; for any other change of the state, write from_previous"
+            raise TypeError(
+                f"version {self.version} does not fit version {previous.version}: {_listed(incompatible)}. {rule}"
+            )
+
+    def versions_before(self, saved: Membership) -> tuple[int, ...]:
+        """Return the versions of the predecessors that a node with a snapshot of this configuration does not need."""
+        if (previous := self._previous) is None:
+            return ()
+        own = (previous.version,) if previous.version < saved.levels.application else ()
+        return (*previous.versions_before(saved), *own)
 
     def check_config(self, config: ConsensusConfig) -> None:
         """Check that the initial state fits into a log entry, and that a quota would be enforced.
@@ -79,19 +114,58 @@ class ApplicationVersion:
         :raises WrongApplication: if the cluster runs another application.
         :raises VersionTooOld: if the cluster works at a later version.
         :raises TypesChanged: if the types differ without a new version, or in a way that no version allows.
+        :raises CodeChanged: if code or migrations differ from those of the cluster's version, or that has no class.
         """
         self.check_name(recorded)
         self.levels.check(recorded.levels)
         if recorded.schema in (self.schema, b""):
             return
-        found = _changes(shapes_in(recorded.schema), shapes_in(self.schema))
-        version = recorded.levels.application
+        version, old = recorded.levels.application, shapes_in(recorded.schema)
+        self._check_migrations(version, old.get("migrations"))
+        if self.is_class and version < self.version:
+            if self._previous is None or self._previous.version < version:
+                remedy = f"Keep the class of version {version} in a file of its own, and name it with previous=..."
+                raise CodeChanged(version, f"version {self.version} has no predecessor of that version", remedy)
+            self._previous.check_cluster(recorded)
+            return
+        found = _changes(old, shapes_in(self.schema))
+        new_version = f"Give the application a new version: Application(..., version={version + 1})"
+        if self.is_class:
+            new_version = (
+                f"Put the class as it was into a file of its own, and give the new one the keywords "
+                f"version={version + 1} and previous=, with the old class"
+            )
+            if found:
+                raise TypesChanged(version, _listed([each.sentence for each in found]), new_version)
         if incompatible := [each.sentence for each in found if not each.compatible]:
             remedy = "No version may do that: restore the old declaration, and add a field or a class instead"
             raise TypesChanged(version, _listed(incompatible), remedy)
         if found and version == self.version:
-            remedy = f"Give the application a new version: Application(..., version={version + 1})"
-            raise TypesChanged(version, _listed([each.sentence for each in found]), remedy)
+            raise TypesChanged(version, _listed([each.sentence for each in found]), new_version)
+        if self._code is not None and not self.why_code_is_unchecked(recorded):
+            # What is new cannot be used by commands that are unchanged.
+            changed = [name for name, digest in old["code"]["hashes"].items() if self._code.get(name) != digest]
+            if changed:
+                raise CodeChanged(version, f"{_listed(changed)} had other code in that version", new_version)
+
+    def _check_migrations(self, version: int, recorded: list[int] | None) -> None:
+        """Without a record, a database counts as having run all migrations up to its version."""
+        own = [each for each in self._migrations or () if each <= version]
+        if recorded is not None and own != recorded:
+            remedy = f"Leave those as they are, and give a new migration a number above {version}"
+            raise CodeChanged(version, f"it has had the migrations {recorded}, but this release has {own}", remedy)
+
+    def why_code_is_unchecked(self, recorded: Membership) -> str:
+        """Return why the code of a class cannot be compared with that of a configuration; empty if it can."""
+        if self._previous is not None and recorded.levels.application < self.version:
+            return self._previous.why_code_is_unchecked(recorded)
+        if not self.is_class or not recorded.schema:
+            return ""
+        if (code := shapes_in(recorded.schema).get("code")) is None or not self._has_source:
+            return "the source of its class was not available"
+        if code["python"] != _PYTHON:
+            return f"the cluster has recorded it with Python {code['python']}, and this is Python {_PYTHON}"
+        return "" if self._code is not None else "accept_changed_code is set; remove it after the emergency"
 
     def check_command(self, command: Any, recorded: Membership) -> None:
         """Check a command before it is proposed to a cluster with a committed configuration.
@@ -139,7 +213,7 @@ def _changes(old: dict[str, Any], new: dict[str, Any]) -> list[Change]:
         if old[name] is not None and new[name] is not None:
             found += changes(old[name], new[name], name)
         elif old[name] != new[name]:
-            found.append(Change("a state with a function has replaced a state machine class, or the reverse", False))
+            found.append(Change("the kind of state has changed", False))
     if old["timers"] != new["timers"]:
         found.append(Change("timers are new" if new["timers"] else "timers were removed", new["timers"]))
     return found

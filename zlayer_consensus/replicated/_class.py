@@ -30,23 +30,37 @@ class Replicated(Describable):
 
     The class takes keywords, as in ``class Seats(Replicated, name="seats")``. Subclasses do not inherit them.
 
-    :param name: the name of the application; by default that of the class. The log records it.
-    :param version: its version, from 1 on; see :doc:`/upgrades`.
+    :param name: the name of the application; by default that of ``previous``, or else of the class. The log records it.
+    :param version: its version, from 1 on. Every change of a command or of the fields needs a new one.
+    :param previous: the class of an earlier version, which nodes run until all members have this one. The state is then
+        converted: by the class method ``from_previous(old)`` if this class defines it, or else field by field. See
+        :doc:`/upgrades`.
     :raises TypeError: for a mistake in the class. Some are found only when a node or a client is created for it.
     """
 
     __slots__ = ()
     _keywords: ClassVar[Keywords]
 
-    def __init_subclass__(cls, *, name: str | None = None, version: int | None = None, **others: Any) -> None:
+    def __init_subclass__(
+        cls,
+        *,
+        name: str | None = None,
+        version: int | None = None,
+        previous: type[Replicated] | None = None,
+        **others: Any,
+    ) -> None:
         if others and cls.__mro__[cls.__mro__.index(Describable) + 1] is object:
-            raise TypeError(f"{cls.__name__} has the unknown keyword {', '.join(others)}; there are name and version")
+            raise TypeError(
+                f"{cls.__name__} has the unknown keyword {', '.join(others)}; there are name, version and previous"
+            )
         super().__init_subclass__(**others)
         if "_keywords" in vars(cls):  # for slots, the class is made a second time, without its keywords
             return
         if name is not None and (rule := name_rule(name)):
             raise TypeError(f"the name of {cls.__name__} {rule}, not {name!r}")
-        cls._keywords = Keywords(name, version)
+        if previous is not None and Replicated not in getattr(previous, "__mro__", ()):
+            raise TypeError(f"previous must be the class of an earlier version of {cls.__name__}, not {previous!r}")
+        cls._keywords = Keywords(name, version, previous)
         annotated = inspect.get_annotations(cls)
         for attribute in (*vars(cls), *annotated) if not cls.__module__.startswith("zlayer_consensus.") else ():
             if problem := _problem_with(cls, attribute, attribute in annotated):

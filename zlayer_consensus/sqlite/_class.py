@@ -36,6 +36,8 @@ class ReplicatedDatabase(Replicated):
         for name in declared_fields(cls):
             if name != "migrations":
                 raise TypeError(f"{cls.__name__}.{name} would not be replicated: keep the state in a table of self.db")
+        if "from_previous" in vars(cls):
+            raise TypeError(f"{cls.__name__}.from_previous would never be called: a database has migrations instead")
         last, version = cls._last_version(), cls._keywords.version
         if version is not None and last > version:
             raise TypeError(f"migration {last} of {cls.__name__} would never run, because its version is {version}")

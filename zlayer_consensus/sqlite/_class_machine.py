@@ -8,7 +8,8 @@ from typing import Any, Final
 from zope.interface import implementer
 
 from ..replicated import Definition, Executor
-from ..storage import ApplyContext, INewCluster, IStateTimers
+from ..storage import ApplyContext, IMeasured, INewCluster, IStateTimers
+from ._contents import size_of
 from ._database import Database
 from ._machine import SqliteStateMachine
 
@@ -36,7 +37,7 @@ class _TimerTable:
         return [call for (call,) in self._db.execute(sql, [now_ms, limit])]
 
 
-@implementer(IStateTimers, INewCluster)
+@implementer(IStateTimers, INewCluster, IMeasured)
 class DatabaseMachine(SqliteStateMachine):
     """Each call gets a new instance of the class, so that nothing can be kept outside the database."""
 
@@ -44,20 +45,27 @@ class DatabaseMachine(SqliteStateMachine):
 
     def __init__(self, definition: Definition) -> None:
         super().__init__(self._command, migrations=definition.cls.migrations, exceptions_are_results=True)
-        self._class = definition.cls
+        self._versions = definition.versions
+        self._newest = definition
         self._executor = Executor(definition)
 
+    def _instance(self, db: Database) -> object:
+        """Return an instance of the class that has the tables of a connection."""
+        return (self._versions[db.version] if db.version else self._newest).cls()
+
     def _command(self, db: Database, command: Any, context: ApplyContext) -> Any:
-        return self._executor.command(self._class(), command, context, _TimerTable(db, context), db)
+        return self._executor.command(self._instance(db), command, context, _TimerTable(db, context), db)
 
     def answer(self, query: Any) -> object:
         """Answer a query in a thread."""
-        return self.in_thread(lambda db, call: self._executor.query(self._class(), call, db), query)
+        return self.in_thread(lambda db, call: self._executor.query(self._instance(db), call, db), query)
 
     def on_new_cluster(self, context: ApplyContext) -> None:
         """See :meth:`INewCluster.on_new_cluster`."""
         with self._writer.transaction(context):
-            self._executor.new_cluster(self._class(), context, _TimerTable(self._writer, context), self._writer)
+            self._executor.new_cluster(
+                self._instance(self._writer), context, _TimerTable(self._writer, context), self._writer
+            )
 
     def adopt(self, source: str, directory: str, version: int, then: str = "") -> str:
         """The cluster time starts over. It had reached at least the moment at which the newest timer was set."""
@@ -68,6 +76,11 @@ class DatabaseMachine(SqliteStateMachine):
         """See :meth:`IStateTimers.next_timer`."""
         return self.execute("SELECT min(due_ms) FROM zconsensus_timers").fetchone()[0] if self.version else None
 
+    def measure(self) -> tuple[int, int]:
+        """See :meth:`IMeasured.measure`."""
+        timers = self.execute("SELECT count(*) FROM zconsensus_timers").fetchone()[0] if self.version else 0
+        return timers, size_of(self._reader)
+
     def on_timer(self, context: ApplyContext) -> Any:
         """See :meth:`IStateTimers.on_timer`. Each call has its own transaction, in which deferred keys are checked."""
 
@@ -76,6 +89,6 @@ class DatabaseMachine(SqliteStateMachine):
 
         try:
             store = _TimerTable(self._writer, context)
-            return self._executor.timers(self._class(), context, store, transaction, self._writer)
+            return self._executor.timers(self._instance(self._writer), context, store, transaction, self._writer)
         finally:
             self._jobs.committed()

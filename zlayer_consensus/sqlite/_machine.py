@@ -23,13 +23,13 @@ from ..storage import (
     ApplyContext,
     IExceptionsAreResults,
     IExecutor,
+    IExplainsDigests,
     InlineExecutor,
-    IStateDigest,
     IStateLibrary,
     IStateMachine,
     IStateThreads,
     IStateTimers,
-    IStateVersions,
+    IStateTrial,
     IWorkingDirectory,
 )
 
@@ -43,7 +43,7 @@ from ._jobs import Jobs
 T = TypeVar("T")
 
 
-@implementer(IStateMachine, IStateDigest, IStateLibrary, IStateThreads, IStateVersions, IWorkingDirectory)
+@implementer(IStateMachine, IExplainsDigests, IStateLibrary, IStateThreads, IStateTrial, IWorkingDirectory)
 class SqliteStateMachine(Database):
     """A state machine that consists of an SQLite database and a function. :class:`ReplicatedDatabase` is built on it.
 
@@ -81,6 +81,7 @@ class SqliteStateMachine(Database):
         check_function("apply", apply, "db", "command", "context")
         self._apply = apply
         self._migrations = checked_migrations({} if migrations is None else migrations)
+        self.migrations = sorted(self._migrations)
         if next_timer is not None or on_timer is not None:
             self._add_timers(next_timer, on_timer)
         if exceptions_are_results:
@@ -88,6 +89,8 @@ class SqliteStateMachine(Database):
         self._numbers = count(1)
         self._restoring: Writer | None = None
         """The connection to a snapshot that is being made ready."""
+        self._trying: Writer | None = None
+        """The connection to the copy on which migrations are tried."""
         self._closed = False
         self.use_threads(lambda name: InlineExecutor())
 
@@ -131,7 +134,7 @@ class SqliteStateMachine(Database):
     async def close(self) -> None:
         """See :meth:`IWorkingDirectory.close`. Statements that run in threads are interrupted."""
         self._closed = True
-        for writer in filter(None, (self._writer, self._restoring)):
+        for writer in filter(None, (self._writer, self._restoring, self._trying)):
             writer.interrupt()
         await self._jobs.close()
         for executor in (self._snapshots, self._digests):
@@ -158,7 +161,22 @@ class SqliteStateMachine(Database):
             self._reader.end()
             self.version = self._reader.version
             self._jobs.writer = self._writer
-            self._jobs.committed()
+            self._jobs.committed(is_command=False)
+
+    async def try_version(self, context: ApplyContext, copied: Callable[[], object]) -> None:
+        """See :meth:`IStateTrial.try_version`."""
+        if not any(self.version < each <= context.version for each in self.migrations):
+            return
+        path = self._new_path()
+        try:
+            copying = self._jobs.start(self._snapshots, partial(_contents.copy_pages, path))
+            copied()  # its transaction has begun
+            await copying
+            writer = self._trying = Writer(path)
+            await self._snapshots.run(writer.migrate, self._own_tables, self._migrations, context)
+        finally:
+            tried, self._trying = self._trying, None
+            self._clean_up(self._snapshots, partial(_discard, path, bool if tried is None else tried.close))
 
     # Reads
 
@@ -182,6 +200,10 @@ class SqliteStateMachine(Database):
     def state_digest(self) -> Deferred[bytes]:
         """See :meth:`IStateDigest.state_digest`."""
         return self._jobs.start(self._digests, _contents.digest)
+
+    def explain(self, one: bytes, other: bytes) -> str:
+        """See :meth:`IExplainsDigests.explain`."""
+        return _contents.explain(_contents.tables_of(self._reader), one, other)
 
     # Snapshots
 
@@ -235,7 +257,7 @@ class SqliteStateMachine(Database):
         finally:
             self._restoring = None
         self._clean_up(self._changes, discard_old)  # running jobs keep their open files
-        self._jobs.committed()
+        self._jobs.committed(is_command=False)
 
     def check_snapshot(self, chunks: Iterator[bytes]) -> None:
         """See :meth:`IStateLibrary.check_snapshot`."""

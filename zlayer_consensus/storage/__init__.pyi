@@ -23,6 +23,9 @@ from ._interfaces import ISnapshotReader as ISnapshotReader
 from ._interfaces import ISnapshotReceiver as ISnapshotReceiver
 from ._interfaces import ISnapshotWriter as ISnapshotWriter
 from ._interfaces import IStateDigest as IStateDigest
+from ._interfaces import IExplainsDigests as IExplainsDigests
+from ._interfaces import IMeasured as IMeasured
+from ._interfaces import IStateTrial as IStateTrial
 from ._interfaces import IStateLibrary as IStateLibrary
 from ._interfaces import IStateMachine as IStateMachine
 from ._interfaces import IStateMachineStore as IStateMachineStore
@@ -75,7 +78,7 @@ from ._offline.inspect_log import SegmentFile as SegmentFile
 from ._offline.inspect_log import start_of as start_of
 from ._offline.backup import encode_backup as encode_backup
 from ._offline.inspect_snapshots import newest_chunks as newest_chunks
-from ._offline.inspect_membership import newest_membership as newest_membership
+from ._offline.inspect_membership import needed_memberships as needed_memberships
 from ._offline.inspect_snapshots import list_snapshots as list_snapshots
 from ._offline.inspect_snapshots import SnapshotFile as SnapshotFile
 from ._offline.inspect_snapshots import verify_parts as verify_parts

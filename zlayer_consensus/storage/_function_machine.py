@@ -32,9 +32,8 @@ class FunctionStateMachine:
         :class:`~zlayer_consensus.storage.ApplyContext`; changes ``state`` in place and returns the command's result.
         It must be deterministic: the same state and command must have the same effect on every replica.
     :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
-    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception then becomes
-        a :class:`~zlayer_consensus.errors.DomainError`, with its type as reason and its text as message. By default,
-        an exception stops the node.
+    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception then fails
+        its call with :class:`~zlayer_consensus.errors.CallFailed`. By default, it stops the node.
     :param next_timer: ``next_timer(state)`` returns the cluster time of the earliest timer in ms, or None. With it, the
         machine provides :class:`~zlayer_consensus.storage.IStateTimers`, which documents the rules.
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due. Give both functions, or neither.

@@ -6,7 +6,7 @@ Deferred that these methods return only stops waiting for the result; the operat
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -165,8 +165,7 @@ class IStateMachine(Interface):
         Called once per entry, in log order. Callers get copies of the result. A
         :class:`~zlayer_consensus.errors.DomainError` is a result, too, and must leave the same state on every replica.
         Any other exception stops the node before ``last_applied`` advances, except with
-        :class:`IExceptionsAreResults`. ``MemoryError``, ``RecursionError``, ``OSError`` and storage errors always stop
-        the node.
+        :class:`IExceptionsAreResults`. ``MemoryError``, ``RecursionError`` and storage errors always stop the node.
         """
 
     def snapshot(version: int) -> Iterator[Any]:
@@ -252,7 +251,8 @@ class INewCluster(Interface):
 class IExceptionsAreResults(Interface):
     """Declares that ``apply`` changes nothing when it raises. Optional, provided in addition to :class:`IStateMachine`.
 
-    The node turns such an exception into a :class:`~zlayer_consensus.errors.DomainError` instead of stopping.
+    If a majority meets such an exception, the caller gets :class:`~zlayer_consensus.errors.CallFailed`, and no member
+    stops; see :ref:`application-failed`.
     """
 
 
@@ -280,6 +280,32 @@ class IStateLibrary(Interface):
 
         ``twistd zconsensus --check`` calls this with the newest snapshot, on a machine that no node uses.
         """
+
+
+class IStateTrial(IStateVersions):
+    """A state machine that can try ``on_version`` on a copy. The leader raises the version only after that."""
+
+    migrations: Sequence[int] = Attribute("The versions that have a migration, in order. The log records them.")
+
+    def try_version(context: ApplyContext, copied: Callable[[], object]) -> Awaitable[None]:
+        """Convert a copy of the state in a thread, and check that the result can be saved; raise what that raises.
+
+        :param copied: to be called when the state may change again. Nothing is applied until then.
+        """
+
+
+class IExplainsDigests(IStateDigest):
+    """A state machine whose digests show where two states differ."""
+
+    def explain(one: bytes, other: bytes) -> str:
+        """Name the parts of the state in which two digests differ; an empty string if that is not known."""
+
+
+class IMeasured(Interface):
+    """A state machine that adds figures to the status."""
+
+    def measure() -> tuple[int, int]:
+        """Return the number of pending timers, and the approximate size of the state in bytes. It must be quick."""
 
 
 class IPlainState(Interface):

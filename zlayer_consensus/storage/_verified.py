@@ -14,6 +14,8 @@ from zope.interface.verify import verifyObject
 
 from ._interfaces import (
     IExceptionsAreResults,
+    IExplainsDigests,
+    IMeasured,
     INewCluster,
     IPlainState,
     IRestoresInPlace,
@@ -22,6 +24,7 @@ from ._interfaces import (
     IStateMachine,
     IStateThreads,
     IStateTimers,
+    IStateTrial,
     IStateVersions,
     IStopsIfDiverged,
     IWorkingDirectory,
@@ -62,6 +65,9 @@ class VerifiedMachine:
     versions: IStateVersions | None
     new_cluster: INewCluster | None
     library: IStateLibrary | None
+    trial: IStateTrial | None
+    explains: IExplainsDigests | None
+    measured: IMeasured | None
     plain: IPlainState | None
     has_working_directory: bool
     stops_if_diverged: bool
@@ -106,6 +112,9 @@ def verify_machine(machine: Any) -> VerifiedMachine:
         new_cluster=provided(INewCluster),
         library=provided(IStateLibrary),
         has_working_directory=IWorkingDirectory.providedBy(machine),
+        trial=provided(IStateTrial),
+        explains=provided(IExplainsDigests),
+        measured=provided(IMeasured),
         plain=provided(IPlainState),
         stops_if_diverged=IStopsIfDiverged.providedBy(machine),
         exceptions_are_results=IExceptionsAreResults.providedBy(machine),

@@ -10,7 +10,7 @@ from typing import Any, Final
 from twisted.internet.defer import maybeDeferred
 
 from .._encoding.raft_types import RaftTypes
-from ..errors import ConversionError
+from ..errors import CallFailed, ConversionError
 from ..node import CommandApplied, ConsensusNode, TimerFired
 from ..storage import IPlainState, IStateDigest
 from ._difference import difference
@@ -61,7 +61,11 @@ class ReplicaCheck:
 
     def _compare_outcome(self, node_id: int, change: CommandApplied, types: RaftTypes) -> None:
         error, shown = change.error, repr(change.error or change.result)[:200]
-        outcome = error.reason if error else types.response_codec(change.command).encode(change.result)
+        outcome = (
+            getattr(error, "reason", CallFailed)
+            if error
+            else types.response_codec(change.command).encode(change.result)
+        )
         first_id, first, first_shown = self._outcomes.setdefault(change.index, (node_id, outcome, shown))
         if outcome != first:
             found = f"{first_shown} at node {first_id}, but {shown} at node {node_id}"

@@ -53,7 +53,7 @@ class CallTests(CliTestCase):
         for arguments, exit_code, text in (
             (("propose", "Pay", '{"amount": "-1"}'), 19, "the amount is negative"),
             (("propose", "Pay", '{"amount": []}'), 2, "command.amount: expected Decimal, got list"),
-            (("query", "Payment", '{"position": 1}'), 14, "IndexError"),
+            (("query", "Payment", '{"position": 1}'), 9, "IndexError"),
             (("query", "Total"), 2, "Payment(position: "),
         ):
             self.assertIn(text, self.run_program(*arguments, exit_code=exit_code, **options).stderr)

@@ -340,6 +340,31 @@ class ClusterCommandTests(RemoteTestCase):
             self.assertEqual(notes, "note: waiting for the next comparison of the members' states\n")
         self.assertEqual(steps, [])
 
+    def test_status_waits_until_the_new_version_is_applied_and_then_names_the_class_that_can_be_deleted(self) -> None:
+        self.node.membership = Membership.initial([member(1)])
+        status = structs.replace(self.node.metrics(), name="node-1", application_version=2, applied_version=1)
+        risen = structs.replace(status, cluster_version=2)
+        steps = [structs.replace(risen, applied_version=2, unused_versions=(1,)), risen, status]
+
+        async def later(*_: object) -> None:
+            steps.pop()
+
+        with patch.object(_status, "deferLater", later), patch.object(self.node, "metrics", lambda: steps[-1]):
+            found = self.run_program("status", "--wait")
+        self.assertRegex(found.stderr, "raise the version to 2\n.*waiting for node-1 to convert the state\n$")
+        self.assertIn("no longer need the class of version 1", found.stdout)
+
+    def test_status_stops_waiting_at_its_timeout_and_says_for_what(self) -> None:
+        self.node.not_ready = "its log lacks entries"
+
+        async def later(clock: Any, *_: object) -> None:
+            now = clock.seconds()
+            self.patch(clock, "seconds", lambda: now + 20)
+
+        with patch.object(_status, "deferLater", later):
+            found = self.run_program("status", "--wait", "--timeout=30", exit_code=14)
+        self.assertRegex(found.stderr, "still waiting after 30 s for .*its log lacks entries")
+
     def test_status_asks_whether_nodes_are_running_if_none_responds(self) -> None:
         self.cluster.down = set(DEFAULT_ENDPOINTS)
         self.assertIn("are the nodes running", self.run_program("status", exit_code=14).stderr)

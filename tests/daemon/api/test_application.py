@@ -151,7 +151,7 @@ def test_session_can_be_used_only_by_its_owner(board: Board) -> None:
 
 
 def test_exception_in_a_query_is_reported_as_a_refusal(board: Board) -> None:
-    with pytest.raises(RequestRefused, match="the query Author has failed with IndexError") as raised:
+    with pytest.raises(RequestRefused, match="the call has failed with IndexError") as raised:
         board.query(READER, FIRST)
     assert raised.value.reason == "query_failed"
 

@@ -65,7 +65,7 @@ def test_changing_a_query_result_does_not_change_state() -> None:
 @pytest.mark.parametrize(
     ("query", "error", "text"),
     [
-        (Members("z"), KeyError, "z"),
+        (Members("z"), zc.CallFailed, "KeyError: 'z'"),
         (Count(wrong=True), zc.ConversionError, "result: expected int, got str"),
         ("count", TypeError, "subclass of Query"),
     ],

@@ -9,7 +9,14 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.errors import ApplyFailed, ConsensusError, DomainError, OutcomeUnknown, ResultUnavailable
+from zlayer_consensus.errors import (
+    ApplyFailed,
+    CallFailed,
+    ConsensusError,
+    DomainError,
+    OutcomeUnknown,
+    ResultUnavailable,
+)
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 
@@ -55,7 +62,7 @@ def apply(state: dict[str, Any], command: Any) -> Any:
         case ["look up", key]:
             return state[key]
         case ["environment", kind]:
-            raise {"memory": MemoryError, "deep": RecursionError, "disk": OSError}[kind]
+            raise {"memory": MemoryError, "deep": RecursionError}[kind]
         case ["hidden environment"]:
             try:
                 raise MemoryError
@@ -218,21 +225,17 @@ class ExceptionsAreResultsTests(ResultTestCase):
 
     exceptions_are_results = True
 
-    def test_exception_in_apply_is_returned_as_domain_error(self) -> None:
+    def test_exception_in_apply_fails_its_call(self) -> None:
         """The error is the same on every node and in sessions."""
         for propose in self.ways():
-            error = self.cluster.error(propose(["look up", "nothing"]), DomainError)
-            self.assertEqual((error.reason, error.message, error.details), ("KeyError", "'nothing'", {}))
+            error = self.cluster.error(propose(["look up", "nothing"]), CallFailed)
+            self.assertEqual((error.exception, error.text), ("KeyError", "'nothing'"))
+        self.assertTrue(self.flushLoggedErrors(KeyError))
         self.assert_healthy()
 
     def test_resource_error_in_apply_stops_node(self) -> None:
-        """Other nodes may have had enough memory or disk space, and executed the command."""
-        for command in (
-            ["environment", "memory"],
-            ["environment", "deep"],
-            ["environment", "disk"],
-            ["hidden environment"],
-        ):
+        """Other nodes may have had enough memory, and executed the command."""
+        for command in (["environment", "memory"], ["environment", "deep"], ["hidden environment"]):
             with self.subTest(command):
                 cluster = NodeCluster(self)
                 cluster.make_machine = lambda: MemStateMachine(
@@ -244,16 +247,16 @@ class ExceptionsAreResultsTests(ResultTestCase):
                 self.assertIsInstance(cluster.result(node.when_stopped()), ApplyFailed)
                 self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-    def test_apply_error_does_not_stop_node_if_its_context_is_an_unrelated_os_error(self) -> None:
+    def test_apply_error_does_not_stop_node_if_its_context_is_an_unrelated_memory_error(self) -> None:
         """``apply`` may run inside an unrelated ``except`` block, whose exception becomes the ``__context__``."""
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply, exceptions_are_results=True))
         node = cluster.bootstrap(1)
         try:
-            raise OSError
-        except OSError:
-            error = cluster.error(node.propose(["look up", "nothing"]), DomainError)
-        self.assertEqual(error.reason, "KeyError")
+            raise MemoryError
+        except MemoryError:
+            error = cluster.error(node.propose(["look up", "nothing"]), CallFailed)
+        self.assertEqual((error.exception, len(self.flushLoggedErrors(KeyError))), ("KeyError", 1))
 
     def test_undecodable_command_stops_node(self) -> None:
         """A decoding error cannot be the command's result, because a node of another version may decode the command."""

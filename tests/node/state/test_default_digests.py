@@ -198,7 +198,7 @@ class AlarmTests(DigestCase):
             self.write(value)
             self.wait()
         digest = digest_of(self.leader)
-        self.assertIn("the members' states have different digests: node 1 ", digest.alarm)
+        self.assertIn(f"node-{wrong.node_id} differs from node-", digest.alarm)
         self.assertEqual(digest.alarms, 1)
         [problem] = self.cluster.result(wrong.ask_status(self.leader.node_id))[0].problems
         self.assertEqual((problem.kind, problem.text), ("states_differ", f"finds that {digest.alarm}"))

@@ -108,12 +108,12 @@ class DescribeDifferenceTests(SynchronousTestCase):
 
     def test_lagging_member_is_compared_with_older_digest_of_leader(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((128, b"b")), 3: report((64, b"x"))}
-        expected = "after entry 64 the members' states have different digests: node 1 61, node 3 78"
+        expected = "node 1 differs from node 3 after entry 64 (digests: 61 at node 1, 78 at node 3)"
         self.assertEqual(describe_difference(1, reports), expected)
 
     def test_followers_are_compared_when_the_leader_has_no_digest(self) -> None:
         reports = {1: report(), 2: report((64, b"a")), 3: report((64, FAILED))}
-        self.assertIn("node 2 61, node 3 none", describe_difference(1, reports))
+        self.assertIn("61 at node 2, none at node 3", describe_difference(1, reports))
 
     def test_old_difference_is_ignored_once_newest_digests_agree(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((64, b"x"), (128, b"b"))}
@@ -198,7 +198,7 @@ class ComparisonTests(DigestCase):
         self.work()
         self.compare()
         self.compare()
-        self.assertIn("different digests", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("differs from", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
 
     def test_idle_cluster_appends_nothing_and_only_leader_requests_digests(self) -> None:
@@ -230,7 +230,7 @@ class ComparisonTests(DigestCase):
         self.compare()
         self.compare()
         digest: Any = self.leader.metrics().digest
-        self.assertIn("different digests: node 1", digest.alarm)
+        self.assertIn("node-1 differs from node-2 and node-3", digest.alarm)
         self.assertEqual(len(self.critical_lines), 1, self.critical_lines)
         self.assertIn("version does not rise", self.critical_lines[0])
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
@@ -243,7 +243,7 @@ class ComparisonTests(DigestCase):
         wrong.machine.total += 1
         self.work()
         self.compare()
-        self.assertIn("different digests", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("differs from", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
         self.cluster.network.heal()
         self.compare()
@@ -269,7 +269,7 @@ class ComparisonTests(DigestCase):
         self.work()
         self.compare()
         self.compare()
-        self.assertIn("different digests", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("differs from", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
         self.cluster.network.reset_link(wrong.address, other.address)
         self.compare()
@@ -399,8 +399,7 @@ class TwoNodesTests(DigestCase):
         self.work()
         self.compare()
         digest: Any = self.leader.metrics().digest
-        self.assertIn("node 1", digest.alarm)
-        self.assertIn("node 2", digest.alarm)
+        self.assertIn("node-1 differs from node-2", digest.alarm)
         self.assertEqual(len(self.critical_lines), 1)
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False, False])
         self.follower.machine.total -= 1
@@ -438,7 +437,7 @@ class TwoNodesTests(DigestCase):
         self.follower.machine.total += 1
         self.work()
         self.compare()
-        self.assertIn("node 2", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("node-1 differs from node-2", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
 
 
@@ -484,7 +483,7 @@ class DigestSupportTests(DigestCase):
             self.compare()
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertIn("a bug", failing_tasks(node)["hashing the state"])
-        self.assertIn(f"node {node.node_id} none", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn(f"none at node-{node.node_id}", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
 
     @pytest.mark.slow

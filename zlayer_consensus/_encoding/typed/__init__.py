@@ -145,6 +145,7 @@ class TypedCodec(_WithForm):
     :param max_items, max_depth: as for :class:`~zlayer_consensus._encoding.plain.PlainCodec`.
     :param configure: registers further hooks.
     :param tagged: whether a single class is written with its name, so that the type can grow into a union.
+    :param lenient: whether decoding ignores unknown fields, which a later version may have added to a result.
     :raises TypeError: if the type, or one that it contains, cannot be converted.
     """
 
@@ -157,12 +158,13 @@ class TypedCodec(_WithForm):
         max_depth: int,
         configure: Configure | None,
         tagged: bool = True,
+        lenient: bool = False,
     ) -> None:
         self._name = declared_name(kind)
         self._what = what
         self._max_items = max_items
         self._max_depth = max_depth
-        self.form = form_of(kind, tagged=tagged, configure=configure)
+        self.form = form_of(kind, tagged=tagged, configure=configure, lenient=lenient)
         self.shape = shape_of(self.form)
 
     def encode(self, value: Any) -> bytes:
@@ -184,7 +186,7 @@ class TypedCodec(_WithForm):
         return self.form.read(wire) if walk.mutable else value
 
     def decode(self, data: bytes) -> Any:
-        """Decode strictly: exact types, no missing and no unknown field."""
+        """Decode with exact types, no missing field, and no unknown one unless the codec is lenient."""
         try:
             return self.form.read(cbor.loads(data, max_depth=CBOR_DEPTH, max_items=self._max_items, schema=True))
         except Problem as problem:
@@ -250,6 +252,7 @@ def codec_for(
     max_items: int | None = None,
     max_depth: int = MAX_DEPTH,
     configure: Configure | None = None,
+    lenient: bool = False,
 ) -> Codec:
     """Return the codec of a type: bytes, ``Any`` for plain values, or a declared one. See :class:`TypedCodec`.
 
@@ -259,4 +262,4 @@ def codec_for(
         return BytesCodec(what)
     if kind is Any:
         return UndeclaredCodec(what, keep_order=keep_order, max_items=max_items, max_depth=max_depth)
-    return TypedCodec(kind, what, max_items=max_items, max_depth=max_depth, configure=configure)
+    return TypedCodec(kind, what, max_items=max_items, max_depth=max_depth, configure=configure, lenient=lenient)

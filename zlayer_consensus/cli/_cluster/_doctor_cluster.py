@@ -357,6 +357,20 @@ def _libraries(cluster: _ClusterState) -> Iterator[Finding]:
         )
 
 
+def _unused_versions(cluster: _ClusterState) -> Iterator[Finding]:
+    """Report the predecessors of a class that no member needs any more."""
+    statuses = cluster.reports | cluster.responding
+    unused = [set(statuses[each.id].unused_versions if each.id in statuses else ()) for each in cluster.best.members]
+    if unused and (versions := set.intersection(*unused)):
+        yield Finding(
+            ExitCode.OK,
+            "The members",
+            f"no longer need the class of version {', '.join(map(str, sorted(versions)))}",
+            "Backups from before the upgrade still need it.",
+            "take a backup; you can then delete that file, and the keyword previous, without a new version",
+        )
+
+
 def _few_voters(cluster: _ClusterState) -> Iterator[Finding]:
     """Report a cluster that cannot tolerate the loss of a voter."""
     voters = len(cluster.voters)
@@ -398,6 +412,7 @@ _CHECKS: Final[Sequence[Callable[[_ClusterState], Iterator[Finding]]]] = (
     _revocations,
     _versions,
     _libraries,
+    _unused_versions,
     _few_voters,
     _clocks,
 )

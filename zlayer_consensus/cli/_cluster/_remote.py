@@ -32,6 +32,7 @@ from ...errors import (
     OutcomeUnknown,
     RequestRefused,
     WrongCluster,
+    for_python,
 )
 from ...kv import ConsensusClient
 from .._exit import CommandFailed
@@ -171,7 +172,8 @@ class Remote(Settings):
 
         try:
             return run(ask)
-        except ConsensusError as error:
+        except ConsensusError as caught:
+            error = for_python(caught)
             # Here the value that does not convert is an argument, and not a node's state.
             is_unknown = isinstance(error, RequestRefused) and error.reason == "unknown_method"
             code = ExitCode.CONFIGURATION if is_unknown or isinstance(error, ConversionError) else error.exit_code

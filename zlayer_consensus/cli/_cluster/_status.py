@@ -9,9 +9,10 @@ import click
 import msgspec
 from twisted.internet.task import deferLater
 
-from ...errors import ConsensusError, RequestRefused, WrongCluster
+from ...errors import ConsensusError, ExitCode, RequestRefused, WrongCluster
 from ...kv import ConsensusClient
 from ...status import Status
+from .._exit import CommandFailed
 from .._output import Output, printable, size
 from ._doctor_cluster import examine_cluster
 from ._finding import first_error, show_findings
@@ -27,7 +28,9 @@ _HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", 
 @click.command("status")
 @click.option("--watch", is_flag=True, help="Refresh every second, until Ctrl-C.")
 @click.option(
-    "--wait", is_flag=True, help="First wait until all members are ready and compared, so that you may stop one."
+    "--wait",
+    is_flag=True,
+    help="First wait until all members are ready, compared and upgraded, for --timeout at most if it is given.",
 )
 @cluster_command
 @click.pass_context
@@ -91,8 +94,9 @@ async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> No
 
     :raises RequestRefused: if a member rejects the client's credentials, which waiting would not fix.
     :raises WrongCluster: if all addresses lead to another cluster.
+    :raises CommandFailed: after ``--timeout``.
     """
-    noted = ""
+    noted, started = "", client.clock.seconds()
     while True:
         responses = await query_members(client, remote)
         for each in responses:
@@ -100,9 +104,12 @@ async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> No
                 raise each.error
         if all(isinstance(each.error, WrongCluster) for each in responses):
             raise WrongCluster(client.cluster_id)
-        awaited = _awaited(responses) or _not_compared(responses)
-        if not awaited:
+        awaited = _awaited(responses) or _not_upgraded(responses) or _not_compared(responses)
+        problems = {problem.kind for status in _statuses(responses).values() for problem in status.problems}
+        if not awaited or problems & {"upgrade_fails", "states_differ"}:  # the status reports these as errors
             return
+        if remote.timeout and client.clock.seconds() - started > remote.timeout:
+            raise CommandFailed(f"still waiting after {remote.timeout:g} s for {awaited}", ExitCode.UNAVAILABLE)
         if awaited != noted:
             out.note(f"waiting for {awaited}")
         noted = awaited
@@ -124,6 +131,18 @@ def _awaited(responses: Sequence[Response]) -> str:
         for member in best.members
     }
     return "; ".join(f"{name}: {problem}" for name, problem in found.items() if problem)
+
+
+def _not_upgraded(responses: Sequence[Response]) -> str:
+    """Return what to wait for if all members have a version that is not applied yet; else an empty string."""
+    statuses = list(_statuses(responses).values())
+    versions = {status.application_version for status in statuses}
+    if len(versions) > 1 or any(status.held_back_by and status.cluster_version not in versions for status in statuses):
+        return ""
+    behind = [status for status in statuses if 0 < status.applied_version < status.application_version]
+    if any(status.cluster_version < status.application_version for status in behind):
+        return f"the leader to compare the members, try the conversion, and raise the version to {versions.pop()}"
+    return f"{', '.join(status.name for status in behind)} to convert the state" if behind else ""
 
 
 def _not_compared(responses: Sequence[Response]) -> str:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ..._util.admission import RefusalLog
 from ..._util.rights import ANYBODY, Principal, Right
-from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused
+from ...errors import CallFailed, CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused
 from ...node import Application, Applied, ConsensusNode, describe
 
 
@@ -61,7 +61,7 @@ class ApplicationCalls:
         except DomainError as error:
             raise CommandRefused(error.reason, error.message, error.details) from error
         except Exception as error:  # a faulty check must not let the command pass
-            raise self._failed("check_failed", "the check of", client, command, Failure()) from error
+            raise self._check_failed(client, command, Failure()) from error
 
     def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
@@ -72,24 +72,24 @@ class ApplicationCalls:
             return fail(error)
 
         def failed(failure: Failure) -> Failure:
-            if failure.check(ConsensusError, CancelledError):
+            if not isinstance(error := failure.value, CallFailed):
                 return failure
-            raise self._failed("query_failed", "the query", client, query, failure)
+            raise RequestRefused("query_failed", str(error), error.attributes())  # as clients of 0.1.0 know it
 
         return self._node.query_encoded(query, timeout).addErrback(failed)
 
-    def _failed(self, code: str, what: str, client: Principal, call: Any, failure: Failure) -> RequestRefused:
+    def _check_failed(self, client: Principal, call: Any, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""
         assert failure.value is not None
         name = type(call).__qualname__ if self._application.description is None else call.name
-        message = f"{what} {name} has failed with {describe(failure.value)}"
+        message = f"the check of {name} has failed with {describe(failure.value)}"
         self._failures.log(
             "A call of client {client} is refused, because {problem}",
             client=client.name,
             problem=message,
             log_failure=failure,
         )
-        return RequestRefused(code, message)
+        return RequestRefused("check_failed", message)
 
 
 def need(client: Principal, right: Right, action: str) -> None:

@@ -18,15 +18,16 @@ from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 
 from ..._http import HEALTH, STATUS, Options, Outflow, reply_json, to_json
-from ..._util.rights import NOBODY
+from ..._util.rights import NOBODY, Right
 from ...errors import IncarnationMismatch, Overloaded
 from ...network import Event
 from ...node import ConsensusNode
 from ...status import ClusterStatus, MemberReport, Status
+from ._access import principal_of
 from ._components import Components
 from ._history import NO_EVENTS
 from ._routes import route
-from ._status import application_status, as_json
+from ._status import application_status, as_json, without_texts
 
 _INTERVAL: Final = 1.0
 """Seconds between polls of the members."""
@@ -39,7 +40,7 @@ _Reply = tuple[Status, tuple[Event, ...]]
 
 
 class EventsApi:
-    """Serves the state of all members. All watchers get the same states, each of which is encoded only once.
+    """Serves the state of all members. A state is encoded once for the watchers that may read, and once for others.
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param clock: an ``IReactorTime``.
@@ -123,7 +124,7 @@ class EventsApi:
             for node_id, known in members.items()
         ]
         await gatherResults(asked)
-        return reply_json(request, self._state(members))
+        return reply_json(request, self._state(members, principal_of(request).may(Right.READ)))
 
     def _member_ids(self) -> list[int]:
         """Return the ids of all members, and of this node, in order."""
@@ -156,18 +157,19 @@ class EventsApi:
             self._broadcast()
 
     def _broadcast(self) -> None:
-        state = _message("state", self._state(self._members))
+        kinds = {watcher.may_read for watcher in self._watchers}
+        states = {may_read: _message("state", self._state(self._members, may_read)) for may_read in kinds}
         for watcher in list(self._watchers):
             missed = min(self._count - watcher.events, len(self._events))
             if watcher.paused:
                 watcher.skip()
                 continue
-            watcher.send(state)
+            watcher.send(states[watcher.may_read])
             if missed:
                 watcher.send(_message("events", list(self._events)[-missed:]))
                 watcher.events = self._count
 
-    def _state(self, members: Mapping[int, _MemberState]) -> Any:
+    def _state(self, members: Mapping[int, _MemberState], may_read: bool) -> Any:
         """Return a :class:`ClusterStatus` as plain values."""
         node, now = self._node, self._clock.seconds()
         state = ClusterStatus(
@@ -176,12 +178,12 @@ class EventsApi:
             node=node.node_id,
             seconds=round(now, 3),
             quorums=tuple(tuple(sorted(ids)) for ids in (node.membership.outgoing, node.membership.voters) if ids),
-            members=tuple(self._member(node_id, known, now) for node_id, known in members.items()),
+            members=tuple(self._member(node_id, known, now, may_read) for node_id, known in members.items()),
             application_status=application_status(self._components, node.metrics(), NOBODY),
         )
         return as_json(state)
 
-    def _member(self, node_id: int, known: _MemberState, now: float) -> MemberReport:
+    def _member(self, node_id: int, known: _MemberState, now: float, may_read: bool) -> MemberReport:
         member = self._node.member(node_id)
         return MemberReport(
             id=node_id,
@@ -189,7 +191,7 @@ class EventsApi:
             votes=node_id in self._node.voter_ids,
             peer_address=member.peer_address if member else "",
             client_address=member.client_address if member else "",
-            status=known.status,
+            status=known.status if may_read or known.status is None else without_texts(known.status),
             age=None if known.status is None else round(now - known.at, 3),
             silence=known.silence or None,
             data_lost=known.data_lost,
@@ -220,6 +222,7 @@ class _Watcher(Outflow):
 
     def __init__(self, request: Any, clock: Any) -> None:
         super().__init__(request, clock)
+        self.may_read = principal_of(request).may(Right.READ)
         self.gone: Deferred[None] = Deferred()
         """Cancelled when the client disconnects."""
         self.events = 0

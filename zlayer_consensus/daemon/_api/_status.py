@@ -56,7 +56,7 @@ def full_status(node: ConsensusNode, components: Components, clients: Clients, c
     status = node.metrics()
     stats, site, tls = components.collector_stats, components.site, components.certificates.get("client")
     return replace(
-        status,
+        status if caller.may(Right.READ) else without_texts(status),
         time_ms=int(time.time() * 1000),
         application_status=application_status(components, status, caller),
         collector=stats and CollectorStatus(stats.full, stats.longest_full, stats.longest_young),
@@ -69,6 +69,11 @@ def full_status(node: ConsensusNode, components: Components, clients: Clients, c
         },
         backup=components.backups and (components.backups.last or BackupStatus("", 0)),
     )
+
+
+def without_texts(status: Status) -> Status:
+    """Return a status without the texts of exceptions, which may contain data."""
+    return replace(status, methods={name: replace(each, text="") for name, each in status.methods.items()})
 
 
 def application_status(components: Components, status: Status, caller: Principal) -> dict[str, Any]:

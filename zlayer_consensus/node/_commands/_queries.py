@@ -6,11 +6,14 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
 
-from ..._encoding.raft_types import Query, RaftTypes, ThreadedQuery
-from ...errors import DeadlineExceeded
+from ..._encoding.raft_types import Call, Query, RaftTypes, ThreadedQuery
+from ...errors import ConsensusError, DeadlineExceeded, DomainError
+from .._replies import call_failed
+from ._method_counts import MethodCounts, method_name
 
 
 class QueryCall:
@@ -18,6 +21,7 @@ class QueryCall:
 
     :param timeout: seconds from now, for the read and for a result that comes later.
     :param encoded: whether the caller wants the encoded result, and not a copy.
+    :param counts: gets the call, and its exception.
     :raises TypeError: if there is no function, or ``query`` is not a query whose result can be converted.
     """
 
@@ -29,6 +33,7 @@ class QueryCall:
         clock: IReactorTime,
         timeout: float,
         encoded: bool,
+        counts: MethodCounts,
     ) -> None:
         if function is None:
             raise TypeError("the application has no query function")
@@ -46,7 +51,12 @@ class QueryCall:
 
         @wraps(function)  # the report of a slow read names it
         def read(state: Any) -> None:
-            result = function(state, query)
+            self._started = clock.seconds()
+            try:
+                result = function(state, query)
+            except Exception:
+                self._result = fail()
+                return
             if isinstance(result, ThreadedQuery):
                 later = result.start(convert_large)
             elif isinstance(result, Deferred):
@@ -57,7 +67,20 @@ class QueryCall:
             self._result = later.addTimeout(max(0.0, deadline - clock.seconds()), clock, late)
 
         self.read = read
+        self._query, self._types, self._clock, self._counts = query, types, clock, counts
 
     def finish(self, _read: None) -> Deferred[Any]:
         """Return the result. It is not that of :attr:`read`, which would be copied once more."""
-        return self._result
+        return self._result.addBoth(self._ended)
+
+    def _ended(self, result: Any) -> Any:
+        error = result.value if isinstance(result, Failure) else None
+        if isinstance(self._query, Call):
+            seconds = self._clock.seconds() - self._started
+            self._counts.called(method_name(self._query), seconds, isinstance(error, DomainError))
+        if isinstance(error, DomainError):
+            raise self._types.own_refusal(error)
+        if not isinstance(error, Exception) or isinstance(error, ConsensusError | CancelledError):
+            return result
+        self._counts.failed(method_name(self._query), error)
+        raise call_failed(error)

@@ -142,7 +142,7 @@ class Reads(Part):
         _ = waiting.addCallbacks(self._ready, self._failed, callbackArgs=(token,), errbackArgs=(token,))
 
     def _ready(self, index: int, token: Deferred[int]) -> None:
-        if self._state.replacing and token in self._waiting:
+        if not self._state.readable and token in self._waiting:
             self._await(index, token)
             return
         batch = self._waiting.pop(token, None)

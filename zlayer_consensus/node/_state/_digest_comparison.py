@@ -6,7 +6,7 @@ Digests of different kinds are neither compared nor counted together.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from ...network import DigestAt, DigestReply
 from ...raft import Membership, has_quorum
@@ -42,20 +42,33 @@ def unanimous_digest(membership: Membership, kind: str, reports: Mapping[int, Di
     return max((at for at in set.intersection(*each) if at.digest != FAILED), default=None)
 
 
-def describe_difference(leader_id: int, reports: Mapping[int, DigestReply]) -> str:
+def describe_difference(
+    leader_id: int,
+    reports: Mapping[int, DigestReply],
+    names: Mapping[int, str] | None = None,
+    explain: Callable[[bytes, bytes], str] | None = None,
+) -> str:
     """Describe the newest entry after which members have different digests; return an empty string if there is none.
 
     Only the newest digest of each member counts, because older ones may differ where newer ones agree. All of the
     leader's count, so that members that lag are compared, too.
 
-    :param reports: by node id.
+    :param reports, names: by node id.
+    :param explain: says in which part of the state two of the leader's kind of digests differ.
     """
     digests: defaultdict[tuple[int, str], dict[int, bytes]] = defaultdict(dict)
     for node_id, report in sorted(reports.items()):
         for index, digest in report.digests if node_id == leader_id else sorted(report.digests)[-1:]:
             digests[index, report.kind][node_id] = digest
-    for (index, _), by_node in sorted(digests.items(), reverse=True):
+    for (index, kind), by_node in sorted(digests.items(), reverse=True):
         if len(set(by_node.values())) > 1:
-            each = ", ".join(f"node {node_id} {digest.hex() or 'none'}" for node_id, digest in by_node.items())
-            return f"after entry {index} the members' states have different digests: {each}"
+            groups: dict[bytes, list[str]] = {}
+            for node_id, digest in by_node.items():
+                groups.setdefault(digest, []).append((names or {}).get(node_id) or f"node {node_id}")
+            (one, few), *_, (other, _) = ordered = sorted(groups.items(), key=lambda group: len(group[1]))
+            most = [name for _, who in ordered[1:] for name in who]
+            where = explain(one, other) if explain and kind == reports[leader_id].kind else ""
+            text = f"{' and '.join(few)} differ{'s' * (len(few) == 1)} from {' and '.join(most)} after entry {index}"
+            shown = ", ".join(f"{digest[:8].hex() or 'none'} at {' and '.join(who)}" for digest, who in ordered)
+            return f"{text}{where and ', in '}{where} (digests: {shown})"
     return ""

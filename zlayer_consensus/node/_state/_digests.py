@@ -98,6 +98,9 @@ class Digests(Part):
         self._alarm = ""
         self.alarms = 0
         """How often this node has found that members have begun to differ."""
+        self._rise_limit = MAX_INDEX
+        self._is_wanted = False
+        """Whether to compare without waiting for the interval."""
         self._states_agree(0 if self._enabled else MAX_INDEX)
 
     def _states_agree(self, index: int) -> None:
@@ -107,7 +110,24 @@ class Digests(Part):
         """
         self._agree_at = index
         self._replaying = self._state.index < self._replayed
-        self._core.states_agree(0 if self._replaying else index)
+        self._core.states_agree(0 if self._replaying else min(index, self._rise_limit))
+
+    def limit_rise(self, index: int) -> None:
+        """Let the feature levels rise only if they have begun to wait before an index, even if the states agree."""
+        self._rise_limit = index
+        self._states_agree(self._agree_at)
+
+    def agree_after(self, index: int) -> bool:
+        """At the leader, return whether the states of all members no longer hold back a rise that began at an index."""
+        return self._agree_at > index and not self._replaying
+
+    def has_agreed_after(self, index: int) -> bool:
+        """Return whether a majority has had this node's digest after an index, and none has differed since."""
+        return not self._enabled or (self._agreed > index and not self.members_differ)
+
+    def compare_soon(self) -> None:
+        """Have the leader compare the states without waiting for the interval, though not without a rest."""
+        self._is_wanted = self._core.leads
 
     def entries_applied(self) -> None:
         """Stop holding the feature levels if the replay has ended."""
@@ -242,7 +262,7 @@ class Digests(Part):
             await self._lifecycle.sleep(min(interval, _POLL_SECONDS))
             if self._hashing is not None:
                 continue
-            regular = self._clock.seconds() >= regular_at
+            regular, self._is_wanted = self._is_wanted or self._clock.seconds() >= regular_at, False
             if regular:
                 regular_at = self._clock.seconds() + interval
             is_fresh = not self._has_rested(_FRESH_SECONDS)
@@ -282,7 +302,12 @@ class Digests(Part):
                 return
         # A difference is not over just because the other side no longer responds.
         unsettled = self.members_differ and self._agreed < self._newest_index
-        self.members_differ = unsettled or bool(describe_difference(self._me.node_id, reports))
+        self.members_differ = unsettled or bool(self._difference(reports))
+
+    def _difference(self, reports: dict[int, DigestReply]) -> str:
+        names = {node_id: member.name for node_id, member in self._core.membership.members.items()}
+        machine = self._state.verified.explains
+        return describe_difference(self._me.node_id, reports, names, None if machine is None else machine.explain)
 
     def _is_urgent(self) -> bool:
         """Return whether a rise of the feature levels waits for a comparison."""
@@ -296,7 +321,7 @@ class Digests(Part):
         reports = await self._reports()
         if not core.leads or core.term != term:
             return
-        self._set_alarm(describe_difference(self._me.node_id, reports))
+        self._set_alarm(self._difference(reports))
         self._all_reported = min(self._compared_at(reports.get(node_id)) for node_id in core.membership.members)
         self._states_agree(0 if self._alarm else self._all_reported)
         self._check_own_digests(reports)
@@ -304,8 +329,10 @@ class Digests(Part):
             rest = max(_URGENT_REST_SECONDS, _URGENT_REST_FACTOR * self._cost)
             needed = self._entry <= (core.rise_waits_since or 0) or self._is_missed(reports)
         else:
-            rest = _REST_FACTOR * self._cost
-            needed = regular and (self._state.changed_at > self._entry or self._is_missed(reports))
+            # An operator is waiting after a restart and after a rise.
+            is_prompt = self._is_missed(reports) or self._state.rose_at > self._entry
+            rest = (_URGENT_REST_FACTOR if is_prompt else _REST_FACTOR) * self._cost
+            needed = regular and (self._state.changed_at > self._entry or is_prompt)
         unanimous = unanimous_digest(core.membership, self._kind, reports)
         await self._lifecycle.sleep(0)  # the last call may have ended during a step, when nothing can be proposed
         # Until it has applied an entry of its own term, this node does not know the last DIGEST entry.

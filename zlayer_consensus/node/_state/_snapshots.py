@@ -87,7 +87,7 @@ class SnapshotBuilder(Part):
 
     def consider(self) -> None:
         """Start a snapshot if the policy says so."""
-        if self._config.snapshot_policy != "never" and self._may_start and not self._applied.upgrading and self._due():
+        if self._config.snapshot_policy != "never" and self._may_start and not self._applied.is_ahead and self._due():
             self._back_off *= 2  # until one succeeds; requested snapshots do not count
             self._start()
 
@@ -132,7 +132,7 @@ class SnapshotBuilder(Part):
         while self._published() < wanted:
             if not self._lifecycle.running:
                 raise NodeStopped(self._lifecycle.cause)
-            if self._applied.upgrading:
+            if self._applied.is_ahead:
                 await self._lifecycle.sleep(self._config.heartbeat_interval)
                 continue
             waiter: Deferred[None] = Deferred()
@@ -157,6 +157,8 @@ class SnapshotBuilder(Part):
             reason = "it has not checked its state yet"
         elif self._applied.upgrading:
             reason = "it is preparing its state for a new version"
+        elif self._applied.in_doubt:
+            reason = "its application has raised an exception, which the other members have not confirmed"
         else:
             try:
                 await self._lifecycle.task(self.request()).addTimeout(_SHUTDOWN_SECONDS, self._clock)
@@ -181,7 +183,7 @@ class SnapshotBuilder(Part):
 
     def _start(self) -> None:
         applied = self._applied
-        if applied.index <= self._published() or applied.upgrading:
+        if applied.index <= self._published() or applied.is_ahead:
             return
         point = SnapshotPoint(
             applied.last, self._core.membership_at(applied.index), applied.time_ms, applied.elapsed_ms

@@ -12,8 +12,8 @@ from .inspect_log import list_segments, scan_records
 from .inspect_snapshots import list_snapshots
 
 
-def newest_membership(files: IFileSystem, directory: str) -> Membership:
-    """Return the newest configuration in the log or a snapshot, committed or not; an empty one if there is none.
+def needed_memberships(files: IFileSystem, directory: str) -> list[Membership]:
+    """Return the configuration of the newest snapshot, and those after it in the log, committed or not, in order.
 
     This reads the whole log, and skips what is damaged.
 
@@ -31,9 +31,9 @@ def newest_membership(files: IFileSystem, directory: str) -> Membership:
                 configs.append(change)
     # The snapshots come second: one of them has what a running node has purged from its log meanwhile.
     points = [each.manifest.point for each in list_snapshots(files, directory)[0] if each.manifest is not None]
-    if points and not (configs and configs[-1].index > points[-1].last.index):
-        return points[-1].membership
-    return Membership.decode(configs[-1].payload) if configs else Membership()
+    after = points[-1].last.index if points else 0
+    later = [Membership.decode(each.payload) for each in configs if each.index > after]
+    return [*(each.membership for each in points[-1:]), *later]
 
 
 def _changes(files: IFileSystem, directory: str) -> Iterator[Entry | Operation]:

@@ -427,6 +427,7 @@ class Process:
         self.node = self._make(application)
         self.internals = NodeInternals(self.node)
         self.node.on_state_change(self._state_changed)
+        self.replica.is_outvoted = lambda: len(self.node.membership.voters - {host.node_id}) >= 2
 
     def _timers_hidden(self) -> bool:
         """Return whether to hide the machine's timers: from the leader while they are held, but never during apply."""
@@ -494,6 +495,8 @@ class Process:
         return attrs.evolve(
             config,
             hold_feature_levels=self.host.holds_back,
+            # The code never changes here, and nobody would set this when a majority has crashed before a record.
+            accept_changed_code=self._scenario.has_bugs or self.version.application.description is None,
             max_proposal_bytes=largest,
             max_pending_bytes=max(config.max_pending_bytes, largest),
         )

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import traceback
 import zlib
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from copy import deepcopy
 from itertools import islice, zip_longest
 from random import Random
@@ -15,6 +16,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 
 from ..._encoding.plain import PlainCodec
 from ...errors import ConversionError, DomainError
+from ...node import CallsRaised
 from ...storage import (
     ApplyContext,
     IExceptionsAreResults,
@@ -172,6 +174,12 @@ class Ledger:
             if len(done) > self._allowed.get(raw, 0):
                 raise self._too_often(raw, done)
         self.on_entry(raw, context, result, machine)
+
+    def check_bug(self, raw: bytes | None, error: Exception) -> None:
+        """Fail the run for an exception in a method of a class, although the cluster would survive it."""
+        if self._scenario.new.application.description is not None and not self._scenario.has_bugs:
+            shown = "".join(traceback.format_exception(error, limit=-3)).rstrip()
+            raise self._checker.violated("application", f"{self.show(raw)} has failed:\n{shown}") from error
 
     def last_change(self, index: int) -> int:
         """Return the index of the last command or timer up to an index; 0 if there is none."""
@@ -412,7 +420,8 @@ class Ledger:
             result_now(maybeDeferred(machine.on_version, entry.context))
         elif entry.raw is None:
             self.check_due(machine, entry.context, source, "determinism")
-            machine.on_timer(entry.context)
+            with suppress(CallsRaised):
+                machine.on_timer(entry.context)
         else:
             outcome = self._apply(source, machine, entry.raw, entry.context)
         self._compare(entry, source, machine, outcome, "determinism")

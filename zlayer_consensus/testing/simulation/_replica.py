@@ -8,15 +8,20 @@ from typing import Any
 from twisted.internet.defer import maybeDeferred
 
 from ...errors import DomainError
-from ...storage import ApplyContext, IPlainState, IStateTimers, IStateVersions
-from .._contracts._state_machine import apply_like_node, result_now
+from ...node import CallsRaised, is_of_host, refusal_for
+from ...storage import ApplyContext, IExceptionsAreResults, IPlainState, IStateTimers, IStateVersions
+from .._contracts._state_machine import result_now
 from ._checker import Checker
 from ._ledger import Ledger, Source
 from ._scenario import Version
 
 
-class ApplyBroken(MemoryError):
-    """Raised by ``apply`` as an injected fault. Like any ``MemoryError``, it is never turned into a result."""
+class ApplyBroken(Exception):
+    """Raised by ``apply`` as an injected fault, at one member alone. That member must stop."""
+
+
+class _OutOfMemory(ApplyBroken, MemoryError):
+    """Like any ``MemoryError``, it stops the member without a question."""
 
 
 class Replica:
@@ -44,6 +49,8 @@ class Replica:
         """The index of the last command or timer that the state includes."""
         self.will_raise = False
         """Whether the next ``apply`` raises."""
+        self.is_outvoted: Callable[[], bool] = bool
+        """Returns whether the other voters are a majority, so that an exception at this member alone is no result."""
         self._has_raised = False
         self._source = Source(f"node {node_id}", version, node_id)
         self._ledger = ledger
@@ -63,19 +70,31 @@ class Replica:
     def _apply(self, command: Any, context: ApplyContext) -> Any:
         if self.will_raise:
             self.will_raise, self._has_raised = False, True
-            raise ApplyBroken("the application ran out of memory")
+            if IExceptionsAreResults.providedBy(self.machine) and self.is_outvoted():
+                raise ApplyBroken("the application has a fault at this member")
+            raise _OutOfMemory("the application ran out of memory")
         raw = self._ledger.understood(self._source, command, context.index)
         try:
-            result = apply_like_node(self.machine, command, context)
+            result = self.machine.apply(command, context)
         except DomainError as error:
             self._done(raw, context, error)
+            raise
+        except Exception as error:
+            if IExceptionsAreResults.providedBy(self.machine) and not is_of_host(error, None):
+                self._ledger.check_bug(raw, error)
+                self._done(raw, context, refusal_for(error))
             raise
         self._done(raw, context, result)
         return result
 
     def _on_timer(self, context: ApplyContext) -> Any:
         self._ledger.check_due(self.machine, context, self._source, "timers")
-        result = self.machine.on_timer(context)
+        try:
+            result = self.machine.on_timer(context)
+        except CallsRaised as calls:
+            self._ledger.check_bug(None, calls.raised[0][2])
+            self._done(None, context, None)
+            raise
         self._done(None, context, None)
         return result
 
@@ -101,7 +120,7 @@ class Replica:
 
     def restored(self, index: int) -> None:
         """Record that the node has restored a snapshot of the state after entry ``index``."""
-        self.index = self._ledger.last_change(index)
+        self.index, self._has_raised = self._ledger.last_change(index), False
         self._changed(index, True)
         if self.index:
             self._source = self._source._replace(name=f"node {self._source.node_id} (restored from a snapshot)")

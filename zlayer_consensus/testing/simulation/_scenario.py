@@ -10,7 +10,7 @@ from typing import Any
 
 from ..._encoding import raft_types
 from ..._encoding.typed import Codec
-from ...errors import CommandTooNew
+from ...errors import CommandTooNew, DomainError
 from ...node import Application, ApplicationVersion, as_application
 from ...raft import Membership
 from ...storage import IPlainState, IStateMachine, verify_machine
@@ -38,7 +38,8 @@ class Scenario:
     :param read: a function that clients pass to ``read_state`` between their commands. The result is copied
         (``copy.deepcopy``) and compared by value (``==``). A :class:`~zlayer_consensus.errors.DomainError` is a result,
         too. None: clients read only if ``commands`` returns a :class:`Query`.
-    :param upgrade_to: a later version of the application. Every cluster then starts with ``application``, and is
+    :param upgrade_to: a later version of a state machine; a class with ``previous`` needs none.
+        Every cluster then starts with ``application``, and is
         upgraded one node at a time. ``commands`` returns commands of the later version; those that the earlier one
         knows are converted for its nodes. ``read`` is called with the states of both. For a state machine class, it
         must return equal values in both.
@@ -58,6 +59,9 @@ class Scenario:
         upgrade_to: Application[Any, Any, Any] | type[Any] | None = None,
         model: Model | None = None,
     ) -> None:
+        described = as_application(application).description
+        if upgrade_to is None and described is not None and described.previous_class is not None:
+            application, upgrade_to = described.previous_class, application
         self.new = Version(application if upgrade_to is None else upgrade_to)
         """The version whose classes the clients use."""
         self.old = self.new if upgrade_to is None else Version(application, self.new)
@@ -68,6 +72,8 @@ class Scenario:
             _check_upgrade(self.old, self.new)
         self.read = None if read is None else lambda state: copy.deepcopy(read(state))
         self.model = model
+        self.has_bugs = False
+        """Whether methods of the class may raise exceptions that are no refusals. Otherwise that fails the run."""
         self.coordinates = False
         """Whether the application is the key-value store, and further clients use its leases, watches and locks."""
         self._commands = commands
@@ -178,8 +184,15 @@ class Version:
 def _answer(query: Any, state: Any) -> Any:
     """Return a copy of the result of a class's query, for its instance or its database."""
     if isinstance(state, raft_types.Describable):
-        return copy.deepcopy(getattr(state, query.name)(**query.arguments))
-    return result_now(state.answer(query).start(lambda result: result))
+        known = getattr(getattr(type(state), query.name, None), "__signature__", None)
+        if known is None:
+            raise DomainError("too_new")
+        arguments = {name: value for name, value in query.arguments.items() if name in known.parameters}
+        return copy.deepcopy(getattr(state, query.name)(**arguments))
+    try:
+        return result_now(state.answer(query).start(lambda result: result))
+    except CommandTooNew:
+        raise DomainError("too_new") from None
 
 
 def _check_upgrade(old: Version, new: Version) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from twisted.python.failure import Failure
 
 from ...errors import (
+    CallFailed,
     CommandTooNew,
     ConsensusError,
     ConversionError,
@@ -201,6 +202,8 @@ class Workload:
         if isinstance(result, Failure):
             error = result.value
             assert error is not None
+            if isinstance(error, CallFailed) and task.effect:  # in the form in which it is kept
+                error = DomainError(error.code, str(error), error.attributes())
             if isinstance(error, DomainError) and task.effect:
                 self._executed(task, attempt, None, error)
             else:
