@@ -81,6 +81,8 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusBackupTooOld": (
         {"zconsensus_backup_timestamp_seconds": "600x500", "zconsensus_backup_interval_seconds": "1200x500"}, 104, 107,
     ),
+    "ZconsensusCallsFail": ({'zconsensus_problem{kind="calls_fail"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusUpgradeFails": ({'zconsensus_problem{kind="upgrade_fails"}': "_x9 1x40"}, 2, 3),
     "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),
 }  # fmt: skip
 """For each alert: input series with a value every 15 seconds, a minute when it is silent, and one when it fires."""
@@ -149,8 +151,8 @@ class PrometheusTests(ProcessesTestCase):
     if MISSING:
         skip = MISSING
 
-    def setUp(self) -> None:
-        self.cluster = self.new_cluster(token="t" * 32)
+    def start(self, application: str) -> None:
+        self.cluster = self.new_cluster(token="t" * 32, application=application)
         directory = Path(self.cluster.directory)
         self.cluster.prepare(3)
         certificates = Path(self.cluster.certificates)
@@ -227,22 +229,40 @@ class PrometheusTests(ProcessesTestCase):
             ):
                 pass
 
-    def test_dashboard_queries_return_data_and_alerts_fire_when_members_are_killed(self) -> None:
+    def check_dashboard(self, is_for_class: bool, send: Callable[[], object]) -> None:
+        """Check the panels of the last row, which is for a class, or all others."""
         self.wait_until("all members are ready", lambda: self.query("sum(zconsensus_ready) == 3"))
         dashboard = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
+        last_row = max(panel["gridPos"]["y"] for panel in dashboard["panels"] if panel["type"] == "row")
         empty = {
             target["expr"].replace("$job", "zconsensus").replace("$__rate_interval", "1m")
             for panel in dashboard["panels"]
             for target in panel.get("targets", ())
+            if (panel["gridPos"]["y"] > last_row) == is_for_class
         }
         self.assertTrue(empty)
 
         def all_have_results() -> bool:
-            self.send_requests()
+            send()
             empty.difference_update([each for each in empty if self.query(each)])
             return not empty
 
         self.wait_until(f"these queries have a result: {empty}", all_have_results)
+
+    def test_dashboard_shows_the_methods_of_a_class_and_a_bug_fires_an_alert(self) -> None:
+        def send() -> None:
+            url = f"https://{self.cluster.nodes[1].client_address}/v1/calls/add"
+            headers = {"Authorization": "Bearer " + "t" * 32, "Content-Type": "application/json"}
+            with contextlib.suppress(HTTPError):
+                urlopen(Request(url, b'{"number": 7}', headers), context=self.context).close()
+
+        self.start("tests.kits.classes:Ledger")
+        self.check_dashboard(True, send)
+        self.wait_until("the bug is reported", lambda: "ZconsensusCallsFail" in self.firing())
+
+    def test_dashboard_queries_return_data_and_alerts_fire_when_members_are_killed(self) -> None:
+        self.start("kv")
+        self.check_dashboard(False, self.send_requests)
         down = {"ZconsensusMemberDown", "ZconsensusNoLeader", "ZconsensusNoQuorum"}
         self.wait_until("the alerts are silent", lambda: not self.firing() & down)
         self.cluster.kill(1)

@@ -182,6 +182,20 @@ groups:
           summary: "The next scheduled backup of {{ $labels.instance }} is more than an hour late"
           runbook: "Scheduled backups (docs/backup.rst)"
 
+      - alert: ZconsensusCallsFail
+        expr: max by (job, subject) (zconsensus_problem{kind="calls_fail"}) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "The method {{ $labels.subject }} of {{ $labels.job }} raises exceptions"
+          runbook: "An exception in the application (docs/troubleshooting.rst)"
+
+      - alert: ZconsensusUpgradeFails
+        expr: max by (job) (zconsensus_problem{kind="upgrade_fails"}) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "The state of {{ $labels.job }} cannot be converted to the new version"
+          runbook: "Roll it out (docs/upgrades.rst)"
+
       - alert: ZconsensusStatesDiffer
         expr: >-
           max by (job, instance) (zconsensus_problem{kind="states_differ"}) == 1

@@ -37,7 +37,7 @@ from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Compact, Grant, KeyValueMachine, Put, Watch
 from zlayer_consensus.network import Traffic
-from zlayer_consensus.status import CallStatus, DigestStatus, LoopStatus, Problem
+from zlayer_consensus.status import CallStatus, DigestStatus, LoopStatus, MethodStatus, Problem
 
 PAGE = DOCS / "metrics.rst"
 TABLE = """\
@@ -202,6 +202,9 @@ def families() -> list[Metric]:
         calls={2: calls},
         loop=LoopStatus(0.02, 0.0, 0.0, 0),
         digest=DigestStatus("kind", 0, 0, "", 0),
+        methods={"add": MethodStatus(1, failed=1)},
+        pending_timers=0,
+        state_bytes=0,
     )
     site = client_site(parse(BOOTSTRAP), clock, 400, TimeBudget(clock))
     site.requests["get", "ok"] = times

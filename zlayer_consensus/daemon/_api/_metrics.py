@@ -121,6 +121,7 @@ class NodeCollector:
         yield from _sync_times(self._components.syncs)
         yield from _loop(now, self._components.collector_stats)
         yield from _agreement(now)
+        yield from _application(now)
         if self._components.site is not None:
             yield from _requests(self._components.site)
         if self._components.errors is not None:
@@ -358,6 +359,32 @@ def _agreement(m: Status) -> Iterator[Metric]:
             "After this entry, the node is known to have had the same state as a majority.",
             m.digest.agreed,
         )
+
+
+def _application(m: Status) -> Iterator[Metric]:
+    """Yield what the application does. Every node runs all commands, and only the queries that it is sent."""
+    for name, text, attribute in (
+        ("calls", "Calls of a method that the node has run: commands, timers and queries.", "calls"),
+        ("seconds", "The time that the calls of a method have taken.", "seconds"),
+        ("refusals", "Calls of a method that have raised a DomainError.", "refused"),
+        ("failures", "Calls of a method that have raised another exception, which is a bug.", "failed"),
+    ):
+        yield _counters(
+            f"zconsensus_method_{name}_total",
+            text,
+            ("method",),
+            {(method,): getattr(each, attribute) for method, each in m.methods.items()},
+        )
+    yield _gauges(
+        "zconsensus_method_last_failure_timestamp_seconds",
+        "When a method has last failed, in seconds since 1970, and the type of that exception.",
+        ("method", "exception"),
+        {(method, each.exception): each.failed_at_ms / 1000 for method, each in m.methods.items() if each.failed},
+    )
+    if m.pending_timers is not None and m.state_bytes is not None:
+        yield _gauge("zconsensus_timers_pending", "The timers that the application's class has set.", m.pending_timers)
+        text = "The size of the class's database, or of its encoded fields when they were last hashed."
+        yield _gauge("zconsensus_state_bytes", text, m.state_bytes)
 
 
 def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:

@@ -209,14 +209,59 @@ function since({ age, silence }) {
   return age < 90 ? `for ${Math.round(age)} s` : `for ${Math.round(age / 60)} min`;
 }
 
-// The fields that the application adds to the status, as the node that serves the stream has them.
+// The application, as the node that serves the stream has it.
 
-function showApplication({ application_status: added = {}, node }) {
-  const fields = Object.entries(added)
+/** How far a deploy has come, as a field; none if all members run the version at which the cluster works. */
+function deployOf(members) {
+  const known = members.map((each) => each.status).filter((each) => each?.applied_version);
+  const newest = Math.max(...known.map((each) => each.application_version));
+  const count = (field) => `${known.filter((each) => each[field] === newest).length} of ${members.length}`;
+  if (known.every((each) => each.applied_version === newest)) return [];
+  const isRisen = known.some((each) => each.cluster_version === newest);
+  return [[`version ${newest}`, isRisen ? `applied at ${count("applied_version")}` : `deployed at ${count("application_version")}`]];
+}
+
+let counted = {}; // the methods in the last state that a rate was taken from, and which node had them when
+
+function showMethods(methods, node, seconds) {
+  const table = find("methods");
+  const elapsed = seconds - counted.seconds;
+  if (counted.node === node && elapsed < MIN_RATE_SECONDS) return;
+  const earlier = counted.node === node ? counted.methods : undefined;
+  counted = { methods, node, seconds };
+  const labels = [...table.tHead.rows[0].cells].map((each) => each.textContent);
+  const rows = Object.keys(methods).sort().map((name) => {
+    const { calls = 0, seconds: total = 0, refused = 0, failed = 0 } = methods[name];
+    const rate = earlier ? number.format(Math.round(Math.max(0, calls - (earlier[name]?.calls ?? 0)) / elapsed)) : "–";
+    const mean = !calls ? "–" : total / calls < 0.001 ? `${Math.round((1e6 * total) / calls)} µs` : durations([(1000 * total) / calls]);
+    const cells = [name, rate, mean, ...[calls, refused, failed].map(number.format)].map((text, at) => {
+      const cell = make("td", at ? "number" : "method", text);
+      cell.setAttribute("role", "cell");
+      cell.dataset.label = labels[at];
+      return cell;
+    });
+    cells.at(-1).classList.toggle("failed", failed > 0);
+    const row = make("tr", "", ...cells);
+    row.setAttribute("role", "row");
+    return row;
+  });
+  table.hidden = !rows.length;
+  table.tBodies[0].replaceChildren(...rows);
+  const failures = Object.entries(methods).filter(([, each]) => each.failed);
+  const [name, last] = failures.sort(([, a], [, b]) => b.failed_at_ms - a.failed_at_ms)[0] ?? [];
+  const exception = last && [last.exception, last.text].filter(Boolean).join(": ");
+  write(find("last-failure"), last ? `Last failure at ${clock.format(last.failed_at_ms)}, in ${name}: ${exception}` : "");
+}
+
+function showApplication({ application_status: added = {}, node, members, seconds }) {
+  const { methods = {}, pending_timers, state_bytes } = members.find((each) => each.id === node)?.status ?? {};
+  const fields = [...deployOf(members), ...Object.entries({ pending_timers, state_bytes, ...added })]
     .flatMap(([name, value]) => (value?.constructor === Object ? Object.entries(value) : [[name, value]]))
-    .filter(([, value]) => typeof value !== "object");
+    .filter(([, value]) => value !== undefined && typeof value !== "object");
+  showMethods(methods, node, seconds);
   const list = find("application-fields");
-  find("application-status").hidden = !fields.length;
+  find("application-status").hidden = !fields.length && find("methods").hidden;
+  list.hidden = !fields.length;
   write(find("application-title"), `Application at ${names.get(node)}`);
   if (list.children.length !== fields.length) {
     list.replaceChildren(...fields.map(() => make("div", "", make("dt"), make("dd", "value"))));
