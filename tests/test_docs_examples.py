@@ -8,6 +8,7 @@ import re
 import runpy
 import sys
 import textwrap
+from random import Random
 from typing import Any
 from unittest.mock import patch
 
@@ -15,10 +16,14 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.disasters import back_up, restore
 from tests.kits.examples import EXAMPLES, example
 from tests.kits.fake_cluster import ClientTestCase
+from tests.kits.node_cluster import DiskCluster
+from zlayer_consensus import Application
 from zlayer_consensus.kv import APPLICATION
 from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing.simulation import simulate
 
 from . import DOCS
 
@@ -70,6 +75,72 @@ class SimulationExampleTests(SynchronousTestCase):
         names = runpy.run_path(str(EXAMPLES / "simulation.py"))
         report = names["simulate"](names["scenario"], seeds=range(1, 5))
         self.assertGreaterEqual(report.verdicts["passed"], 3)
+
+
+class SeatsExampleTests(SynchronousTestCase):
+    def test_tests_of_the_seats_pass(self) -> None:
+        tests = [each for name, each in vars(example("test_seats")).items() if name.startswith("test_")]
+        self.assertTrue(tests)
+        for test in tests:
+            test()
+
+
+class LeasesExampleTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        program = example("leases")
+        self.documents, self.lost = program.Documents, program.LeaseLost
+
+    def test_lease_keeps_its_token_while_it_is_renewed_and_gets_a_larger_one_after_it_has_expired(self) -> None:
+        acquire = self.documents.acquire
+        with Cluster(self.documents) as cluster:
+            first = cluster.propose(acquire("plan", "anna", 30))
+            cluster.propose(acquire("other", "anna", 30))
+            for _ in range(3):
+                cluster.skip(25)
+                self.assertIsNone(cluster.propose(acquire("plan", "bert", 30)))
+                self.assertEqual(cluster.propose(acquire("plan", "anna", 30)), first)
+            cluster.skip(31)
+            self.assertEqual(cluster.propose(acquire("plan", "bert", 30)), first + 2)
+
+    def test_document_is_saved_only_with_the_token_of_its_current_lease(self) -> None:
+        documents = self.documents
+        with Cluster(documents) as cluster:
+            old = cluster.propose(documents.acquire("plan", "anna", 30))
+            cluster.propose(documents.save("plan", "first", old))
+            cluster.skip(31)
+            self.assertRaises(self.lost, cluster.propose, documents.save("plan", "expired", old))
+            cluster.propose(documents.acquire("plan", "bert", 30))
+            self.assertRaises(self.lost, cluster.propose, documents.save("plan", "replaced", old))
+            self.assertEqual(cluster.query(documents.text("plan")), "first")
+
+    def test_restored_cluster_keeps_the_timers_and_repeats_no_token_that_the_backup_lacks(self) -> None:
+        application = Application(self.documents)
+        cluster = DiskCluster(self, application=lambda: (application.make_machine(),))
+        cluster.application = application
+
+        def acquire(name: str, owner: str) -> Any:
+            return cluster.result(cluster.leader().propose(self.documents.acquire(name, owner, 30)))
+
+        leader = cluster.bootstrap(1, 2, 3)
+        acquire("saved", "anna")
+        backup = back_up(cluster, leader)
+        lost = acquire("lost", "anna")
+        restore(cluster, backup, 1, 2, 3, time_ms=1_800_000_000_000)
+        for node_id in (1, 2, 3):
+            cluster.make(node_id)
+        self.assertGreater(acquire("lost", "bert"), lost)
+        self.assertIsNone(acquire("saved", "bert"))
+        cluster.run(31, step=0.05)
+        self.assertGreater(acquire("saved", "bert"), lost)
+
+    @pytest.mark.slow
+    def test_documents_pass_the_simulator(self) -> None:
+        def commands(random: Random, client: int) -> Any:
+            name, documents = random.choice("abc"), self.documents
+            acquire = documents.acquire(name, f"client {client}", random.random())
+            return random.choice([acquire, documents.save(name, "text", random.randint(1, 9)), documents.text(name)])
+
+        self.assertGreater(simulate(self.documents, commands=commands, seeds=range(10)).verdicts["passed"], 6)
 
 
 class RemindersExampleTests(SynchronousTestCase):

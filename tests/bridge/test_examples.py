@@ -3,122 +3,18 @@
 from __future__ import annotations
 
 import itertools
-import json
 import signal
 import subprocess
-import sys
-import threading
-import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
-from http.client import HTTPConnection, HTTPException
+from collections.abc import Iterator
+from contextlib import ExitStack
+from http.client import HTTPException
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests import ROOT
-from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
+from tests.kits.deployment import TIMEOUT, Deployment, request, wait_for
 
 pytestmark = pytest.mark.slow
-
-TIMEOUT = 120.0
-CALLS = 20
-"""How many calls of each thread have to succeed before the leader is killed, and how many afterwards."""
-NODE = """
-import sys
-import zlayer_consensus as zc
-from zlayer_consensus import kv
-from seats import Seats
-members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", {"kv": kv.APPLICATION, "seats": Seats}[sys.argv[2]])
-"""
-
-
-def request(port: int, method: str = "GET", path: str = "/") -> tuple[int, Any]:
-    with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
-        connection.request(method, path)
-        response = connection.getresponse()
-        body = response.read()
-    return response.status, json.loads(body) if response.getheader("Content-Type") == "application/json" else body
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while time.monotonic() < deadline:
-        with suppress(ConnectionError):
-            if condition():
-                return
-        time.sleep(0.05)
-    raise TimeoutError
-
-
-class Deployment:
-    """A directory with the examples, changed to use free ports, and the processes that run in it."""
-
-    def __init__(self, directory: Path, cleanup: ExitStack) -> None:
-        self._directory, self._cleanup = directory, cleanup
-        ports = free_ports(9)
-        self.client_ports, self.web_ports = ports[3:6], ports[6:]
-        self.nodes: list[subprocess.Popen[str]] = []
-        programs = {path.name: path.read_text(encoding="utf-8") for path in (ROOT / "examples").glob("*.py")}
-        for name, text in {**programs, "node.py": NODE}.items():
-            moved = text.replace("7000 + n", f"{ports[:3]}[n - 1]").replace("8000 + n", f"{ports[3:6]}[n - 1]")
-            (directory / name).write_text(moved, encoding="utf-8")
-
-    def run(self, *arguments: object, stdout: int | None = None, **variables: str) -> subprocess.Popen[str]:
-        variables["ZCONSENSUS_ENDPOINTS"] = ",".join(f"127.0.0.1:{port}" for port in self.client_ports)
-        command, environment = [sys.executable, *map(str, arguments)], {**child_environment(), **variables}
-        process = subprocess.Popen(
-            command, cwd=self._directory, env=environment, stdin=subprocess.PIPE, stdout=stdout, text=True
-        )
-        self._cleanup.enter_context(process)
-        self._cleanup.callback(process.kill)  # the workers of gunicorn notice that, and end
-        return process
-
-    def wait_until_ready(self) -> None:
-        wait_for(lambda: all(request(port, path="/ready")[0] == 200 for port in self.client_ports))
-
-    def kill_leader(self) -> None:
-        def killed() -> bool:
-            for node, port in zip(self.nodes, self.client_ports, strict=True):
-                if request(port, path="/v1/status")[1]["role"] == "leader":
-                    node.kill()
-                    node.wait()
-                    return True
-            return False
-
-        wait_for(killed)
-
-    def kill_leader_under_load(self, call: Callable[[int], object], threads: int) -> list[Any]:
-        """Repeat ``call(thread)`` in some threads, and return all results. None stands for a call that has failed."""
-        results: list[Any] = []
-        busy, killed = threading.Semaphore(0), threading.Event()
-
-        def repeat(thread: int, until: Callable[[], bool]) -> None:
-            deadline, count = time.monotonic() + TIMEOUT, 0
-            while count < CALLS or not until():
-                assert time.monotonic() < deadline
-                if (result := call(thread)) is not None:
-                    results.append(result)
-                    count += 1
-                    if count == CALLS:
-                        busy.release()
-
-        def work(thread: int) -> None:
-            repeat(thread, killed.is_set)
-            repeat(thread, killed.is_set)
-
-        with ThreadPoolExecutor(threads) as pool:
-            working = pool.map(work, range(threads))
-            try:
-                assert all(busy.acquire(timeout=TIMEOUT) for _ in range(threads))
-                self.kill_leader()
-            finally:
-                killed.set()
-                list(working)
-        return results
 
 
 @pytest.fixture
