@@ -25,6 +25,11 @@ def verified(data: bytes) -> BackupFile:
 def back_up(cluster: DiskCluster, node: ConsensusNode) -> bytes:
     """Return a backup of a running node's state."""
     cluster.result(node.trigger("snapshot"))
+    return backup_of(node)
+
+
+def backup_of(node: ConsensusNode) -> bytes:
+    """Return a backup of a node's newest snapshot."""
     reader = node._store.reader()
     data = encode_backup_head(BackupHeader(node.cluster_id, "name", reader.manifest))
     for part, (size, _) in enumerate(reader.manifest.parts):

@@ -19,12 +19,16 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.cli import CliTestCase, fingerprint
+from tests.kits.disasters import backup_of
+from tests.kits.examples import example
 from tests.kits.served_node import served
 from tests.kits.sqlite import damage_index, other_library, sqlite_application
 from tests.released._cases import RELEASES
 from zlayer_consensus import blocking
+from zlayer_consensus.cli._demo._local_cluster import wait_for
 from zlayer_consensus.daemon._application import check_application
 from zlayer_consensus.sqlite import Database, _contents, _machine
+from zlayer_consensus.testing import Cluster
 
 SCHEMA = """
 CREATE TABLE users (id INTEGER PRIMARY KEY, mail TEXT CHECK (mail != ''));
@@ -188,6 +192,29 @@ class RestoreTests(FileTestCase):
         )
         self.assertEqual(shell(exported, "PRAGMA integrity_check; PRAGMA foreign_key_check"), "ok\n")
         self.assertEqual(django(exported, 0), "40 renamed")
+
+
+class TimerTests(FileTestCase):
+    @pytest.mark.slow
+    def test_pending_timers_of_a_class_are_exported_and_run_in_the_restored_cluster(self) -> None:
+        """The old cluster's time is a year ahead of the new one's, which starts over."""
+        jobs, backup = example("jobs").Jobs, self.root / "state.backup"
+        with Cluster(jobs, 1) as cluster:
+            for body in ("soon", "later"):
+                cluster.propose(jobs.add(body))
+            cluster.skip(365 * 24 * 3600)
+            soon, later = cluster.propose(jobs.claim(2)), cluster.propose(jobs.claim(3600))
+            cluster.wait(cluster.node().trigger("snapshot"))
+            backup.write_bytes(backup_of(cluster.node()))
+        self.run_program("export", backup, self.file)
+        self.restore(name="jobs:Jobs")
+        with (
+            served(zc.Application(jobs), self.root / "new" / "node-1") as address,
+            blocking.ApplicationClient(jobs, [address], discover=False, timeout=60) as client,
+        ):
+            again = wait_for("the timer", lambda: client.propose(jobs.claim(3600)))
+            self.assertEqual((again.id, again.attempt), (soon.id, 2))
+            self.assertEqual([client.propose(jobs.finish(each)) for each in (soon, later)], [False, True])
 
 
 class ExportTests(FileTestCase):

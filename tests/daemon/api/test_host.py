@@ -84,6 +84,36 @@ class ExampleTests(HostTestCase):
         self.assertIsNone(self.json("GET", "/v1/cluster")["store"])
 
 
+class JsonCallRightsTests(HostTestCase):
+    """``POST /v1/calls/NAME``."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.add("reader", read=ALL, write=(b"some/",))
+        self.add("sender", read=(b"some/",), write=ALL)
+        self.start(zc.Application(example("seats").Seats))
+
+    def test_command_needs_the_right_to_write_everything(self) -> None:
+        body = b'{"seat": "A1", "customer": "anna"}'
+        statuses = [self.send("POST", "/v1/calls/hold", name, body)[0] for name in ("unknown", "monitor", "reader")]
+        self.assertEqual(statuses, [401, 403, 403])
+        self.assertEqual(self.send("POST", "/v1/calls/hold", "sender", body)[0], 200)
+        self.assertEqual(self.json("POST", "/v1/calls/hold", "sender", body)["code"], "SeatTaken")
+
+    def test_query_needs_the_right_to_read_everything(self) -> None:
+        for path in ("/v1/calls/customer", "/v1/calls/customer?stale=yes"):
+            statuses = [
+                self.send("POST", path, name, b'{"seat": "A1"}')[0] for name in ("unknown", "monitor", "sender")
+            ]
+            self.assertEqual(statuses, [401, 403, 403])
+            self.assertEqual(self.json("POST", path, "reader", b'{"seat": "A1"}'), {"result": None})
+
+    def test_client_without_rights_does_not_get_the_list_of_methods(self) -> None:
+        self.assertIn("hold(seat", self.json("POST", "/v1/calls/other", "writer")["message"])
+        status, body = self.send("POST", "/v1/calls/other", "monitor")
+        self.assertEqual((status, b"hold" in body), (403, False))
+
+
 class RouteTests(HostTestCase):
     def test_route_for_a_subtree_gets_the_client_and_the_segments(self) -> None:
         self.start_with(lambda host: host.add_route("GET POST", "/a/b/c/...", OPEN, hello))
