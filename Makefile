@@ -106,6 +106,8 @@ acceptance: venv ## Kill, stop and starve real nodes for several minutes, and se
 	@$(BIN)/python -m tests.acceptance.torture --seconds $(SECONDS) --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.torture --churn --seconds $(SECONDS) --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.torture --churn --transport quic --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.torture --timers objects --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.torture --churn --timers sqlite --seconds $(SECONDS) --seed $(SEED)
 
 fuzz: venv ## Search for input that a decoder cannot take: make fuzz SECONDS=600
 	@$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED)

@@ -17,6 +17,7 @@ from zlayer_consensus.errors import ProposalTooLarge
 
 from . import full_disks, interrupted_transfer, kill_all, large_log, memory, responses, snapshot_load, torture
 from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, STORAGE, Harness
+from ._timers import APPLICATIONS
 from .catch_up import CatchUp, settings
 from .stopped import StoppedFollower, StoppedLeader
 
@@ -111,6 +112,9 @@ class ScenarioTests(TestCase):
     async def test_random_process_faults_cause_no_lost_writes_or_stale_reads(self) -> None:
         """Nodes are killed, suspended and restarted at random while clients write and read."""
         await torture.Torture(self.harness(torture.RAFT), seconds=8, writers=2, readers=3).run()
+
+    async def test_random_process_faults_neither_lose_timers_nor_run_them_twice_or_early(self) -> None:
+        await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["objects"]), seconds=8).run()
 
 
 class OversizedProposalTests(NodeTestCase):

@@ -9,6 +9,9 @@ equal in every range. The nodes' statuses must show at most one leader per term,
 
 ``python -m tests.acceptance.torture --seconds 120 --seed 1``
 
+With ``--timers objects`` or ``--timers sqlite``, the nodes run a class instead of the store. Its clients set, replace
+and cancel timers, and check that none is lost, runs twice or runs early.
+
 With ``--transport quic --loss 0.03``, the nodes are 80 ms apart, and their links lose packets. That needs root.
 """
 
@@ -22,11 +25,13 @@ from base64 import b64decode
 from collections import Counter
 from collections.abc import Coroutine, Sequence
 from functools import partial
+from itertools import count
 from typing import Any
 
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from zlayer_consensus._config.tables import TRANSPORTS
 from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
+from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.kv import ConsensusClient, Put
 
 from ._clients import RETRYABLE, Client, Register, content, number_in
@@ -34,8 +39,9 @@ from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, r
 from ._http import NoResponse
 from ._members import Members
 from ._monitor import Violation
+from ._timers import APPLICATIONS, InObjects, Timed
 
-__all__ = ["RAFT", "Torture", "main"]
+__all__ = ["RAFT", "TimerTorture", "Torture", "main"]
 
 # Snapshots, purges and catching up by snapshot are part of it.
 RAFT = {
@@ -47,6 +53,9 @@ RAFT = {
 # The WAN profile multiplies these by four.
 _WAN_TIMEOUTS = {"election_timeout_min_ms": 250, "election_timeout_max_ms": 500, "heartbeat_interval_ms": 50}
 _QUERIES = ("", "", "?forward=no", "?timeout=2", "?consistency=stale")
+_DELAYS = (0, 0.05, 0.3, 1, 3)
+"""The seconds after which timers are due."""
+_TIMER_CLIENTS = 30
 
 
 class Torture:
@@ -85,6 +94,17 @@ class Torture:
         harness = self._harness
         await harness.start(len(self._members.ids))
         self._last_ack = time.monotonic()
+        found = await self._run_clients()
+        await harness.stop(harness.running)
+        harness.check_logs(besides=self._members.removed)
+        harness.report(
+            f"{dict(self._counts)}; {harness.monitor.statuses} statuses up to term {harness.monitor.terms}; "
+            f"longest time without an acknowledged write {self._longest:.1f} s; {found}"
+        )
+
+    async def _run_clients(self) -> str:
+        """Run the clients during the faults, and check the state at every node; return a summary of that."""
+        harness = self._harness
         client = harness.cluster.client()
         await run_concurrently(
             [
@@ -103,12 +123,7 @@ class Torture:
             for register in registers:
                 await Client(harness).read(register, node_id)
         index, digest = await harness.wait_for_agreement()
-        await harness.stop(harness.running)
-        harness.check_logs(besides=self._members.removed)
-        harness.report(
-            f"{dict(self._counts)}; {harness.monitor.statuses} statuses up to term {harness.monitor.terms}; "
-            f"longest time without an acknowledged write {self._longest:.1f} s; {digest} at index {index}"
-        )
+        return f"{digest} at index {index}"
 
     # Clients.
 
@@ -117,6 +132,9 @@ class Torture:
             if result.version != register.issued:
                 raise Violation(f"{register.key} was set to {register.issued}, and has the version {result.version}")
             register.acknowledged = register.issued
+        self._count_write()
+
+    def _count_write(self) -> None:
         now = time.monotonic()
         self._longest = max(self._longest, now - self._last_ack)
         self._last_ack = now
@@ -318,12 +336,71 @@ class Torture:
         self._harness.report(f"{text} (term {self._harness.monitor.terms}, {self._counts['write']} writes)")
 
 
+class TimerTorture(Torture):
+    """Injects the same faults into nodes of a :class:`Timed`, while clients set timers and wait for them."""
+
+    async def _run_clients(self) -> str:
+        harness, numbers = self._harness, count(1)
+        addresses = [node.client_address for node in harness.cluster.nodes.values()]
+        # Both kinds of state have this name and these methods.
+        client = ApplicationClient(harness.reactor, InObjects, addresses, timeout=WAIT_TIMEOUT)
+
+        async def use_timers() -> None:
+            while not harness.finished:
+                await self._use_timer(client, next(numbers))
+
+        try:
+            clients = (use_timers() for _ in range(_TIMER_CLIENTS))
+            await run_concurrently([self._inject_faults(), self._poll_statuses(), *clients])
+            await harness.cluster.wait_ready(self._members.ids, timeout=WAIT_TIMEOUT)
+            # Timers run in order. After this one, every timer that is left by mistake has run.
+            await client.propose(Timed.start(0, max(_DELAYS)))
+            await self._wait_for_run(client, 0, max(_DELAYS))
+            await client.propose(Timed.collect(0))
+            for node_id in harness.running:
+                if runs := await client.at(harness.cluster.nodes[node_id].client_address).query(Timed.runs()):
+                    raise Violation(f"node {node_id}: timers have run again, or although they were cancelled: {runs}")
+        finally:
+            await client.close()
+        return "no timer is left"
+
+    async def _use_timer(self, client: ApplicationClient[Any, Any], number: int) -> None:
+        """Set a timer, perhaps replace or cancel it, and check its runs."""
+        random = self._harness.random
+        due_ms, earliest, seconds = 0, 0.0, 0.0  # the first start sets them, since nothing has run yet
+        for _ in range(random.choice([1, 1, 1, 2])):
+            asked, wanted = time.monotonic(), random.choice(_DELAYS)
+            deadline_ms = await client.propose(Timed.start(number, wanted))
+            self._count_write()
+            if deadline_ms is not None:
+                due_ms, earliest, seconds = deadline_ms, asked + wanted, wanted
+        if random.random() < 0.2 and await client.propose(Timed.cancel(number)):
+            self._counts["timer cancelled"] += 1
+            return
+        await self._wait_for_run(client, number, seconds)
+        # Cluster time is rounded to milliseconds.
+        if (early := earliest - time.monotonic()) > 0.001:
+            raise Violation(f"timer {number} has run at least {early:.3f} s early")
+        times = await client.propose(Timed.collect(number))
+        if len(times) != 1 or times[0] < due_ms:
+            raise Violation(f"timer {number} was due at {due_ms} ms of cluster time, and has run at {times}")
+        self._counts["timer run"] += 1
+
+    async def _wait_for_run(self, client: ApplicationClient[Any, Any], number: int, seconds: float) -> None:
+        end = time.monotonic() + seconds + WAIT_TIMEOUT
+        while not await client.query(Timed.runs_of(number)):
+            if time.monotonic() > end:
+                raise Violation(f"timer {number} is lost: it has not run within {WAIT_TIMEOUT:g} s of its deadline")
+            await self._harness.sleep(max(0.02, seconds / 10))
+
+
 def main() -> int:
     """Run the scenario at full length."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=120)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--churn", action="store_true", help="members come and go, too")
+    parser.add_argument("--timers", choices=APPLICATIONS, help="run a class with timers on this kind of state")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--transport", choices=TRANSPORTS, default="stream", help="how the nodes call each other")
     parser.add_argument("--loss", type=float, help="use a simulated WAN that loses this fraction of packets")
@@ -332,10 +409,12 @@ def main() -> int:
         parser.error(MISSING or "the simulated WAN has a fixed number of hosts, so --loss excludes --churn")
 
     def scenario(harness: Harness) -> Coroutine[Any, Any, None]:
-        return Torture(harness, options.seconds, nodes=options.nodes, churn=options.churn).run()
+        kind = TimerTorture if options.timers else Torture
+        return kind(harness, options.seconds, nodes=options.nodes, churn=options.churn).run()
 
     deadline = 900 + 3 * options.seconds
-    run = partial(run_scenario, "torture", scenario, seed=options.seed, deadline=deadline)
+    application = APPLICATIONS.get(options.timers, "kv")
+    run = partial(run_scenario, "torture", scenario, seed=options.seed, deadline=deadline, application=application)
     if options.loss is None:
         os.environ["ZCONSENSUS_NODE__TRANSPORT"] = options.transport
         return run(raft=RAFT)

@@ -1,0 +1,83 @@
+"""A class with timers for the torture test, on plain objects and in SQLite. It records every run of a timer."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+
+import zlayer_consensus as zc
+from zlayer_consensus.sqlite import ReplicatedDatabase
+
+__all__ = ["APPLICATIONS", "InDatabase", "InObjects", "Timed"]
+
+APPLICATIONS = {"objects": f"{__name__}:InObjects", "sqlite": f"{__name__}:InDatabase"}
+
+
+class Timed(zc.Replicated):
+    """Timers with numbers. A run is recorded with its cluster time, and stays until a client collects it."""
+
+    def record(self, number: int) -> None:
+        raise NotImplementedError
+
+    def forget(self, number: int) -> None:
+        raise NotImplementedError
+
+    @zc.query
+    def runs(self) -> list[tuple[int, int]]:
+        """Return the number and the time of each run that nobody has collected."""
+        raise NotImplementedError
+
+    @zc.query
+    def runs_of(self, number: int) -> list[int]:
+        return [at_ms for each, at_ms in self.runs() if each == number]
+
+    @zc.command
+    def start(self, number: int, seconds: float) -> int | None:
+        """Set or replace a timer, and return its deadline; return None if it has run already."""
+        if self.runs_of(number):
+            return None
+        self.timers.set(Timed._run(number), after=seconds)
+        return self.context.elapsed_ms + math.ceil(seconds * 1000)
+
+    @zc.command
+    def cancel(self, number: int) -> bool:
+        return self.timers.cancel(Timed._run(number))
+
+    @zc.command
+    def collect(self, number: int) -> list[int]:
+        times = self.runs_of(number)
+        self.forget(number)
+        return times
+
+    @zc.command
+    def _run(self, number: int) -> None:
+        self.record(number)
+
+
+@dataclass
+class InObjects(Timed, name="timed"):
+    recorded: list[tuple[int, int]] = field(default_factory=list)
+
+    def record(self, number: int) -> None:
+        self.recorded.append((number, self.context.elapsed_ms))
+
+    def forget(self, number: int) -> None:
+        self.recorded = [each for each in self.recorded if each[0] != number]
+
+    @zc.query
+    def runs(self) -> list[tuple[int, int]]:
+        return self.recorded
+
+
+class InDatabase(Timed, ReplicatedDatabase, name="timed"):
+    migrations = {1: "CREATE TABLE runs (number, at_ms)"}  # noqa: RUF012  # the base class declares it as a ClassVar
+
+    def record(self, number: int) -> None:
+        self.db.execute("INSERT INTO runs VALUES (?, ?)", [number, self.context.elapsed_ms])
+
+    def forget(self, number: int) -> None:
+        self.db.execute("DELETE FROM runs WHERE number = ?", [number])
+
+    @zc.query
+    def runs(self) -> list[tuple[int, int]]:
+        return self.db.execute("SELECT number, at_ms FROM runs ORDER BY rowid").fetchall()
