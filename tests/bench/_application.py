@@ -13,13 +13,12 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
+import zlayer_consensus as zc
 from tests.kits.application import Total
-from tests.kits.functions import function_application
-from zlayer_consensus import Application, declare_raft_types
 
 from ._outstanding import COMMAND, Outstanding
 
-__all__ = ["Bucket", "Run", "Verdict", "application", "limiter"]
+__all__ = ["Bucket", "Run", "Verdict", "application", "limiter", "raw"]
 
 _RETRY_SECONDS = 0.5
 
@@ -29,7 +28,7 @@ class Run(Resource):
 
     A command that fails is proposed again, and counted as ``failed``.
 
-    POST ``[number]`` proposes that number as a ``Fill``.
+    POST ``[number]`` proposes ``Limiter.fill`` with that number.
     """
 
     isLeaf = True
@@ -47,7 +46,7 @@ class Run(Resource):
             request.finish()
 
         if not seconds:
-            self._node.propose(Fill(count)).addCallback(lambda _: respond({"count": count}))
+            self._node.propose(Limiter.fill(count)).addCallback(lambda _: respond({"count": count}))
             return NOT_DONE_YET
         failed = 0
 
@@ -63,17 +62,18 @@ class Run(Resource):
         return NOT_DONE_YET
 
 
-@dataclass(frozen=True)
-class Hit:
-    key: str
-    cost: int = 1
+@dataclass
+class Counter(zc.Replicated):
+    """Counts commands, as the class for PySyncObj does."""
 
+    count: int = 0
+    length: int = 0
 
-@dataclass(frozen=True)
-class Fill:
-    """Adds ``count`` buckets."""
-
-    count: int
+    @zc.command
+    def add(self, command: bytes) -> int:
+        self.count += 1
+        self.length += len(command)
+        return self.count
 
 
 @dataclass(frozen=True)
@@ -90,22 +90,23 @@ class Bucket:
 
 
 @dataclass
-class Limiter:
+class Limiter(zc.Replicated):
     buckets: dict[str, Bucket] = field(default_factory=lambda: {"user": Bucket(1e9, 0)})
 
+    @zc.command
+    def hit(self, key: str, cost: int = 1) -> Verdict:
+        bucket = self.buckets[key]
+        bucket.tokens -= cost
+        return Verdict(bucket.tokens > 0, bucket.tokens)
 
-def _limit(state: Limiter, command: Hit | Fill) -> Verdict:
-    bucket = state.buckets["user"]
-    if isinstance(command, Hit):
-        bucket.tokens -= command.cost
-    else:
-        first = len(state.buckets)
-        state.buckets |= {f"user-{n}": Bucket(n / 3, 1000 * n, n) for n in range(first, first + command.count)}
-    return Verdict(bucket.tokens > 0, bucket.tokens)
+    @zc.command
+    def fill(self, count: int) -> None:
+        """Add so many buckets."""
+        first = len(self.buckets)
+        self.buckets |= {f"user-{n}": Bucket(n / 3, 1000 * n, n) for n in range(first, first + count)}
 
 
-_HIT = Hit("user", 2)
-application = Application(Total, types=declare_raft_types(bytes, int), resource=partial(Run, lambda: COMMAND))
-limiter = function_application(
-    Limiter(), _limit, types=declare_raft_types(Hit | Fill, Verdict), resource=partial(Run, lambda: _HIT)
-)
+application = zc.Application(Counter, resource=partial(Run, lambda: Counter.add(COMMAND)))
+limiter = zc.Application(Limiter, resource=partial(Run, lambda: Limiter.hit("user", 2)))
+raw = zc.Application(Total, types=zc.declare_raft_types(bytes, int), resource=partial(Run, lambda: COMMAND))
+"""A state machine whose commands are bytes, and need no conversion."""

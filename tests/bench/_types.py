@@ -1,4 +1,4 @@
-"""What declared types cost: commands of dataclasses beside commands of bytes, and a snapshot of many objects."""
+"""What declared types cost: calls of a class beside commands of bytes, and a snapshot of many objects."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _OUTSTANDING = 1000
 
 def measure_types(directory: str, objects: int, rounds: int, seconds: float) -> Iterator[Row]:
     """Yield a row for commands of bytes, and one for dataclasses, with the snapshot of a state of ``objects``."""
-    with Embedded(f"{directory}/bytes") as raw:
+    with Embedded(f"{directory}/bytes", application="raw") as raw:
         raw.leader()  # wait, or the next cluster may pick the same ports
         with Embedded(f"{directory}/dataclasses", application="limiter") as declared:
             clusters = {"bytes": raw, "dataclasses": declared}
