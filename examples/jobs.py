@@ -17,15 +17,16 @@ class Jobs(ReplicatedDatabase):
     ATTEMPTS = 3
     migrations = {
         1: """
-            CREATE TABLE jobs (id INTEGER PRIMARY KEY, body TEXT, attempt INT DEFAULT 0, state TEXT DEFAULT 'ready');
+            CREATE TABLE jobs (
+                id INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT, attempt INT DEFAULT 0, state TEXT DEFAULT 'ready'
+            );
             CREATE INDEX by_state ON jobs (state, id);
         """
     }
 
     @zc.command
     def add(self, body: str) -> int:
-        self.db.execute("INSERT INTO jobs (id, body) VALUES (?, ?)", [self.context.index, body])
-        return self.context.index
+        return self.db.execute("INSERT INTO jobs (body) VALUES (?)", [body]).lastrowid
 
     @zc.command
     def claim(self, seconds: float = 30) -> Job | None:
