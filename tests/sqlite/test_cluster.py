@@ -228,6 +228,12 @@ class ClusterTests(SynchronousTestCase):
         self.flushLoggedErrors()
 
 
+class VersionTests(SynchronousTestCase):
+    def test_migration_above_the_version_of_a_state_machine_is_refused(self) -> None:
+        application = sqlite_application(lambda db, command, context: None, migrations={2: ""}, version=1)
+        self.assertRaisesRegex(ValueError, "migration 2 would never run", Cluster, application)
+
+
 class SimulatorTests(SynchronousTestCase):
     def simulate(self, migration: Any, *seeds: int) -> None:
         def commands(random: Random, client: int) -> str:

@@ -27,7 +27,7 @@ class ApplicationVersion:
     :param application: has the name, the version and the types.
     :param machine: its state machine.
     :param accept_changed_code: see the setting of that name.
-    :raises ValueError: if the description of the types is too large.
+    :raises ValueError: if the description of the types is too large, or a migration is for a later version.
     :raises TypeError: if a class does not fit its predecessor.
     """
 
@@ -51,7 +51,9 @@ class ApplicationVersion:
             shapes["code"] = {"python": _PYTHON, "hashes": described.code}
         self._migrations = None if machine.trial is None else list(machine.trial.migrations)
         if self._migrations is not None:
-            shapes["migrations"] = [each for each in self._migrations if each <= self.version]
+            if (last := max(self._migrations, default=0)) > self.version:
+                raise ValueError(f"migration {last} would never run, because the version is {self.version}")
+            shapes["migrations"] = self._migrations
         self.schema = cbor.dumps(shapes, canonical=True)
         """The name, and the shapes of the declared types, as the log records them."""
         if len(self.schema) > _MAX_SCHEMA_BYTES:
