@@ -21,10 +21,14 @@ class Reminders(zc.Replicated):
     def _sent(self, number: int) -> None:
         self.outbox.pop(number, None)
 
+    @zc.query
+    def unsent(self) -> dict[int, str]:
+        return self.outbox
+
 
 async def send(node, leadership):
     while True:
-        outbox = await node.wait_until(lambda reminders: reminders.outbox)
+        outbox = await node.wait_until(Reminders.unsent())
         for number, text in outbox.items():
             print(f"sending reminder {number} in term {leadership.term}: {text}")
             await leadership.propose(Reminders._sent(number))

@@ -97,17 +97,18 @@ class Schedule(zc.Replicated):
         if self.containers[name].stopping:
             del self.containers[name]
 
-    def placement(self):
+    @zc.query
+    def _placement(self) -> tuple[str, str] | None:
         """Return an unassigned container and the least loaded machine, if both exist."""
         used = [each.machine for each in self.containers.values()]
         waiting = [name for name, each in self.containers.items() if not each.machine]
-        return waiting and self.machines and [waiting[0], min(self.machines, key=used.count)]
+        return (waiting[0], min(self.machines, key=used.count)) if waiting and self.machines else None
 
 
 async def assign(node, leadership):
     """Find a machine for each container that has none."""
     while True:
-        await leadership.propose(Schedule._assign(*await node.wait_until(Schedule.placement)))
+        await leadership.propose(Schedule._assign(*await node.wait_until(Schedule._placement())))
 
 
 async def work(node, machine, guards):

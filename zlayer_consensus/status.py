@@ -291,6 +291,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param free_bytes: free disk space at the last measurement; None before the first.
     :param needed_bytes: the disk counts as full while less than this is free.
     :param pending_proposals: proposals that were made at this node, and have no result yet.
+    :param waiting_queries: calls of ``wait_until`` that wait for a query at this node.
     :param pending_reads: linearizable reads that wait for their result.
     :param failed_proposals: proposals that were made at this node, and failed or timed out. Commands that the
         application refuses are not counted.
@@ -362,6 +363,7 @@ class Status(Struct, frozen=True, kw_only=True):
     needed_bytes: int = 0
 
     pending_proposals: int = 0
+    waiting_queries: int = 0
     pending_reads: int = 0
     failed_proposals: int = 0
     writes: Histogram = field(default_factory=Histogram)

@@ -109,7 +109,7 @@ class LeaseClusterTests(ServiceTestCase):
     def test_lease_expires_on_time_in_an_idle_cluster(self) -> None:
         self.start(3)
         started = self.grant_with_key(3)
-        self.cluster.wait_until(lambda: not self.cluster.node().machine.leases)
+        self.cluster.advance_until(lambda: not self.cluster.node().machine.leases)
         self.assertTrue(3 <= self.cluster.clock.seconds() - started < 3.2)
         self.assertEqual([self.keys(at) for at in (1, 2, 3)], [[], [], []])
         self.assertEqual(self.execute(KeepAlive(1), at=self.follower()).ttl, -1)

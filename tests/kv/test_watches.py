@@ -185,7 +185,7 @@ class WatchTests(ServiceTestCase):
         changes: list[object] = []
         self.cluster.node(follower).on_state_change(changes.append)
         self.cluster.heal()
-        self.assertEqual(type(self.cluster.wait_until(lambda: changes)[0]).__name__, "SnapshotRestored")
+        self.assertEqual(type(self.cluster.advance_until(lambda: changes)[0]).__name__, "SnapshotRestored")
         return readings
 
     def test_watch_gets_missed_events_from_an_installed_snapshot(self) -> None:

@@ -183,7 +183,7 @@ class WaitUntilTests(ReactingTestCase):
     def test_condition_is_not_checked_again_while_idle_or_after_timeout(self) -> None:
         self.cluster.settle()
         calls: list[object] = []
-        waiting = self.leader.wait_until(calls.append, timeout=5.0)
+        waiting: Deferred[None] = self.leader.wait_until(calls.append, timeout=5.0)
         self.cluster.error(waiting, DeadlineExceeded)
         self.cluster.result(self.leader.propose(["add", "n", 1]))
         self.assertEqual(len(calls), 1)

@@ -79,7 +79,7 @@ class ClusterTests(SynchronousTestCase):
                 machine._changes = threads
                 threads.held = True
         self.addCleanup(threads.release)
-        cluster.wait_until(lambda: threads.calls)
+        cluster.advance_until(lambda: threads.calls)
         return threads
 
     def test_member_sees_effects_of_timers_and_of_commands_proposed_at_other_members(self) -> None:
@@ -110,7 +110,7 @@ class ClusterTests(SynchronousTestCase):
         for node_id in (1, 2, 3):
             self.assertEqual(cluster.propose(str(node_id)), 1)
             cluster.restart(node_id, release(RENAME))
-        cluster.wait_until(lambda: cluster.node().metrics().cluster_version == 2)
+        cluster.advance_until(lambda: cluster.node().metrics().cluster_version == 2)
         self.assertEqual(cluster.propose("4"), 2)
         self.assertEqual(cluster.read(lambda db: db.execute("SELECT max(title) FROM jobs").fetchone(), at=1), ("4",))
 
@@ -152,7 +152,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.wait(cluster.node().trigger("snapshot"))
         cluster.advance(5)
         cluster.heal()
-        cluster.wait_until(lambda: cluster.node(1).metrics().snapshot == cluster.node().metrics().snapshot)
+        cluster.advance_until(lambda: cluster.node(1).metrics().snapshot == cluster.node().metrics().snapshot)
         self.assertEqual((len(threads.calls), changes), (1, []))
         threads.release()
         self.assertEqual(cluster.read(lambda db: (db.version, jobs(db)), at=1), (2, ["b"]))
@@ -224,7 +224,7 @@ class ClusterTests(SynchronousTestCase):
         machine: Any = cluster.read(lambda db: db, at=2)
         machine._writer.run("INSERT INTO jobs (name) VALUES ('only here')")
         cluster.propose("a")
-        cluster.wait_until(lambda: (digest := cluster.node().metrics().digest) and digest.alarms, 300)
+        cluster.advance_until(lambda: (digest := cluster.node().metrics().digest) and digest.alarms, 300)
         self.flushLoggedErrors()
 
 

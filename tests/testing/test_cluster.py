@@ -73,7 +73,7 @@ class ClientTests(ClusterTestCase):
     def test_waiting_for_something_that_never_happens_times_out(self) -> None:
         cluster = self.cluster()
         self.assertRaises(TimeoutError, cluster.wait, Deferred(), 1)
-        self.assertRaises(TimeoutError, cluster.wait_until, lambda: False, 1)
+        self.assertRaises(TimeoutError, cluster.advance_until, lambda: False, 1)
         cluster.crash(1)
         cluster.partition([2])
         error = self.assertRaises(TimeoutError, cluster.propose, 1)

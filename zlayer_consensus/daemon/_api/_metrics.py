@@ -381,6 +381,7 @@ def _application(m: Status) -> Iterator[Metric]:
         ("method", "exception"),
         {(method, each.exception): each.failed_at_ms / 1000 for method, each in m.methods.items() if each.failed},
     )
+    yield _gauge("zconsensus_queries_waiting", "Calls of wait_until that wait at the node.", m.waiting_queries)
     if m.pending_timers is not None and m.state_bytes is not None:
         yield _gauge("zconsensus_timers_pending", "The timers that the application's class has set.", m.pending_timers)
         text = "The size of the class's database, or of its encoded fields when they were last hashed."

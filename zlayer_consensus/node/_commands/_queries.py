@@ -21,6 +21,7 @@ class QueryCall:
 
     :param timeout: seconds from now, for the read and for a result that comes later.
     :param encoded: whether the caller wants the encoded result, and not a copy.
+    :param only_true: whether a result that is false becomes None.
     :param counts: gets the call, and its exception.
     :raises TypeError: if there is no function, or ``query`` is not a query whose result can be converted.
     """
@@ -34,18 +35,25 @@ class QueryCall:
         timeout: float,
         encoded: bool,
         counts: MethodCounts,
+        only_true: bool = False,
     ) -> None:
         if function is None:
             raise TypeError("the application has no query function")
         query = query if encoded else types.own_query(query)
         codec = types.result_codec(query)
-        convert = codec.encode if encoded else codec.copy
         deadline = clock.seconds() + timeout
 
         def late(_result: object, _seconds: float) -> None:
             raise DeadlineExceeded("query", timeout)
 
+        def convert(result: object) -> object:
+            if only_true and not result:
+                return None
+            return codec.encode(result) if encoded else codec.copy(result)
+
         def convert_large(result: object) -> object:
+            if only_true and not result:
+                return None
             data = types.encode_large_result(query, result)
             return data if encoded else types.result_codec(query, large=True).decode(data)
 

@@ -254,10 +254,11 @@ function showMethods(methods, node, seconds) {
 }
 
 function showApplication({ application_status: added = {}, node, members, seconds }) {
-  const { methods = {}, pending_timers, state_bytes } = members.find((each) => each.id === node)?.status ?? {};
-  const fields = [...deployOf(members), ...Object.entries({ pending_timers, state_bytes, ...added })]
+  const { methods = {}, pending_timers, waiting_queries, state_bytes } = members.find((each) => each.id === node)?.status ?? {};
+  const ofClass = state_bytes == null ? {} : { pending_timers, waiting_queries, state_bytes };
+  const fields = [...deployOf(members), ...Object.entries({ ...ofClass, ...added })]
     .flatMap(([name, value]) => (value?.constructor === Object ? Object.entries(value) : [[name, value]]))
-    .filter(([, value]) => value !== undefined && typeof value !== "object");
+    .filter(([, value]) => typeof value !== "object");
   showMethods(methods, node, seconds);
   const list = find("application-fields");
   find("application-status").hidden = !fields.length && find("methods").hidden;
