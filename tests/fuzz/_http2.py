@@ -15,9 +15,10 @@ from twisted.web.resource import Resource
 
 from tests.kits.grpc import framed, request_headers
 from zlayer_consensus import HttpRequest
-from zlayer_consensus._http import HTTP2_PREFACE, Head, HttpRefusal, Route, SiteLimits, limited_site
+from zlayer_consensus._http import HTTP2_PREFACE, Head, Route, SiteLimits, limited_site
 from zlayer_consensus._util.admission import RequestKind
 from zlayer_consensus._util.rights import NOBODY
+from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.kv._etcd._errors import EtcdError
 from zlayer_consensus.kv._etcd.grpc import Call, GrpcServer, Method
 
@@ -37,7 +38,7 @@ class _Host:
         return lambda: None
 
     def explain(self, error: BaseException | None, head: Head) -> EtcdError:
-        assert isinstance(error, HttpRefusal), error
+        assert isinstance(error, Overloaded), error
         return EtcdError(503, 14, str(error))
 
 

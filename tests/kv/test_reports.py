@@ -8,8 +8,9 @@ from tests.kits.etcd_wire import EtcdCase
 from tests.kits.fake_node import FakeNode
 from tests.kits.hosts import store_host
 from tests.kits.kv_model import Replica
-from zlayer_consensus import ConsensusConfig, Host, Principal, Problem, Right, Status
-from zlayer_consensus.kv import Grant, KeepAlive, KeyValueMachine, Revoke, Watch, _reports
+from zlayer_consensus import ConsensusConfig, Host, Problem, Status
+from zlayer_consensus._util.admission import RequestKind
+from zlayer_consensus.kv import Grant, KeepAlive, KeyValueMachine, Revoke, _reports
 from zlayer_consensus.kv._commands import AsClient
 
 
@@ -59,15 +60,9 @@ class WatchLimitTests(EtcdCase):
         return {each.kind: each.text for each in problems_at(self.hosts[self.node.node_id], "follower")}
 
     def test_watch_limit_warning_names_the_client_with_the_most_watches(self) -> None:
-        store = self.stores[self.node.node_id]
         for _ in range(7):
             self.watch("a")
         self.assertEqual(self.texts(), {})
-        self.watch("a")
-        text = "serves 8 of 9 possible requests for watches"
-        self.assertEqual(self.texts(), {"many_watches": text})
-        shop = Principal("shop", {Right.READ: (b"",)})
-        watchers = [self.successResultOf(store.watch(shop, Watch(b"a"))) for _ in range(10)]
-        watchers[0].close()
-        text += "; the client shop has the most, 9"
+        self.sites[self.node.node_id].admission.enter(RequestKind.WATCH, "shop")
+        text = "serves 8 of 9 possible watches; the client 192.0.2.1 has the most, 7"
         self.assertEqual(self.texts(), {"many_watches": text})

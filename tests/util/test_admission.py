@@ -11,6 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.turns import turn
 from zlayer_consensus._util.admission import Admission, RefusalLog, RequestKind, TimeBudget
+from zlayer_consensus.errors import Overloaded
 
 
 class TimeBudgetTests(SynchronousTestCase):
@@ -122,16 +123,35 @@ class Caller:
 
 class AdmissionTests(SynchronousTestCase):
     def setUp(self) -> None:
-        slots = {RequestKind.DATA: 3, RequestKind.ADMINISTRATION: 1}
+        slots = {RequestKind.DATA: 3, RequestKind.WATCH: 2, RequestKind.ADMINISTRATION: 1}
         self.admission = Admission(TimeBudget(Clock()), slots, memory=100)
 
+    def enter(self, kind: RequestKind, client: str = "anna") -> bool:
+        try:
+            self.admission.enter(kind, client)
+        except Overloaded:
+            return False
+        return True
+
     def test_each_kind_of_request_has_its_own_concurrency_limit(self) -> None:
-        self.assertEqual([self.admission.enter(RequestKind.DATA) for _ in range(5)], [True] * 3 + [False] * 2)
-        self.assertEqual([self.admission.enter(RequestKind.ADMINISTRATION) for _ in range(2)], [True, False])
-        self.assertTrue(all(self.admission.enter(RequestKind.PROBE) for _ in range(1000)))
+        self.assertEqual([self.enter(RequestKind.DATA) for _ in range(5)], [True] * 3 + [False] * 2)
+        self.assertEqual([self.enter(RequestKind.ADMINISTRATION) for _ in range(2)], [True, False])
+        self.assertTrue(all(self.enter(RequestKind.PROBE) for _ in range(1000)))
         self.assertEqual(self.admission.refused, 3)
-        self.admission.leave(RequestKind.DATA)
-        self.assertTrue(self.admission.enter(RequestKind.DATA))
+        self.admission.leave(RequestKind.DATA, "anna")
+        self.assertTrue(self.enter(RequestKind.DATA))
+
+    def test_watch_that_finds_no_slot_for_data_takes_none_for_watches(self) -> None:
+        self.assertTrue(all(self.enter(RequestKind.DATA, client) for client in ("anna", "bob", "bob")))
+        self.assertFalse(self.enter(RequestKind.WATCH))
+        self.assertEqual(self.admission.usage(RequestKind.WATCH), "0 of 2 possible watches")
+        self.assertIn("3 of 3 possible requests for data; the client bob has the most, 2", self.admission.shortage(1))
+
+    def test_request_for_data_can_count_as_a_watch_without_a_second_slot_for_data(self) -> None:
+        self.enter(RequestKind.DATA)
+        with self.admission.slot(RequestKind.WATCH, "anna"):
+            self.assertEqual([self.admission.free_slots(RequestKind[name]) for name in ("DATA", "WATCH")], [2, 1])
+        self.assertEqual(self.admission.free_slots(RequestKind.WATCH), 2)
 
     def test_oldest_buffer_is_evicted_when_the_memory_limit_is_reached(self) -> None:
         callers = [Caller() for _ in range(15)]

@@ -9,7 +9,7 @@ import attrs
 from twisted.python.failure import Failure
 
 from .._util.admission import WITHOUT_SLOT, RequestKind
-from .._util.rights import Principal, Right
+from .._util.rights import ANYBODY, Principal, Right
 from ..errors import DomainError, RequestRefused
 from ._api import MAX_JSON_BYTES, ApiError
 from ._headers import Head
@@ -19,7 +19,8 @@ from ._headers import Head
 class Policy:
     """What a route declares about its requests. All of it applies as soon as the head of a request has arrived.
 
-    :param right: the right that a client needs for all keys; None if it only has to be authenticated.
+    :param right: the right that a client needs for all keys, or a tuple of rights of which it needs one; None if it
+        only has to be authenticated.
     :param kind: the kind of slot that a request takes, once it has passed this check.
     :param label: the ``operation`` in the metrics.
     :param body: the longest body in bytes. By default, a request cannot have one.
@@ -30,7 +31,7 @@ class Policy:
     :param for_members_pages: whether the web pages of other members may send requests.
     """
 
-    right: Right | None
+    right: Right | tuple[Right, ...] | None
     kind: RequestKind = RequestKind.DATA
     label: str = "app"
     body: int = 0
@@ -41,13 +42,28 @@ class Policy:
     for_members_pages: bool = False
 
     def __attrs_post_init__(self) -> None:
-        for name, kind in (("right", Right | None), ("kind", RequestKind), ("body", int)):
+        if self.right is not None and not (self._rights and all(isinstance(each, Right) for each in self._rights)):
+            raise TypeError(f"right must be a Right, a tuple of them or None, not {self.right!r}")
+        for name, kind in (("kind", RequestKind), ("body", int)):
             if not isinstance(getattr(self, name), kind):
                 raise TypeError(f"{name} must be of the type {kind}, not {getattr(self, name)!r}")
         if self.public and self.right is not None:
-            raise ValueError(f"a public route cannot need the right {self.right.value}")
+            raise ValueError(f"a public route cannot need the right {self._rights[0].value}")
         if self.public and self.kind not in WITHOUT_SLOT:
             raise ValueError(f"a public route must not take a slot for {self.kind.value}")
+
+    @property
+    def _rights(self) -> tuple[Right, ...]:
+        return () if self.right is None else self.right if isinstance(self.right, tuple) else (self.right,)
+
+    def missing_right(self, principal: Principal) -> Right | None:
+        """Return a right that a client would need, or None if it has enough.
+
+        :meta private:
+        """
+        rights = self._rights
+        has = principal.may_somewhere if self.some_keys else principal.may
+        return rights[0] if rights and not any(map(has, rights)) else None
 
     def body_limit(self, max_proposal_bytes: int, principal: Principal | None = None) -> int:
         """Return the longest body in bytes.
@@ -77,6 +93,14 @@ class HttpRequest:
     body: bytes = b""
     """The whole body."""
     is_revoked: bool = False  # the token was revoked, and the request is about to be aborted
+
+    @property
+    def client(self) -> str:
+        """Who holds the request's slots: the client's name, or its host if clients have no names.
+
+        :meta private:
+        """
+        return self.head.caller if self.principal is ANYBODY else self.principal.name
 
     @property
     def method(self) -> str:

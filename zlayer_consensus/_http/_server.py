@@ -33,6 +33,7 @@ from twisted.web.resource import IResource, Resource
 from zope.interface import implementer
 
 from .._util.admission import WITHOUT_SLOT, RequestKind, TimeBudget
+from ..errors import Overloaded
 from ._channel import Channel
 from ._congestion import use_bbr
 from ._headers import BROWSER_HEADERS, Head, HttpRefusal, HttpResponse, Response, header_lines
@@ -303,9 +304,10 @@ class Connection(Protocol):
                 return
         kind = self._route.kind
         if self._route.refuse is None and kind not in WITHOUT_SLOT:
-            if not site.admission.enter(kind):
-                reason = "too many watches are open" if kind is RequestKind.WATCH else "too many requests wait"
-                raise HttpRefusal(503, f"{reason} here already")
+            try:
+                site.admission.enter(kind, self._route.client or self.network)
+            except Overloaded as error:
+                raise HttpRefusal(503, str(error)) from None
             self._slot = kind
         self.state, self._body, self._started_at = State.READY, body, self._clock.seconds()
 
@@ -425,7 +427,7 @@ class Connection(Protocol):
 
     def _forget_request(self) -> None:
         if self._slot is not None:
-            self.site.admission.leave(self._slot)
+            self.site.admission.leave(self._slot, self._route.client or self.network)
         self._head = self._slot = None
         self._route, self._body, self._is_stream = _NO_ROUTE, b"", False
         self._parser.head_memory = 0

@@ -89,6 +89,7 @@ class Route(NamedTuple):
         is cancelled if the client disconnects. To stream the response, it fires with a resource that renders it.
     :param refuse: returns the response, if the request is refused. Such a request takes no slot. If its body has not
         arrived yet, it is not read, and the connection is closed.
+    :param client: who holds the slot; by default the client's network.
     """
 
     body_limit: int = 0
@@ -96,6 +97,7 @@ class Route(NamedTuple):
     label: str = "other"
     serve: Callable[[bytes], Deferred[HttpResponse] | Deferred[Response]] | None = None
     refuse: Callable[[], HttpResponse] | None = None
+    client: str = ""
 
 
 class _Connection(Protocol):

@@ -1,13 +1,17 @@
 """Admission control: limits on the event loop time, request slots and memory that a node's clients may use.
 
 This module is independent of protocols. A listener consults it before it parses a request, while it handles one, and
-whenever it buffers bytes for a connection.
+whenever it buffers bytes for a connection. Every protocol keeps to the same rules, which ``tests/kv/test_limits.py``
+checks for each of them:
+
+- A request takes a slot only when its client's right is checked, and it has arrived.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
@@ -15,6 +19,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger, LogLevel
 
+from ..errors import Overloaded
 from .backoff import backoff
 
 __all__ = [
@@ -49,7 +54,7 @@ class RequestKind(Enum):
     PROBE = "probe"
     """Served at once, from what the node knows: health, readiness, status."""
     PUBLIC = "public"
-    """Anything else that needs no authentication. It waits its turn like :attr:`DATA`, but takes no slot."""
+    """Anything else that needs no right. It waits its turn like :attr:`DATA`, but takes no slot."""
     ADMINISTRATION = "administration"
     """Operators' requests, which must get through even when the node is overloaded."""
     DATA = "data"
@@ -62,6 +67,11 @@ class RequestKind(Enum):
 
 WITHOUT_SLOT: Final = (RequestKind.PROBE, RequestKind.PUBLIC)
 """The kinds of requests that anybody may send. If they took slots, anybody could lock out the authenticated clients."""
+_NAMES: Final = {
+    RequestKind.ADMINISTRATION: "requests for administration",
+    RequestKind.DATA: "requests for data",
+    RequestKind.WATCH: "watches",
+}
 
 
 class _Queue:
@@ -96,7 +106,7 @@ class TimeBudget:
     """
 
     def __init__(self, clock: Any, seconds: float = TURN_SECONDS) -> None:
-        self._clock = clock
+        self.clock = clock
         self._seconds = seconds
         self._end: float | None = None
         """When this turn's budget is used up; None before the first work of a turn."""
@@ -106,10 +116,10 @@ class TimeBudget:
     @property
     def over(self) -> bool:
         """Whether the budget of this turn is used up. The first access in a turn starts the clock."""
-        now = self._clock.seconds()
+        now = self.clock.seconds()
         if self._end is None:
             self._end = now + self._seconds
-            self._clock.callLater(0, self._next)
+            self.clock.callLater(0, self._next)
             return False
         return bool(now >= self._end)
 
@@ -186,34 +196,82 @@ class Admission:
         """The number of bytes currently buffered."""
         self.refused = 0
         """How many requests were refused for lack of a slot or of memory."""
-        self._slots = dict(slots)
+        self._limits = slots
+        self._used = dict.fromkeys(slots, 0)
+        self._clients = {kind: Counter[str]() for kind in slots}
+        """How many slots each client has."""
+        self._shortage = (float("-inf"), "")
+        """When a request last found no slot, and who had them."""
         # The sizes of the small and of the large holders, oldest first.
         self._small: dict[Holder, int] = {}
         self._large: dict[Holder, int] = {}
         self._small_bytes = 0
 
-    def enter(self, kind: RequestKind) -> bool:
-        """Acquire a slot for a request, and return whether there was one. Release it with :meth:`leave`."""
-        free = self._slots.get(kind, 1)
-        if free <= 0:
+    def enter(self, kind: RequestKind, client: str) -> None:
+        """Take the slots that a request needs. Return them with :meth:`leave`.
+
+        :param client: who is named if the slots run out.
+        :raises Overloaded: if there is none.
+        """
+        self._take(kind, client)
+        if kind is RequestKind.WATCH:
+            try:
+                self._take(RequestKind.DATA, client)
+            except Overloaded:
+                self._release_slot(kind, client)
+                raise
+
+    def leave(self, kind: RequestKind, client: str) -> None:
+        """Return the slots of a request."""
+        self._release_slot(kind, client)
+        if kind is RequestKind.WATCH:
+            self._release_slot(RequestKind.DATA, client)
+
+    @contextmanager
+    def slot(self, kind: RequestKind, client: str) -> Iterator[None]:
+        """Hold one slot of exactly this kind. With ``WATCH``, it makes a request for data count as a watch.
+
+        :raises Overloaded: if there is none.
+        """
+        self._take(kind, client)
+        try:
+            yield
+        finally:
+            self._release_slot(kind, client)
+
+    def _take(self, kind: RequestKind, client: str) -> None:
+        if kind not in self._limits:
+            return
+        if not self.free_slots(kind):
             self.refused += 1
-            return False
-        if kind is RequestKind.WATCH and not self.enter(RequestKind.DATA):
-            return False
-        if kind in self._slots:
-            self._slots[kind] = free - 1
-        return True
+            self._shortage = self.budget.clock.seconds(), f"it was serving {self.usage(kind)}"
+            raise Overloaded(_NAMES[kind], self._limits[kind])
+        self._used[kind] += 1
+        self._clients[kind][client] += 1
+
+    def _release_slot(self, kind: RequestKind, client: str) -> None:
+        if kind in self._limits:
+            self._used[kind] -= 1
+            clients = self._clients[kind]
+            clients[client] -= 1
+            if not clients[client]:
+                clients.pop(client)
 
     def free_slots(self, kind: RequestKind) -> int:
         """Return how many slots of a limited kind are free."""
-        return self._slots[kind]
+        return self._limits[kind] - self._used[kind]
 
-    def leave(self, kind: RequestKind) -> None:
-        """Release a slot."""
-        if kind is RequestKind.WATCH:
-            self.leave(RequestKind.DATA)
-        if kind in self._slots:
-            self._slots[kind] += 1
+    def usage(self, kind: RequestKind) -> str:
+        """Describe how many slots of a limited kind are taken, and by whom."""
+        text = f"{self._used[kind]:,} of {self._limits[kind]:,} possible {_NAMES[kind]}"
+        for client, count in self._clients[kind].most_common(1):
+            text += f"; the client {client} has the most, {count:,}"
+        return text
+
+    def shortage(self, seconds: float) -> str:
+        """Describe who had the slots when a request last found none; empty unless that was within so many seconds."""
+        refused_at, text = self._shortage
+        return text if self.budget.clock.seconds() - refused_at < seconds else ""
 
     def keep(self, holder: Holder, size: int) -> None:
         """Set how many bytes are buffered for a connection.

@@ -102,11 +102,10 @@ class StoreReports:
         if leases >= _NEARLY * MAX_LEASES:
             text = f"has {leases:,} of {MAX_LEASES:,} possible leases{_most(machine.store.leases.by_owner)}"
             yield Found(LEASES_REACHED if leases >= MAX_LEASES and leads else LEASES_NEAR, text)
-        if self._site is not None:
-            slots = self._site.limits.slots()[RequestKind.WATCH]
-            if (used := slots - self._site.admission.free_slots(RequestKind.WATCH)) > _NEARLY * slots:
-                text = f"serves {used:,} of {slots:,} possible requests for watches"
-                yield Found(MANY_WATCHES, text + _most(self._store.watches_by_client))
+        if (site := self._site) is not None:
+            free = site.admission.free_slots(RequestKind.WATCH)
+            if free < (1 - _NEARLY) * site.limits.slots()[RequestKind.WATCH]:
+                yield Found(MANY_WATCHES, f"serves {site.admission.usage(RequestKind.WATCH)}")
 
 
 def _most(counts: Counter[str]) -> str:

@@ -72,11 +72,11 @@ class KeyValueApi:
 
     def add_to(self, host: Host) -> None:
         """Add the routes."""
-        write = partial(Policy, Right.WRITE, some_keys=True)
-        host.add_route("GET HEAD", "/v1/kv/...", Policy(None, label="get"), self.get)
+        read, write = partial(Policy, Right.READ, some_keys=True), partial(Policy, Right.WRITE, some_keys=True)
+        host.add_route("GET HEAD", "/v1/kv/...", read(label="get"), self.get)
         host.add_route("PUT", "/v1/kv/...", write(label="put", proposes_body=True), self.put)
         host.add_route("DELETE", "/v1/kv/...", write(label="delete"), self.delete)
-        host.add_route("GET HEAD", "/v1/kv", Policy(None, label="range"), self.range)
+        host.add_route("GET HEAD", "/v1/kv", read(label="range"), self.range)
 
     def get(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``GET /v1/kv/{key}``."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from operator import itemgetter
 from typing import Any, Final
 
@@ -73,11 +72,6 @@ class KeyValueService:
     def watches(self) -> int:
         """The number of open watches."""
         return self._watches.count
-
-    @property
-    def watches_by_client(self) -> Counter[str]:
-        """The number of open watches for each client's name."""
-        return +self._watches.by_caller
 
     @property
     def watch_events(self) -> int:

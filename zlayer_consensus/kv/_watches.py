@@ -119,8 +119,6 @@ class Watches:
         self.idle = _Index()
         self.count = 0
         """The number of open watches."""
-        self.by_caller: Counter[str] = Counter()
-        """The same for each client."""
         self.events = 0
         """How many events were reported since the start."""
         self.compacted = 0
@@ -136,13 +134,11 @@ class Watches:
             self.seen = machine.revision
             self._unsubscribe = self.reader.node.on_state_change(self._changed)
         self.count += 1
-        self.by_caller[caller] += 1
         return Watcher(self, request, machine.revision, caller)
 
-    def closed(self, caller: str) -> None:
+    def closed(self) -> None:
         """Note that a watch has ended."""
         self.count -= 1
-        self.by_caller[caller] -= 1
         if not self.count:
             self._unsubscribe()
 
@@ -244,7 +240,7 @@ class Watcher:
         self._is_closed = True
         if self._position is None:
             self._watches.idle.remove(self)
-        self._watches.closed(self._caller)
+        self._watches.closed()
         return True
 
     def continue_at(self, revision: int) -> None:

@@ -116,15 +116,18 @@ class RouteDeclarationTests(RouteTestCase):
             (b"POST /v3/auth/authenticate", RequestKind.PUBLIC),
             (b"GET /ui/", RequestKind.PUBLIC),
             (b"GET /v1/kv/health", RequestKind.DATA),
-            (b"GET /healthy", RequestKind.DATA),
-            (b"GET /v1/membership", RequestKind.DATA),
+            (b"GET /healthy", RequestKind.PUBLIC),
+            (b"GET /v1/membership", RequestKind.PUBLIC),
             (b"GET /app/health", RequestKind.DATA),
-            (b"GET /%ff", RequestKind.DATA),
+            (b"GET /%ff", RequestKind.PUBLIC),
         ):
             self.assertIs(self.route(start).kind, kind, start)
 
     def test_public_route_cannot_be_declared_as_a_data_route(self) -> None:
         self.assertRaises(ValueError, Policy, None, RequestKind.DATA, "other", public=True)
+
+    def test_policy_with_an_empty_tuple_of_rights_is_refused(self) -> None:
+        self.assertRaises(TypeError, Policy, ())
 
     def test_metric_labels_come_from_a_fixed_set(self) -> None:
         """Clients must not be able to create new time series."""

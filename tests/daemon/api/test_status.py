@@ -39,6 +39,7 @@ class ProblemTests(SynchronousTestCase):
     def test_connections_near_their_limit_are_a_warning(self) -> None:
         for connections, expected in ((80, []), (81, ["has 81 of 100 possible client connections"])):
             site = SimpleNamespace(connections=connections, limits=SimpleNamespace(connections=100))
+            site.admission = SimpleNamespace(shortage=lambda _seconds: "")
             self.assertEqual([each.text for each in problems(site=site)], expected)
 
     def test_documentation_lists_every_problem_kind_with_its_exit_code(self) -> None:
@@ -55,14 +56,15 @@ class SharedLimitTests(EtcdCase):
         return {each.kind: each.text for each in problems(**components)}
 
     def test_overload_is_reported_as_a_problem_for_one_minute(self) -> None:
-        errors: ErrorResponses = self.sites[self.node.node_id].render_error.__self__
-        self.assertEqual(self.texts(errors=errors), {})
+        site = self.sites[self.node.node_id]
+        errors: ErrorResponses = site.render_error.__self__
+        self.assertEqual(self.texts(errors=errors, site=site), {})
         self.assertEqual([self.watch("a").status for _ in range(10)][-1], 503)
-        self.assertIn(
-            "too many watches are open here already (from 192.0.2.1)", self.texts(errors=errors)["overloaded"]
-        )
+        self.cluster.run(59, step=0.5)
+        text = "9 of 9 possible watches; the client 192.0.2.1 has the most, 9"
+        self.assertIn(text, self.texts(errors=errors, site=site)["overloaded"])
         errors.response(Overloaded("reads", 7), None)
         self.cluster.run(59, step=0.5)
-        self.assertIn("the queue of reads is full (limit 7)", self.texts(errors=errors)["overloaded"])
+        self.assertIn("the queue of reads is full (limit 7)", self.texts(errors=errors, site=site)["overloaded"])
         self.cluster.run(2, step=0.5)
-        self.assertEqual(self.texts(errors=errors), {})
+        self.assertEqual(self.texts(errors=errors, site=site), {})

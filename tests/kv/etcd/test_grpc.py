@@ -250,8 +250,8 @@ class WatchTests(GrpcTestCase):
     def test_each_watch_takes_a_slot_until_it_ends(self) -> None:
         admission, store = self.sites[self.node.node_id].admission, self.stores[self.node.node_id]
         slots, stream = admission.free_slots(RequestKind.WATCH), self.open_stream()
-        while admission.free_slots(RequestKind.WATCH) > 2:
-            admission.enter(RequestKind.WATCH)
+        while admission.free_slots(RequestKind.WATCH) > 3:
+            admission.enter(RequestKind.WATCH, "another")
             slots -= 1
         messages = self.exchange(stream, *[create(b"a")] * 4, cancel(1), create(b"a"))
         reasons = [each.get("cancel_reason") for each in messages]

@@ -180,8 +180,8 @@ class CallTests(Http2TestCase):
 
     def test_responses_and_cancellations_are_deferred_when_the_time_budget_is_used_up(self) -> None:
         other = self.connect()
-        other.call("/t/Chat", end=False)
-        calls = [self.client.call("/t/Wait", b"later"), self.client.call("/t/Chat", end=False)]
+        other.call("/t/Chat", b"", end=False)
+        calls = [self.client.call("/t/Wait", b"later"), self.client.call("/t/Chat", b"", end=False)]
         self.client.takes_turns = False
         self.assertFalse(self.site.admission.budget.over)
         self.cluster.clock.rightNow += 0.02
@@ -289,7 +289,7 @@ class AdmissionTests(Http2TestCase):
         for _ in range(4):
             chat.send(b"watch")
         self.assertEqual(chat.messages, [b"1", b"1", b"1", b"0"])
-        calls = [self.client.call(path, end=False) for path in ("/t/Chat", "/t/Echo", "/t/Echo", "/t/Echo")]
+        calls = [self.client.call(path, b"", end=False) for path in ("/t/Chat", "/t/Wait", "/t/Wait", "/t/Wait")]
         refused = ErrorCodes.REFUSED_STREAM
         self.assertEqual([call.reset_code for call in calls], [refused, None, None, refused])
         self.assertEqual(self.client.call("/t/Public", b"").status, 0)
@@ -297,7 +297,7 @@ class AdmissionTests(Http2TestCase):
         self.assert_nothing_is_held()
 
     def test_connection_with_an_idle_watch_is_not_evicted(self) -> None:
-        self.client.call("/t/Chat", end=False)
+        self.client.call("/t/Chat", b"", end=False)
         idle = self.connect()
         idle.call("/t/Echo", b"")
         idle.call("/t/Public", end=False)

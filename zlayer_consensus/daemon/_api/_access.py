@@ -12,11 +12,13 @@ from functools import partial
 from typing import Any, Final
 
 from cryptography.x509.oid import NameOID
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger, LogLevel
+from twisted.web.resource import Resource
 
 from ..._config.clients import Clients
-from ..._http import ApiError, Head, HttpRequest, Policy, bad
+from ..._http import ApiError, Head, HttpRequest, Policy, Response, bad
 from ..._util.admission import RefusalLog, RequestKind, abort_all
 from ..._util.rights import NOBODY, Principal
 from ...errors import WrongCluster
@@ -75,8 +77,8 @@ class Gate:
             )
             headers = {b"www-authenticate": b'Bearer realm="zconsensus"'}
             raise refused(ApiError(401, "unauthorized", message, headers))
-        admitted, right = HttpRequest(head, client, refused), policy.right
-        if right is not None and not (client.may_somewhere(right) if policy.some_keys else client.may(right)):
+        admitted = HttpRequest(head, client, refused)
+        if (right := policy.missing_right(client)) is not None:
             raise admitted.forbid(client.forbidden(right))
         return admitted
 
@@ -91,6 +93,22 @@ class Gate:
         if admitted.principal is not NOBODY:
             self._open[call] = admitted, abort
         return partial(self._open.pop, call, None)
+
+    def follow_response(self, admitted: HttpRequest, response: Deferred[Response]) -> Deferred[Response]:
+        """Abort the connection of a direct route if its token is revoked before the route's result is there."""
+        if not self._clients or admitted.principal is NOBODY:
+            return response
+        abort = admitted.head.transport.abortConnection
+        unfollow = self.follow_call(admitted, admitted, abort)
+
+        def finish(result: object) -> Any:
+            unfollow()
+            if not admitted.is_revoked or isinstance(result, Resource):  # a stream checks that by itself
+                return result
+            abort()
+            return Deferred()  # the connection cancels it when it has closed
+
+        return response.addBoth(finish)
 
     def follow_stream(self, admitted: HttpRequest, request: Any) -> None:
         """:meth:`follow` a request whose response is starting, some time after it was admitted."""

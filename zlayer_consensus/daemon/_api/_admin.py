@@ -121,7 +121,7 @@ class AdminApi:
         status = full_status(self._node, self._components, self._clients, principal_of(request))
         return reply_json(request, as_json(status))
 
-    @route("GET", "/v1/members", Policy(None, RequestKind.ADMINISTRATION, "administration"))
+    @route("GET", "/v1/members", Policy(None, RequestKind.PROBE, "administration"))
     def members(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/members``."""
         Options(request.uri, ())

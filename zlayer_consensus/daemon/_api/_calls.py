@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Final, Protocol
 
@@ -22,9 +23,9 @@ from ..._encoding.calls import (
     encode_frame,
 )
 from ..._http import BATCH_LABEL, ApiError, HttpRequest, LimitedSite, Options, Policy, Response, Stream, text_of
-from ..._util.admission import RequestKind, TimeBudget
-from ..._util.rights import Principal
-from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused
+from ..._util.admission import Admission, RequestKind
+from ..._util.rights import Principal, Right
+from ...errors import ConversionError, DomainError, InternalError, RequestRefused
 from ...node import Applied, ConsensusNode
 from ._errors import ErrorResponses
 from ._streams import Streams
@@ -34,7 +35,9 @@ _FRAME_BYTES: Final = 256 << 10
 _FRAME_SECONDS: Final = 0.01
 """How long a reply waits for the others of its batch."""
 
-CALLS: Final = Policy(None, RequestKind.DATA, BATCH_LABEL, 256 << 10, proposes_body=True, in_base64=True)
+CALLS: Final = Policy(
+    tuple(Right), RequestKind.DATA, BATCH_LABEL, 256 << 10, some_keys=True, proposes_body=True, in_base64=True
+)
 """The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write."""
 
 OnPart = Callable[[bytes], Awaitable[object]]
@@ -61,7 +64,8 @@ class CallHandler(Protocol):
 class CallsApi:
     """Serves ``/v1/calls`` for one node.
 
-    :param site: provides a slot for each call, and counts it; None in another program's site.
+    :param admission: provides a slot for each call.
+    :param site: counts the calls; None in another program's site.
     """
 
     def __init__(
@@ -72,7 +76,7 @@ class CallsApi:
         streams: Streams,
         errors: ErrorResponses,
         clock: IReactorTime,
-        budget: TimeBudget,
+        admission: Admission,
         site: LimitedSite | None,
     ) -> None:
         self._node = node
@@ -81,7 +85,8 @@ class CallsApi:
         self._streams = streams
         self._errors = errors
         self._clock = clock
-        self._budget = budget
+        self._admission = admission
+        self._budget = admission.budget
         self._site = site
 
     def serve(self, request: HttpRequest) -> Deferred[Response]:
@@ -109,16 +114,10 @@ class CallsApi:
         self, handler: CallHandler, request: HttpRequest, replies: _Replies, position: int, call: Call
     ) -> None:
         started, site = self._clock.seconds(), self._site
-        admission = site.admission if site is not None and position else None  # the first has the request's slot
         try:
-            if admission is not None and not admission.enter(RequestKind.DATA):
-                assert site is not None
-                raise Overloaded("calls", site.limits.slots()[RequestKind.DATA])
-            try:
+            # The first call has the request's slot.
+            with self._admission.slot(RequestKind.DATA, request.client) if position else nullcontext():
                 log_index, data = await self._execute(handler, request.principal, replies, position, call)
-            finally:
-                if admission is not None:
-                    admission.leave(RequestKind.DATA)
             reply = Reply(position, RESULT, data, log_index)
         except Exception as error:  # a defect, too, fails only this call
             if isinstance(error, CancelledError) and replies.has_ended:

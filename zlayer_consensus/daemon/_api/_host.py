@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, Generic
 
@@ -14,7 +15,7 @@ from ..._config.clients import Clients
 from ..._config.consensus import ConsensusConfig
 from ..._encoding.raft_types import Request, Response, State
 from ..._http import ApiError, Head, HttpRequest, HttpResponse, LimitedSite, Policy, Route
-from ..._util.admission import TimeBudget
+from ..._util.admission import Admission, RequestKind, TimeBudget
 from ..._util.rights import Principal
 from ...node import Application, ConsensusNode, Found
 from ...status import Status
@@ -37,6 +38,8 @@ RESERVED: Final = re.compile(
     r"(/|$)"
 )
 """Matches the start of the paths that the daemon serves itself."""
+_MOUNTED_SLOTS: Final = {RequestKind.WATCH: 20_000}
+"""The limits in another program's site. That can limit its requests, but not the watches within one of them."""
 
 
 class Host(Generic[Request, Response, State]):
@@ -58,6 +61,8 @@ class Host(Generic[Request, Response, State]):
         self.config = listener.config
         self.budget = budget
         self.listener = listener
+        site = listener.components.site
+        self.admission = Admission(budget, _MOUNTED_SLOTS, sys.maxsize) if site is None else site.admission
 
     def add_route(
         self,
@@ -132,7 +137,8 @@ class Host(Generic[Request, Response, State]):
             and return encoded data. ``propose(principal, data, *, session, sequence, timeout)`` returns an
             :class:`~zlayer_consensus.Applied`. ``query(principal, data, *, timeout, on_part)`` reads this node's
             state, and may await ``on_part(data)`` to send a part of its result in advance. Both have to check rights,
-            and the first also the session, with :meth:`~zlayer_consensus.node.ConsensusNode.check_session`.
+            and the first also the session, with :meth:`~zlayer_consensus.node.ConsensusNode.check_session`. A client
+            without any right is refused before.
         :raises ValueError: if calls are served already, as they are if the types declare any for clients.
         """
         self._check(handler.propose, is_awaited=True)
@@ -199,9 +205,8 @@ class Listener:
         :raises ApiError: if it is refused.
         """
         request = self.gate.admit(head, policy)
-        return request, Route(
-            policy.body_limit(self.config.max_proposal_bytes, request.principal), policy.kind, policy.label
-        )
+        limit = policy.body_limit(self.config.max_proposal_bytes, request.principal)
+        return request, Route(limit, policy.kind, policy.label, client=request.client)
 
 
 def make_host(application: Application, node: ConsensusNode, budget: TimeBudget, listener: Listener) -> Host:

@@ -63,7 +63,7 @@ def client_resource(
     for (method, path), (policy, serve) in listener.routes.items():
         router.add_direct(method, path, policy, serve)
     calls = CallsApi(
-        node, listener.calls, listener.json_calls, listener.streams, errors, clock, host.budget, components.site
+        node, listener.calls, listener.json_calls, listener.streams, errors, clock, host.admission, components.site
     )
     router.add_direct("POST", "/v1/calls", CALLS, calls.serve)
     if listener.json_calls is not None:
@@ -145,14 +145,14 @@ class ClientResource(Resource):
             return Route(limit, policy.kind, policy.label, refuse=partial(self._errors.response, error, head))
         limit = policy.body_limit(self._max_proposal_bytes, admitted.principal)
         if endpoint.serve is None:
-            return Route(limit, policy.kind, policy.label)
+            return Route(limit, policy.kind, policy.label, client=admitted.client)
         serve = partial(self._serve, endpoint, admitted, self._gate.revocations)
-        return Route(limit, policy.kind, policy.label, serve)
+        return Route(limit, policy.kind, policy.label, serve, client=admitted.client)
 
     def _serve(self, endpoint: Endpoint, admitted: HttpRequest, revocations: int, body: bytes) -> Deferred[Response]:
         if revocations != self._gate.revocations:  # while the request was arriving or waiting
             admitted = self._gate.admit(admitted.head, endpoint.policy)
-        return _respond(endpoint, admitted, body)
+        return self._gate.follow_response(admitted, _respond(endpoint, admitted, body))
 
 
 def _respond(endpoint: Endpoint, request: HttpRequest, body: bytes) -> Deferred[Response]:

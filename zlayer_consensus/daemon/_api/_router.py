@@ -15,7 +15,7 @@ from ..._util.admission import RequestKind
 from ._errors import ErrorResponses
 from ._routes import routes_of
 
-_UNKNOWN: Final = Policy(None, RequestKind.DATA, "other", MAX_JSON_BYTES)
+_UNKNOWN: Final = Policy(None, RequestKind.PUBLIC, "other", MAX_JSON_BYTES)
 _OTHERS: Final = "*"
 """Stands for all methods that have no route of their own."""
 _REST: Final = b"..."

@@ -96,9 +96,10 @@ def find_problems(components: Components, status: Status) -> Iterator[Found]:
             kind = CERTIFICATE_EXPIRES if tls.valid else CERTIFICATE_INVALID
             text = f"has a certificate to replace in [tls.{listener}]. {warning}"
             yield Found(kind, text, listener, kind.remedy.format(name=status.name))
-    if components.errors is not None and (refusal := components.errors.overload(_OVERLOAD_SECONDS)):
+    site, errors = components.site, components.errors
+    shortage = site and site.admission.shortage(_OVERLOAD_SECONDS)
+    if refusal := shortage or (errors and errors.overload(_OVERLOAD_SECONDS)):
         yield Found(OVERLOADED, f"has refused a request within the last minute: {refusal}")
-    site = components.site
     if site is not None and site.connections > _NEARLY * site.limits.connections:
         yield Found(
             MANY_CONNECTIONS, f"has {site.connections} of {site.limits.connections} possible client connections"

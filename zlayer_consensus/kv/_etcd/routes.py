@@ -44,8 +44,10 @@ _MAX_WATCHES: Final = 20_000
 """With so many watches open at a node, a request may open only one. The others take no slot that would limit them."""
 JSON_HEADERS: Final = header_lines({b"Content-Type": b"application/json"})
 VERSION_POLICY: Final = evolve(HEALTH, body=_TINY)  # Patroni sends "{}"
-_LEASE: Final = Policy(None, RequestKind.DATA, "lease", MAX_JSON_BYTES)
-_TXN: Final = Policy(None, RequestKind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
+_RANGE: Final = Policy(Right.READ, RequestKind.DATA, "range", MAX_JSON_BYTES, some_keys=True)
+_READ_LEASE: Final = evolve(_RANGE, right=tuple(Right), label="lease")
+_LEASE: Final = evolve(_READ_LEASE, right=(Right.WRITE, Right.ADMINISTER))
+_TXN: Final = evolve(_RANGE, right=tuple(Right), label="txn", body=256 << 10, proposes_body=True, in_base64=True)
 
 
 class EtcdApi:
@@ -70,13 +72,13 @@ class EtcdApi:
                 self._delete,
             ),
             ("kv/txn", _TXN, self._txn),
-            ("kv/compaction", evolve(ADMINISTER, right=None), self._compact),
+            ("kv/compaction", evolve(ADMINISTER, right=(Right.ADMINISTER, Right.WRITE)), self._compact),
             ("lease/grant", _LEASE, self._grant),
             ("lease/keepalive", _LEASE, self._keep_alive),
             ("lease/revoke kv/lease/revoke", _LEASE, self._revoke),
-            ("lease/timetolive kv/lease/timetolive", _LEASE, self._time_to_live),
-            ("kv/range", Policy(None, RequestKind.DATA, "range", MAX_JSON_BYTES), self.range),
-            ("lease/leases kv/lease/leases", _LEASE, self.leases),
+            ("lease/timetolive kv/lease/timetolive", _READ_LEASE, self._time_to_live),
+            ("kv/range", _RANGE, self.range),
+            ("lease/leases kv/lease/leases", _READ_LEASE, self.leases),
             ("watch", Policy(Right.READ, RequestKind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True), self.watch),
             ("cluster/member/list", evolve(HEALTH, body=_TINY), self.members),
             ("maintenance/status", evolve(STATUS, body=_TINY), self.status),

@@ -12,6 +12,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from ...._http import HttpRequest, Route
 from ...._util.admission import WITHOUT_SLOT, RequestKind
+from ....errors import Overloaded
 from .._errors import Code
 from ._connection import Http2Connection
 
@@ -59,7 +60,7 @@ class Method(NamedTuple):
 
 
 class Call:
-    """An admitted call. It owns the slot that was taken for it, until :meth:`release`.
+    """A call whose client has the right to make it. It has a slot from :meth:`enter` until :meth:`release`.
 
     Its coroutines raise ``CancelledError`` once it has ended.
 
@@ -71,7 +72,8 @@ class Call:
         self.head = head = admitted.head
         self.client = admitted.principal
         self.endless = route.kind is RequestKind.WATCH
-        self.has_slot = route.kind not in WITHOUT_SLOT
+        self.needs_slot = route.kind not in WITHOUT_SLOT
+        self._has_slot = False
         self.task: Deferred[Any] | None = None
         """The running method."""
         self.ended = False
@@ -89,8 +91,7 @@ class Call:
         self._needs_message = not self.endless
         self._receiver: Deferred[None] | None = None
         self._unsent = 0
-        memory = _CALL_MEMORY + _HEADER_MEMORY * sum(map(len, head.headers.values()))
-        self._memory = 0 if self.has_slot and memory <= _ORDINARY_MEMORY else memory
+        self._memory = _CALL_MEMORY + _HEADER_MEMORY * sum(map(len, head.headers.values()))
         self._watches = 0
         self._deadline: IDelayedCall | None = None
         self._arrival: IDelayedCall | None = None
@@ -105,6 +106,20 @@ class Call:
             seconds = int(found[1]) * _UNITS[found[2]]
             self._deadline = self._after(seconds, partial(self.finish, Code.DEADLINE_EXCEEDED, _DEADLINE_EXCEEDED))
         self._check_input()
+
+    async def enter(self) -> None:
+        """Wait for the first message, and then take a slot. So a client that only sends headers holds none.
+
+        :raises Overloaded: if there is no slot.
+        """
+        if self.needs_slot:
+            await self._wait_for_input()
+            self._admission.enter(self._route.kind, self._route.client)
+            self._has_slot = True
+            self._connection.mark_busy(self._stream_id)
+            if self._memory <= _ORDINARY_MEMORY:
+                self._memory = 0
+                self._account()
 
     @property
     def timeout(self) -> float | None:
@@ -122,10 +137,7 @@ class Call:
 
     async def receive(self) -> bytes | None:
         """Return the next message when the event loop has time for it, or None if the client sends no more."""
-        while not (self._message_end() or self._input_closed or self.ended):
-            self._receiver = Deferred()
-            await self._receiver
-        await self._take_turn()
+        await self._wait_for_input()
         if not (end := self._message_end()):
             if self._input:
                 raise GrpcError(Code.INTERNAL, "the request ends within a message")
@@ -136,6 +148,12 @@ class Call:
         self._check_input()
         await self._take_turn(now=True)
         return message
+
+    async def _wait_for_input(self) -> None:
+        while not (self._message_end() or self._input_closed or self.ended):
+            self._receiver = Deferred()
+            await self._receiver
+        await self._take_turn()
 
     def data_received(self, data: bytes, is_last: bool) -> None:
         """Take a part of the request."""
@@ -243,20 +261,24 @@ class Call:
 
     def add_watch(self) -> bool:
         """Take a slot for a watch beyond the call's first, and return whether there was one."""
-        entered = not self.ended and self._admission.enter(RequestKind.WATCH)
-        self._watches += entered
-        return entered
+        try:
+            self._admission.enter(RequestKind.WATCH, self._route.client)
+        except Overloaded:
+            return False
+        self._watches += 1
+        return True
 
     def remove_watch(self) -> None:
         """Return a slot that :meth:`add_watch` has taken."""
         if self._watches:
             self._watches -= 1
-            self._admission.leave(RequestKind.WATCH)
+            self._admission.leave(RequestKind.WATCH, self._route.client)
 
     def release(self) -> None:
         """Return all slots. A call keeps them until its method has ended, even if the client has reset it."""
         self.task = self.on_send_away = None
-        self._admission.leave(self._route.kind)
+        if self._has_slot:
+            self._admission.leave(self._route.kind, self._route.client)
         while self._watches:
             self.remove_watch()
 
@@ -265,6 +287,12 @@ class Call:
     def revoke(self) -> None:
         """End the call, because its token is revoked."""
         self.finish(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
+
+    def turn_away(self, reason: str) -> None:
+        """End a call that has not started, so that its client may repeat it."""
+        self._site.refusals.log("Refused a gRPC call of {client}: {reason}", client=self.head.caller, reason=reason)
+        self.cancel()
+        self._connection.refuse(self._stream_id)
 
     def _refuse(self, code: int, reason: str) -> None:
         if not self.ended:

@@ -72,7 +72,7 @@ _log = Logger()
 class _Call(Protocol):
     """What a connection needs of a call."""
 
-    has_slot: bool
+    needs_slot: bool
 
     def data_received(self, data: bytes, is_last: bool) -> None: ...
 
@@ -122,7 +122,10 @@ class Http2Connection(protocol.Protocol):
         """The streams whose response has started."""
         self._senders: dict[int, Deferred[None]] = {}
         """The streams that wait for room, longest first."""
-        self._slots = 0
+        self._calls_without_slot = 0
+        """How many calls will never have a slot."""
+        self._busy: set[int] = set()
+        """The streams whose calls have one."""
         self._header_bytes = 0
         self._settings = 0
         self._credit = float(_MAX_CREDIT)
@@ -262,7 +265,7 @@ class Http2Connection(protocol.Protocol):
                 raise DenialOfServiceError(f"it has changed more than {_MAX_SETTINGS} settings")
 
     def _request_received(self, event: events.RequestReceived) -> None:
-        if self._last_stream_id is not None or len(self.calls) - self._slots >= _MAX_CALLS_WITHOUT_SLOT:
+        if self._last_stream_id is not None or self._calls_without_slot >= _MAX_CALLS_WITHOUT_SLOT:
             self.refuse(event.stream_id)
             return
         headers: dict[bytes, list[bytes]] = {}
@@ -354,6 +357,7 @@ class Http2Connection(protocol.Protocol):
         self._h2.reset_stream(stream_id, ErrorCodes.REFUSED_STREAM)
         self._credit += _CREDIT_PER_RESPONSE
         self._remove(stream_id)
+        self._flush()
 
     def _flush(self) -> None:
         self._write(self._h2.data_to_send())
@@ -378,11 +382,14 @@ class Http2Connection(protocol.Protocol):
     # The open calls
 
     def add(self, stream_id: int, call: _Call) -> None:
-        """Pass a stream's input to a call. A connection is busy while any of its calls has a slot."""
+        """Pass a stream's input to a call."""
         self.calls[stream_id] = call
-        if call.has_slot:
-            self._slots += 1
-            self._link.set_busy(True)
+        self._calls_without_slot += not call.needs_slot
+
+    def mark_busy(self, stream_id: int) -> None:
+        """Note that a call has taken a slot. Until it ends, no new connection can replace this one."""
+        self._busy.add(stream_id)
+        self._link.set_busy(True)
 
     def _cancel(self, stream_id: int) -> None:
         if (call := self._remove(stream_id)) is not None:
@@ -395,9 +402,11 @@ class Http2Connection(protocol.Protocol):
         call = self.calls.pop(stream_id, None)
         if self.closed:
             return call
-        if call is not None and call.has_slot:
-            self._slots -= 1
-            self._link.set_busy(self._slots > 0)
+        if call is not None and not call.needs_slot:
+            self._calls_without_slot -= 1
+        if stream_id in self._busy:
+            self._busy.remove(stream_id)
+            self._link.set_busy(bool(self._busy))
         if len(self._h2.streams) > 2 * len(self.calls) + _MAX_CALLS_WITHOUT_SLOT:
             _ = self._h2.open_inbound_streams  # h2 drops closed streams only when it counts the open ones
         self._close_when_done()

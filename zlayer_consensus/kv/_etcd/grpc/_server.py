@@ -14,9 +14,9 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ...._http import Connection, Head, HttpRefusal, HttpRequest, LimitedSite, Route
+from ...._http import Connection, Head, HttpRequest, LimitedSite, Route
 from ...._util.admission import RequestKind
-from ....errors import DomainError
+from ....errors import DomainError, Overloaded
 from .._errors import Code, EtcdError
 from ._call import Call, GrpcError, Method
 from ._connection import Http2Connection
@@ -108,20 +108,24 @@ class GrpcServer:
             return
         if method.endless:
             route = route._replace(kind=RequestKind.WATCH)
-        if not self._site.admission.enter(route.kind):
-            reason = "too many watches are open here already" if method.endless else "too many calls wait here already"
-            self._site.refusals.log("Refused a gRPC call of {client}: {reason}", client=head.caller, reason=reason)
-            self._host.explain(HttpRefusal(503, reason), head)  # so that the status reports the overload
-            connection.refuse(stream_id)
-            return
         call = Call(connection, stream_id, admitted, route)
         connection.add(stream_id, call)
         self._site.calls += 1
         unfollow = self._host.follow(admitted, call.revoke)
-        call.task = task = Deferred.fromCoroutine(_run(call, method))
+        call.task = task = Deferred.fromCoroutine(self._run(call, method))
         _ = task.addErrback(admitted.log_forbidden).addBoth(self._call_ended, call, unfollow)
         if call.ended:
             task.cancel()
+
+    async def _run(self, call: Call, method: Method) -> None:
+        call.start()
+        try:
+            await call.enter()
+        except Overloaded as error:
+            self._host.explain(error, call.head)  # counts it
+            call.turn_away(str(error))
+        if not call.ended and (last := await method.serve(call)) is not None:
+            await call.send(last)
 
     def _call_ended(self, failure: Failure | None, call: Call, unfollow: Callable[[], object]) -> None:
         unfollow()
@@ -173,12 +177,6 @@ class GrpcServer:
         end = self._clock.seconds() + _DRAIN_SECONDS
         while self._clock.seconds() < end and not all(each.is_drained for each in self._sent_away):
             await deferLater(self._clock, _POLL_SECONDS)
-
-
-async def _run(call: Call, method: Method) -> None:
-    call.start()
-    if not call.ended and (last := await method.serve(call)) is not None:
-        await call.send(last)
 
 
 def _interrupt(call: Call, reason: str) -> None:

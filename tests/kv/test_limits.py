@@ -1,0 +1,214 @@
+"""One table of limits for every protocol of the client listener. A new protocol gets a subclass of ``Limits``."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import cbor2
+
+from tests.kits.etcd_messages import RPCS
+from tests.kits.etcd_wire import EtcdCase, Wire, b64
+from tests.kits.grpc import GrpcClient, framed
+from zlayer_consensus import Principal, Right, Status, kv
+from zlayer_consensus._encoding.calls import CallKind
+from zlayer_consensus._util.admission import Admission, RequestKind
+from zlayer_consensus.daemon._api import _access
+from zlayer_consensus.daemon._api._status import find_problems
+
+KEY = b"key"
+RIGHTS = {"nobody": (), "reader": (Right.READ,), "victim": (Right.READ,), "operator": tuple(Right)}
+
+
+def token_of(name: str) -> str:
+    return name * 4
+
+
+class Exchange(NamedTuple):
+    """The client's side of a request."""
+
+    received: Callable[[], bytes]
+    has_ended: Callable[[], bool]
+    """Whether the response is complete, or the node has aborted the request."""
+    hang_up: Callable[[], None]
+
+
+if TYPE_CHECKING:
+    Mixin = EtcdCase
+else:
+    Mixin = object  # so that the test runners do not collect the table by itself
+
+
+class Limits(Mixin):
+    """The table. Its subclasses send the requests."""
+
+    connections = 400
+
+    def read(self, client: str, *, complete: bool = True, reads: bool = True) -> Exchange:
+        """Ask for the value of :data:`KEY`, and wait long for a leader.
+
+        :param complete: if False, the last byte of the request is not sent.
+        :param reads: whether the client reads the response.
+        """
+        raise NotImplementedError
+
+    def request_everything(self, client: str) -> list[Exchange]:
+        """Send a request of each kind that reads or changes the store."""
+        raise NotImplementedError
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.cluster.until(lambda: self.node.metrics().ready)
+        self.put(KEY.decode(), "secret")
+        self.site = self.sites[self.node.node_id]
+        self.admission: Admission = self.site.admission
+        self.slots = self.admission.free_slots(RequestKind.DATA)
+        self.tokens = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for name, rights in RIGHTS.items():
+            (self.tokens / name).touch(0o600)
+            (self.tokens / name).write_text(token_of(name))
+            self.clients.add(Principal(name, dict.fromkeys(rights, (b"",))), str(self.tokens / name))
+
+    def revoke(self, client: str) -> None:
+        (self.tokens / client).write_text("")
+        self.clients.refresh()
+
+    def take_all_slots(self) -> None:
+        for kind in (RequestKind.DATA, RequestKind.ADMINISTRATION):
+            while self.admission.free_slots(kind):
+                self.admission.enter(kind, "another")
+
+    def assert_nothing_is_held(self) -> None:
+        self.cluster.run(0.1)
+        self.assertEqual((self.admission.free_slots(RequestKind.DATA), self.admission.kept), (self.slots, 0))
+        self.assertEqual(self.stores[self.node.node_id].watches, 0)
+
+    def test_client_without_rights_is_refused_before_it_takes_a_slot(self) -> None:
+        self.take_all_slots()
+        exchanges = self.request_everything("nobody")
+        self.cluster.until(lambda: all(each.has_ended() for each in exchanges))
+        self.assertEqual(self.admission.refused, 0)
+        self.assertEqual(self.hosts[self.node.node_id].listener.errors.counts, {"forbidden": len(exchanges)})
+
+    def test_incomplete_request_takes_no_slot(self) -> None:
+        exchanges = [self.read("reader", complete=False) for _ in range(40)]
+        self.cluster.run(0.1)
+        self.assertFalse(any(each.has_ended() for each in exchanges))
+        self.assertEqual(self.admission.free_slots(RequestKind.DATA), self.slots)
+
+    def test_status_names_the_client_that_holds_the_slots_and_not_the_one_that_is_refused(self) -> None:
+        self.cluster.isolate(self.node)
+        exchanges = [self.read("reader") for _ in range(self.slots)]
+        refused = self.read("victim")
+        self.cluster.until(refused.has_ended, seconds=0.1)
+        for each in exchanges:
+            each.hang_up()
+        self.assert_nothing_is_held()
+        [found] = find_problems(self.hosts[self.node.node_id].listener.components, Status(node_id=1))
+        self.assertIn(f"the client reader has the most, {self.slots}", found.text)
+
+    def test_revoked_token_ends_a_request_that_waits(self) -> None:
+        self.cluster.isolate(self.node)
+        revoked, other = self.read("reader"), self.read("victim")
+        self.cluster.run(0.1)
+        self.revoke("reader")
+        self.cluster.until(revoked.has_ended, seconds=0.1)
+        self.assertFalse(other.has_ended())
+        revoked.hang_up()
+        other.hang_up()
+        self.assert_nothing_is_held()
+
+    def test_request_of_a_revoked_token_gets_no_data_while_it_waits_to_be_aborted(self) -> None:
+        self.patch(_access, "abort_all", lambda *_arguments: None)  # thousands of others are aborted first
+        revoked, other = self.read("reader"), self.read("victim")
+        self.revoke("reader")
+        self.cluster.until(lambda: revoked.has_ended() and other.has_ended())
+        shown = [b"secret" in each.received() or b"c2VjcmV0" in each.received() for each in (revoked, other)]
+        self.assertEqual(shown, [False, True])
+
+
+class Http1Limits(Limits):
+    def http(
+        self, client: str, start: str, body: Any = b"", *lines: str, complete: bool = True, reads: bool = True
+    ) -> Exchange:
+        data = body if isinstance(body, bytes) else json.dumps(body).encode()
+        head = [f"{start} HTTP/1.1", "Host: localhost", f"Authorization: Bearer {token_of(client)}", *lines]
+        request = "\r\n".join([*head, f"Content-Length: {len(data)}", "", ""]).encode() + data
+        wire = Wire(self.site, request if complete else request[:-1])
+        wire.reads = reads
+        self.addCleanup(wire.hang_up)
+        return Exchange(wire.value, lambda: wire.aborted or wire.is_complete, wire.hang_up)
+
+
+class NativeTests(Http1Limits, EtcdCase):
+    def read(self, client: str, **options: bool) -> Exchange:
+        return self.http(client, "GET /v1/kv/key?timeout=100", **options)
+
+    def request_everything(self, client: str) -> list[Exchange]:
+        starts = ("GET /v1/kv", "GET /v1/kv/key", "PUT /v1/kv/key", "DELETE /v1/kv/key", "GET /v1/backup")
+        return [self.http(client, start) for start in starts]
+
+    def test_no_path_gives_a_slot_to_a_client_without_rights(self) -> None:
+        self.take_all_slots()
+        for start in ("GET /v1/members", "GET /v1/status", "GET /v1/unknown", "PATCH /v1/kv/key", "GET /app"):
+            self.cluster.until(self.http("nobody", start).has_ended)
+            self.assertEqual(self.admission.refused, 0, start)
+
+
+class CallsTests(Http1Limits, EtcdCase):
+    def batch(self, client: str, kind: CallKind, request: Any, count: int = 1, **options: bool) -> Exchange:
+        body = cbor2.dumps([[int(kind), kv.encode(request), 100_000, 0, 0]] * count)
+        lines = "Content-Type: application/cbor", "X-ZLayer-Application: kv"
+        return self.http(client, "POST /v1/calls", body, *lines, **options)
+
+    def read(self, client: str, **options: bool) -> Exchange:
+        return self.batch(client, CallKind.QUERY, kv.Range(KEY), **options)
+
+    def request_everything(self, client: str) -> list[Exchange]:
+        return [self.read(client), self.batch(client, CallKind.COMMAND, kv.Put(KEY))]
+
+
+class JsonTests(Http1Limits, EtcdCase):
+    def read(self, client: str, **options: bool) -> Exchange:
+        return self.http(client, "POST /v3/kv/range?timeout=100", {"key": b64(KEY)}, **options)
+
+    def request_everything(self, client: str) -> list[Exchange]:
+        paths = [path for _, path in self.hosts[self.node.node_id].listener.routes]
+        starts = ("/v3/kv/", "/v3/lease/", "/v3/watch")
+        return [self.http(client, f"POST {path}", {"key": b64(KEY)}) for path in paths if path.startswith(starts)]
+
+
+class GrpcTests(Limits, EtcdCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.client = GrpcClient(self.site)
+        self.client.h2.increment_flow_control_window(1 << 30)
+        self.addCleanup(self.client.hang_up)
+
+    def grpc(self, client: str, method: str, data: bytes, *, end: bool = True, reads: bool = True) -> Exchange:
+        self.client.opens_windows = reads
+        call = self.client.call(RPCS[method].path, end=False, headers={"token": token_of(client), "grpc-timeout": "9M"})
+        call.closing = end
+        call.send_raw(data)
+
+        def has_ended() -> bool:
+            self.client.pump()
+            return call.status is not None or call.reset_code is not None
+
+        return Exchange(lambda: b"".join(call.messages), has_ended, lambda: None if has_ended() else call.reset())
+
+    def read(self, client: str, *, complete: bool = True, reads: bool = True) -> Exchange:
+        data = framed(RPCS["Range"].encode({"key": KEY}))
+        return self.grpc(client, "Range", data if complete else data[:-1], end=complete, reads=reads)
+
+    def request_everything(self, client: str) -> list[Exchange]:
+        methods = [name for name, rpc in RPCS.items() if rpc.service in ("KV", "Lease", "Watch")]
+        return [self.grpc(client, method, b"", end=False) for method in methods]
+
+    def test_stream_takes_no_slot_before_its_first_message(self) -> None:
+        exchanges = [self.grpc("operator", method, b"", end=False) for method in ("Watch", "LeaseKeepAlive") * 20]
+        self.assertFalse(any(each.has_ended() for each in exchanges))
+        self.assertEqual(self.admission.free_slots(RequestKind.DATA), self.slots)
