@@ -48,7 +48,6 @@ async def _echo(call: Call) -> bytes:
 
 async def _chat(call: Call) -> None:
     while (message := await call.receive()) is not None:
-        call.add_watch()
         await call.send(message * 1000)
 
 

@@ -9,17 +9,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cbor2
+from twisted.internet.defer import Deferred
 
 from tests.kits.etcd_messages import RPCS
 from tests.kits.etcd_wire import EtcdCase, Wire, b64
 from tests.kits.grpc import GrpcClient, framed
+from tests.kits.turns import turn
 from zlayer_consensus import Principal, Right, Status, kv
-from zlayer_consensus._encoding.calls import CallKind
+from zlayer_consensus._encoding.calls import MAX_CALLS, CallKind
 from zlayer_consensus._util.admission import Admission, RequestKind
 from zlayer_consensus.daemon._api import _access
 from zlayer_consensus.daemon._api._status import find_problems
 
 KEY = b"key"
+MANY = 192
 RIGHTS = {"nobody": (), "reader": (Right.READ,), "victim": (Right.READ,), "operator": tuple(Right)}
 
 
@@ -59,6 +62,10 @@ class Limits(Mixin):
         """Send a request of each kind that reads or changes the store."""
         raise NotImplementedError
 
+    def wait_for_many(self, client: str) -> list[Exchange]:
+        """Open :data:`MANY` watches, or else as many reads, in the fewest requests that the protocol allows."""
+        raise NotImplementedError
+
     def setUp(self) -> None:
         super().setUp()
         self.cluster.until(lambda: self.node.metrics().ready)
@@ -85,6 +92,49 @@ class Limits(Mixin):
         self.cluster.run(0.1)
         self.assertEqual((self.admission.free_slots(RequestKind.DATA), self.admission.kept), (self.slots, 0))
         self.assertEqual(self.stores[self.node.node_id].watches, 0)
+
+    def open_many(self) -> list[Exchange]:
+        self.cluster.result(self.stores[self.node.node_id].catch_up())
+        self.cluster.isolate(self.node)
+        exchanges = self.wait_for_many("reader")
+        self.cluster.run(0.2)
+        self.assertFalse(any(each.has_ended() for each in exchanges))
+        self.assertEqual(self.admission.free_slots(RequestKind.DATA), self.slots - MANY)
+        return exchanges
+
+    def assert_ends_in_turns(self, *steps: Callable[[], object]) -> None:
+        """Assert that few things are cancelled in each turn, if that takes a millisecond for each."""
+        clock, cancel, cancelled = self.cluster.clock, Deferred.cancel, [0]
+
+        def slow_cancel(deferred: Deferred[Any]) -> None:
+            clock.rightNow += 0.001
+            cancelled[-1] += 1
+            cancel(deferred)
+
+        self.patch(Deferred, "cancel", slow_cancel)
+        for number in range(300):
+            if number < len(steps):
+                steps[number]()
+            cancelled.append(0)
+            turn(clock)
+            cancelled.append(0)
+        self.assertGreaterEqual(sum(cancelled), MANY)
+        self.assertLess(max(cancelled), 40)
+        self.assert_nothing_is_held()
+
+    def test_requests_whose_client_disconnects_are_ended_over_many_turns(self) -> None:
+        """Here one connection closes in each turn. The listener's port sees to it that it is never many."""
+        self.assert_ends_in_turns(*(each.hang_up for each in self.open_many()))
+
+    def test_requests_whose_token_is_revoked_are_ended_over_many_turns(self) -> None:
+        exchanges = self.open_many()
+
+        def close_aborted() -> None:
+            for each in exchanges:
+                if each.has_ended():
+                    each.hang_up()
+
+        self.assert_ends_in_turns(lambda: self.revoke("reader"), *[close_aborted] * 20)
 
     def test_client_without_rights_is_refused_before_it_takes_a_slot(self) -> None:
         self.take_all_slots()
@@ -151,6 +201,9 @@ class NativeTests(Http1Limits, EtcdCase):
         starts = ("GET /v1/kv", "GET /v1/kv/key", "PUT /v1/kv/key", "DELETE /v1/kv/key", "GET /v1/backup")
         return [self.http(client, start) for start in starts]
 
+    def wait_for_many(self, client: str) -> list[Exchange]:
+        return [self.read(client) for _ in range(MANY)]
+
     def test_no_path_gives_a_slot_to_a_client_without_rights(self) -> None:
         self.take_all_slots()
         for start in ("GET /v1/members", "GET /v1/status", "GET /v1/unknown", "PATCH /v1/kv/key", "GET /app"):
@@ -170,6 +223,9 @@ class CallsTests(Http1Limits, EtcdCase):
     def request_everything(self, client: str) -> list[Exchange]:
         return [self.read(client), self.batch(client, CallKind.COMMAND, kv.Put(KEY))]
 
+    def wait_for_many(self, client: str) -> list[Exchange]:
+        return [self.batch(client, CallKind.QUERY, kv.Range(KEY), MAX_CALLS) for _ in range(MANY // MAX_CALLS)]
+
 
 class JsonTests(Http1Limits, EtcdCase):
     def read(self, client: str, **options: bool) -> Exchange:
@@ -179,6 +235,10 @@ class JsonTests(Http1Limits, EtcdCase):
         paths = [path for _, path in self.hosts[self.node.node_id].listener.routes]
         starts = ("/v3/kv/", "/v3/lease/", "/v3/watch")
         return [self.http(client, f"POST {path}", {"key": b64(KEY)}) for path in paths if path.startswith(starts)]
+
+    def wait_for_many(self, client: str) -> list[Exchange]:
+        body = json.dumps({"create_request": {"key": b64(KEY)}}).encode() * (MANY // 2)
+        return [self.http(client, "POST /v3/watch", body) for _ in range(2)]
 
 
 class GrpcTests(Limits, EtcdCase):
@@ -207,6 +267,11 @@ class GrpcTests(Limits, EtcdCase):
     def request_everything(self, client: str) -> list[Exchange]:
         methods = [name for name, rpc in RPCS.items() if rpc.service in ("KV", "Lease", "Watch")]
         return [self.grpc(client, method, b"", end=False) for method in methods]
+
+    def wait_for_many(self, client: str) -> list[Exchange]:
+        exchange = self.grpc(client, "Watch", framed(RPCS["Watch"].encode({"create_request": {"key": KEY}})) * MANY)
+        self.client.takes_turns = False
+        return [exchange]
 
     def test_stream_takes_no_slot_before_its_first_message(self) -> None:
         exchanges = [self.grpc("operator", method, b"", end=False) for method in ("Watch", "LeaseKeepAlive") * 20]

@@ -160,6 +160,35 @@ class WatchTests(ServiceTestCase):
             request = Watch(b"k", start_revision=start, puts=False, progress_seconds=1)
             self.assertEqual(self.cluster.wait(self.idle(request)), Changes(revision))
 
+    def test_progress_that_is_due_for_many_watches_at_once_waits_for_turns(self) -> None:
+        self.start()
+        for _ in range(20):
+            _ = self.idle(Watch(b"k", progress_seconds=1, require_leader=True)).addErrback(lambda _: None)
+        node, queued, asked = self.cluster.node(), list[Any](), list[Deferred[int]]()
+        self.patch(self.service._reader._budget, "later", lambda work, caller: queued.append(work))
+
+        def ask() -> Deferred[int]:
+            asked.append(Deferred())
+            return asked[-1]
+
+        self.patch(node, "ensure_linearizable", ask)
+        self.cluster.advance(1.1)
+        self.assertEqual((len(queued), len(asked)), (20, 0))
+        queued.pop()()
+        self.assertEqual(len(asked), 1)
+
+    def test_node_with_many_watches_reports_progress_less_often_but_every_second(self) -> None:
+        self.patch(_watches, "_PROGRESS_PER_SECOND", 10)
+        self.start()
+        for count, seconds in ((0, 0.1), (3, 0.5), (20, 1.0)):
+            for _ in range(count):
+                self.watch(Watch(b"other"))
+            reading = self.idle(Watch(b"k", progress_seconds=0.1))
+            self.cluster.advance(seconds - 0.01)
+            self.assertNoResult(reading)
+            self.cluster.advance(0.02)
+            self.successResultOf(reading)
+
     def test_watch_on_partitioned_node_fails_only_if_it_requires_a_leader(self) -> None:
         self.start(3)
         follower = self.follower()

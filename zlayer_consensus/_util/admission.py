@@ -5,12 +5,13 @@ whenever it buffers bytes for a connection. Every protocol keeps to the same rul
 checks for each of them:
 
 - A request takes a slot only when its client's right is checked, and it has arrived.
+- Work for many things is spread over the turns of the event loop, also when they end.
 """
 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
@@ -32,6 +33,7 @@ __all__ = [
     "RequestKind",
     "TimeBudget",
     "abort_all",
+    "in_turns",
 ]
 
 TURN_SECONDS: Final = 0.01
@@ -157,6 +159,23 @@ class TimeBudget:
             here, there = there, here
 
 
+def in_turns(budget: TimeBudget, items: Iterable[_T], work: Callable[[_T], object], caller: str) -> Deferred[None]:
+    """Call ``work`` with each item: at once while the budget lasts, and for the rest in later turns.
+
+    :return: a Deferred that fires after the last one. Cancelling it does not stop the work, which is often a cleanup.
+    """
+
+    async def run() -> None:
+        for item in items:
+            if budget.over:
+                await budget.wait(caller)
+            work(item)
+
+    done: Deferred[None] = Deferred()
+    _ = Deferred.fromCoroutine(run()).chainDeferred(done)
+    return done
+
+
 def abort_all(clock: Any, connections: Sequence[_T], abort: Callable[[_T], object]) -> Deferred[None]:
     """Abort connections: the first :data:`ABORTS_PER_TURN` at once, and as many in each later turn of the event loop.
 
@@ -256,6 +275,11 @@ class Admission:
             clients[client] -= 1
             if not clients[client]:
                 clients.pop(client)
+
+    @property
+    def taken(self) -> int:
+        """The number of slots in use."""
+        return sum(self._used.values())
 
     def free_slots(self, kind: RequestKind) -> int:
         """Return how many slots of a limited kind are free."""

@@ -87,8 +87,8 @@ class ProcessService(MultiService):
         super().startService()
 
     def _connections(self) -> int:
-        """Count a call of gRPC as a connection: it has as many objects, and a client can open thousands."""
-        return len(self._reactor.getReaders()) + sum(site.calls for site in self._owned.sites)
+        """Count each call and each watch as a connection: it has as many objects, and a client can open thousands."""
+        return len(self._reactor.getReaders()) + sum(site.calls + site.admission.taken for site in self._owned.sites)
 
     def _exit(self, error: BaseException | None) -> None:
         if error is not None:

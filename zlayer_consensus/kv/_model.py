@@ -414,7 +414,8 @@ class Watch:
     :param start_revision: the first revision to report; 0 for the one after the node's present revision.
     :param prev_kv: whether each event also has the key as it was before.
     :param puts, deletes: whether to report such events.
-    :param progress_seconds: report progress after so many seconds without an event; 0 for never.
+    :param progress_seconds: report progress after so many seconds without an event; 0 for never. An
+        interval of less than a second is longer at a node with many watches: a millisecond for each, up to a second.
     :param require_leader: before progress is reported, make sure that the node is up to date, or else end the watch.
         Without it, a watch at a node that is cut off from its cluster just has no more events.
     """

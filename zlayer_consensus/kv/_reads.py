@@ -48,6 +48,10 @@ class Reader:
         """Wait for a later turn of the event loop. Different callers take turns."""
         return self._budget.wait(caller)
 
+    def later(self, work: Callable[[], object], caller: str) -> None:
+        """Call ``work`` in a later turn of the event loop."""
+        self._budget.later(work, caller=caller)
+
 
 class RangeRead:
     """One read of a range. Create it within ``read_state``, and call :meth:`run` at once.

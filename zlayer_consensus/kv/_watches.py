@@ -12,10 +12,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, DeferredLock, TimeoutError
+from twisted.internet.defer import Deferred, DeferredLock
 
 from ..errors import DomainError
 from ..node import Change, SnapshotRestored
@@ -33,6 +33,8 @@ _LONGEST_PREFIX: Final = 64
 """The index looks up at most so many prefixes of a changed key."""
 _WOKEN_PER_STEP: Final = 500
 """So many reads are resumed in one step of the event loop, which takes a few milliseconds."""
+_PROGRESS_PER_SECOND: Final = 1000
+"""Intervals of less than a second are lengthened, so that they lead to no more reports of progress than this."""
 
 _Bounds = tuple[bytes, bytes | None]
 _Send = Callable[[Changes], Awaitable[object]]
@@ -255,8 +257,7 @@ class Watcher:
 
     async def _read(self, send: _Send | None, lock: _Lock) -> Changes:
         request, reader = self._request, self._reader
-        due = reader.clock.seconds() + request.progress_seconds
-        is_due = False
+        due, is_due = self._next_progress(), False
         try:
             while True:
                 if self._position is None and not is_due:
@@ -278,7 +279,7 @@ class Watcher:
                         if not self._offset:
                             break
                         changes = await self._next_slice()
-                due, is_due = reader.clock.seconds() + request.progress_seconds, False
+                due, is_due = self._next_progress(), False
         except BaseException:
             self._release()
             raise
@@ -287,11 +288,21 @@ class Watcher:
         """Wait until the watch has a position again, or until progress is due."""
         woken: Deferred[None] = Deferred()
         self._woken = woken
-        if self._request.progress_seconds:
-            clock = self._reader.clock
-            _ = woken.addTimeout(max(0.0, due - clock.seconds()), clock)
-        with suppress(TimeoutError):
+        reader, timer = self._reader, None
+        if self._request.progress_seconds:  # thousands may be due at once
+            timer = reader.clock.callLater(
+                max(0.0, due - reader.clock.seconds()), reader.later, self.notify, self._caller
+            )
+        try:
             await woken
+        finally:
+            if timer is not None and timer.active():
+                timer.cancel()
+
+    def _next_progress(self) -> float:
+        """Return when progress is due, if there is no event from now on."""
+        shortest = min(1.0, self._watches.count / _PROGRESS_PER_SECOND)
+        return self._reader.clock.seconds() + max(self._request.progress_seconds, shortest)
 
     async def _next_slice(self) -> Changes:
         await self._reader.turn(self._caller)

@@ -16,6 +16,7 @@ from tests.kits.grpc import ClientCall, GrpcClient, framed
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus._util.admission import RequestKind
 from zlayer_consensus._util.rights import Principal, Right
+from zlayer_consensus.kv._etcd import streams
 from zlayer_consensus.kv._etcd.grpc._protobuf import message_class
 from zlayer_consensus.kv._model import MAX_TXN_TOTAL
 
@@ -260,6 +261,28 @@ class WatchTests(GrpcTestCase):
         stream.reset()
         self.wait(0.1)
         self.assertEqual((admission.free_slots(RequestKind.WATCH), store.watches), (slots, 0))
+
+    def test_no_message_follows_one_that_the_failure_of_the_call_has_cut_off(self) -> None:
+        stream = self.open_stream()
+        self.exchange(stream, create(b"a"), create(b"a"))
+        self.client.opens_windows = False
+        self.put("a", b"x" * 100_000)
+        self.wait(0.5)
+        cleanups, paused = list[Any](), Deferred[None]()
+
+        def in_turns(_budget: object, items: Any, *_arguments: object) -> Deferred[None]:
+            cleanups.extend(items)
+            return paused
+
+        self.patch(streams, "in_turns", in_turns)
+        stream.send(b"\xff")
+        cleanups[0]()  # the watch that is sending; the other one is cancelled in a later turn
+        received = len(stream.partial)
+        self.client.h2.acknowledge_received_data(received, stream.stream_id)
+        self.wait(0.5)
+        self.assertEqual((stream.messages, len(stream.partial)), ([], received))
+        paused.callback(None)
+        self.assertEqual(self.finish(stream)[0], 13)
 
     def test_stopping_node_ends_watches_with_an_error_that_go_clients_retry(self) -> None:
         """etcd's Go client does not resume a watch after the error "etcdserver: no leader"."""

@@ -99,7 +99,7 @@ class Http2TestCase(EtcdCase):
         while (message := await call.receive()) is not None:
             if message == b"stopped":
                 raise NodeStopped
-            await call.send(b"%d" % call.add_watch() if message == b"watch" else message)
+            await call.send(message)
 
     async def flow(self, call: Call) -> None:
         for self.produced in range(1, 101):
@@ -284,11 +284,8 @@ class FlowControlTests(Http2TestCase):
 class AdmissionTests(Http2TestCase):
     connections = 8
 
-    def test_each_call_and_each_watch_takes_a_slot(self) -> None:
-        chat = self.client.call("/t/Chat", end=False)
-        for _ in range(4):
-            chat.send(b"watch")
-        self.assertEqual(chat.messages, [b"1", b"1", b"1", b"0"])
+    def test_each_call_takes_a_slot_and_an_endless_one_that_of_a_watch(self) -> None:
+        self.assertEqual([self.client.call("/t/Chat", b"", end=False).messages for _ in range(4)], [[b""]] * 4)
         calls = [self.client.call(path, b"", end=False) for path in ("/t/Chat", "/t/Wait", "/t/Wait", "/t/Wait")]
         refused = ErrorCodes.REFUSED_STREAM
         self.assertEqual([call.reset_code for call in calls], [refused, None, None, refused])

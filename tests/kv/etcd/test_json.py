@@ -17,11 +17,10 @@ from twisted.internet.testing import MemoryReactor
 from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import errors
-from zlayer_consensus._util.admission import ABORTS_PER_TURN
+from zlayer_consensus._util.admission import ABORTS_PER_TURN, RequestKind
 from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.daemon._api import _access
 from zlayer_consensus.kv import MAX_LEASES
-from zlayer_consensus.kv._etcd import routes
 from zlayer_consensus.kv._model import MAX_KEY_BYTES
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -365,7 +364,9 @@ class SeveralWatchesTests(EtcdCase):
         self.assertEqual(len(wire.messages), 2)
 
     def test_no_watch_is_opened_if_any_create_request_in_the_body_is_refused(self) -> None:
-        self.patch(routes, "_MAX_WATCHES", 3)
+        admission = self.hosts[self.node.node_id].admission
+        while admission.free_slots(RequestKind.WATCH) > 2:
+            admission.enter(RequestKind.WATCH, "another")
         first = {"key": b64("a")}
         for others, status in (
             ([{"watch_id": 1}] * 2, 400),

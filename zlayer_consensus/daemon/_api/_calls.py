@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -23,7 +23,7 @@ from ..._encoding.calls import (
     encode_frame,
 )
 from ..._http import BATCH_LABEL, ApiError, HttpRequest, LimitedSite, Options, Policy, Response, Stream, text_of
-from ..._util.admission import Admission, RequestKind
+from ..._util.admission import Admission, RequestKind, in_turns
 from ..._util.rights import Principal, Right
 from ...errors import ConversionError, DomainError, InternalError, RequestRefused
 from ...node import Applied, ConsensusNode
@@ -40,6 +40,7 @@ CALLS: Final = Policy(
 )
 """The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write."""
 
+_T = TypeVar("_T")
 OnPart = Callable[[bytes], Awaitable[object]]
 
 
@@ -106,9 +107,16 @@ class CallsApi:
             raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
         stream = self._streams.create(request, content_type=CONTENT_TYPE.encode())
         replies = _Replies(len(calls), self._clock, self._site)
-        for position, call in enumerate(calls):
-            replies.calls.append(Deferred.fromCoroutine(self._serve_call(handler, request, replies, position, call)))
-        return stream.respond(replies.send(stream))
+        tasks = [
+            Deferred.fromCoroutine(self._serve_call(handler, request, replies, *each)) for each in enumerate(calls)
+        ]
+
+        def cancel_unfinished(result: _T) -> _T:
+            if replies.unfinished:
+                _ = in_turns(self._budget, tasks, Deferred.cancel, request.principal.name)
+            return result
+
+        return stream.respond(replies.send(stream).addBoth(cancel_unfinished))
 
     async def _serve_call(
         self, handler: CallHandler, request: HttpRequest, replies: _Replies, position: int, call: Call
@@ -177,10 +185,8 @@ class _Replies:
     """
 
     def __init__(self, count: int, clock: IReactorTime, site: LimitedSite | None) -> None:
-        self.calls: list[Deferred[None]] = []
-        """They are cancelled if the response ends before them."""
         self.has_ended = False
-        self._unfinished = count
+        self.unfinished = count
         self._clock = clock
         self._site = site
         self._replies: list[Reply] = []
@@ -206,8 +212,8 @@ class _Replies:
             return
         self._replies.append(reply)
         self._size += len(reply.data)
-        self._unfinished -= reply.status != PART
-        if self.is_full or not self._unfinished:
+        self.unfinished -= reply.status != PART
+        if self.is_full or not self.unfinished:
             self._wake()
             if self.is_full and self._site is not None:  # commands cannot wait with their results
                 self._site.admission.keep(self, self._size)
@@ -224,7 +230,7 @@ class _Replies:
 
         async def run() -> bytes:
             try:
-                while self._unfinished:
+                while self.unfinished:
                     if self.is_full or (self._timer is not None and not self._timer.active()):
                         await stream.write(self._take_frame())
                     else:
@@ -232,9 +238,6 @@ class _Replies:
                         await self._due
             finally:
                 self.has_ended, self._due, self._sending = True, None, None
-                if self._unfinished:
-                    for each in self.calls:
-                        each.cancel()
                 last = self._take_frame()
             return last
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import ExitStack
 from typing import Any, Final
 
 from attrs import evolve
-from twisted.internet.defer import CancelledError, Deferred, DeferredLock, FirstError, gatherResults, succeed
-from twisted.python.failure import Failure
+from twisted.internet.defer import Deferred, succeed
 
 from ..._http import (
     ADMINISTER,
@@ -30,18 +28,16 @@ from ..._http import (
 from ..._util.admission import RequestKind
 from ..._util.rights import Principal, Right
 from ...daemon import Host
-from ...errors import ConsensusError, DomainError, Overloaded
+from ...errors import ConsensusError, DomainError
 from ...node import Applied
-from .._model import Changes, KeyValue, Range, RangeResult, Watch
+from .._model import KeyValue, Range, RangeResult, Watch
 from .._service import KeyValueService
-from .._watches import Watcher
 from . import json, requests, responses
+from .streams import WatchGroup
 
 _VERSIONS: Final = to_json({"etcdserver": responses.SERVER_VERSION, "etcdcluster": responses.CLUSTER_VERSION})
 _TINY: Final = 1 << 10
 """Longest body of a request that needs no token, or no slot."""
-_MAX_WATCHES: Final = 20_000
-"""With so many watches open at a node, a request may open only one. The others take no slot that would limit them."""
 JSON_HEADERS: Final = header_lines({b"Content-Type": b"application/json"})
 VERSION_POLICY: Final = evolve(HEALTH, body=_TINY)  # Patroni sends "{}"
 _RANGE: Final = Policy(Right.READ, RequestKind.DATA, "range", MAX_JSON_BYTES, some_keys=True)
@@ -59,6 +55,7 @@ class EtcdApi:
         self._gate = host.listener.gate
         self._errors = host.listener.errors
         self._budget = host.budget
+        self._admission = host.admission
         self._responder = responder
         self._streams = host.listener.streams
 
@@ -195,35 +192,35 @@ class EtcdApi:
     ) -> bytes:
         """Write the messages of some watches, and return the last one. Either all watches are opened, or none."""
         responder, head = self._responder, request.head
-        with ExitStack() as cleanup:
-            watchers: dict[int, Watcher] = {}
+
+        def send(response: responses.WatchResponse) -> Awaitable[None]:
+            return stream.write(json.encode_line(response))
+
+        group = WatchGroup(request, self._admission, self._store, responder, send)
+
+        async def start() -> None:
             first_messages: list[responses.WatchResponse] = []
             for watch_id, wanted in watches.items():
-                if first_messages and self._store.watches >= _MAX_WATCHES:
-                    raise Overloaded("watches", _MAX_WATCHES)
                 try:
-                    watcher = watchers[watch_id] = await self._store.watch(request.principal, wanted, timeout=timeout)
+                    watcher = await group.open(watch_id, wanted, timeout)
+                    first_messages.append(responder.watch_created(watch_id, watcher))
                 except DomainError as error:
                     if error.reason != "invalid_range" or wants_native(head):
                         raise
                     first_messages.append(await responder.watch_refused(responses.EMPTY_RANGE))
-                else:
-                    cleanup.callback(watcher.close)
-                    first_messages.append(responder.watch_created(watch_id, watcher))
             while first_messages:
-                await stream.write(json.encode_line(first_messages.pop(0)))
-            lock = DeferredLock()
-            tasks = [Deferred.fromCoroutine(_follow(*each, stream, lock, responder)) for each in watchers.items()]
-            for task in tasks:
-                cleanup.callback(task.cancel)
-                # gatherResults would keep the failure, in a cycle with its frames, and so the whole connection.
-                _ = task.addErrback(Failure.trap, CancelledError)
-            try:
-                await gatherResults(tasks, consumeErrors=True).addErrback(_first_error)
-            except ConsensusError as error:
-                # Clients of etcd take the end of the response as the sign to watch again.
-                if wants_native(head):
-                    return b'{"error":%b}\n' % self._errors.response(error, head).body.strip()
+                await group.send(first_messages.pop(0))
+            for watch_id in list(group.watchers):
+                _ = group.start(group.follow(watch_id))
+
+        try:
+            await group.run(start())
+        except ConsensusError as error:
+            if not stream.started:
+                raise
+            # Clients of etcd take the end of the response as the sign to watch again.
+            if wants_native(head):
+                return b'{"error":%b}\n' % self._errors.response(error, head).body.strip()
         return b""
 
     # The cluster
@@ -259,34 +256,9 @@ class EtcdApi:
         return succeed(_response(self._responder.authenticated(login.password)))
 
 
-async def _follow(
-    watch_id: int, watcher: Watcher, stream: Stream, lock: DeferredLock, responder: responses.Responder
-) -> None:
-    """Write the messages of one watch, until it is compacted.
-
-    :param lock: shared by the watches of the stream, so that none takes events while the client does not read.
-    """
-
-    def send(changes: Changes) -> Awaitable[None]:
-        return stream.write(json.encode_line(responder.watch_changes(watch_id, changes)))
-
-    try:
-        await watcher.forward(send, lock)
-    except DomainError as error:
-        if error.reason != "compacted":
-            raise
-        async with lock:
-            await stream.write(json.encode_line(responder.watch_canceled(watch_id, error.details["oldest"])))
-
-
 def wants_native(head: Head) -> bool:
     """Return whether a request for etcd's protocol asks for the errors of ``/v1``, and for additional fields."""
     return head.header(b"x-zlayer-errors") == b"native"
-
-
-def _first_error(failure: Failure) -> Failure:
-    assert isinstance(failure.value, FirstError)
-    return failure.value.subFailure
 
 
 def _response(response: Mapping[str, object]) -> HttpResponse:

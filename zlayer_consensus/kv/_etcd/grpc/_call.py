@@ -12,7 +12,6 @@ from twisted.internet.interfaces import IDelayedCall
 
 from ...._http import HttpRequest, Route
 from ...._util.admission import WITHOUT_SLOT, RequestKind
-from ....errors import Overloaded
 from .._errors import Code
 from ._connection import Http2Connection
 
@@ -92,7 +91,6 @@ class Call:
         self._receiver: Deferred[None] | None = None
         self._unsent = 0
         self._memory = _CALL_MEMORY + _HEADER_MEMORY * sum(map(len, head.headers.values()))
-        self._watches = 0
         self._deadline: IDelayedCall | None = None
         self._arrival: IDelayedCall | None = None
         """Limits the time for an incomplete message."""
@@ -259,28 +257,11 @@ class Call:
         """Free the memory, because others need it."""
         self._refuse(Code.UNAVAILABLE, "there is no memory for the call now")
 
-    def add_watch(self) -> bool:
-        """Take a slot for a watch beyond the call's first, and return whether there was one."""
-        try:
-            self._admission.enter(RequestKind.WATCH, self._route.client)
-        except Overloaded:
-            return False
-        self._watches += 1
-        return True
-
-    def remove_watch(self) -> None:
-        """Return a slot that :meth:`add_watch` has taken."""
-        if self._watches:
-            self._watches -= 1
-            self._admission.leave(RequestKind.WATCH, self._route.client)
-
     def release(self) -> None:
-        """Return all slots. A call keeps them until its method has ended, even if the client has reset it."""
+        """Return the slot. A call keeps it until its method has ended, even if the client has reset it."""
         self.task = self.on_send_away = None
         if self._has_slot:
             self._admission.leave(self._route.kind, self._route.client)
-        while self._watches:
-            self.remove_watch()
 
     # Ending
 

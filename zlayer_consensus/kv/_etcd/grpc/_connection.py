@@ -23,6 +23,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from ...._http import HTTP2_PREFACE, Connection
+from ...._util.admission import in_turns
 
 _MAX_STREAMS: Final = 1000
 _MAX_CALLS_WITHOUT_SLOT: Final = 32
@@ -176,14 +177,11 @@ class Http2Connection(protocol.Protocol):
         if self._linger is not None and self._linger.active():
             self._linger.cancel()
         if self.calls:
+            # Not from here: a call may be running, and have caused this by its write.
             self._budget.later(self._cancel_all, caller=self.network)
 
     def _cancel_all(self) -> None:
-        for stream_id in list(self.calls):
-            self._cancel(stream_id)
-            if self._budget.over:
-                self._budget.later(self._cancel_all, caller=self.network)
-                return
+        _ = in_turns(self._budget, list(self.calls), self._cancel, self.network)
 
     # Receiving
 

@@ -10,7 +10,7 @@ import attrs
 from msgspec import Struct
 
 from ...._http import HttpRequest
-from ...._util.admission import TimeBudget
+from ...._util.admission import Admission
 from ..._model import Range, RangeResult
 from ..._service import KeyValueService
 from .. import requests, responses
@@ -61,7 +61,7 @@ class Services:
 
     _store: KeyValueService
     _responder: responses.Responder
-    _budget: TimeBudget
+    _admission: Admission
     _check_password: Callable[[HttpRequest, str, str], None]
 
     def methods(self) -> dict[bytes, Method]:
@@ -110,7 +110,9 @@ class Services:
         return Method(serve, like)
 
     def _stream(self, like: str, kind: type[WatchStream | KeepAliveStream]) -> Method:
-        return Method(lambda call: kind(call, self._store, self._responder, self._budget).serve(), like, endless=True)
+        return Method(
+            lambda call: kind(call, self._admission, self._store, self._responder).serve(), like, endless=True
+        )
 
     async def _range(self, call: Call) -> bytes | None:
         """Serve ``Range``. A message starts with its length, so a large range is read twice: first only to measure."""
@@ -150,7 +152,7 @@ class Services:
         parts = []
         for part in responses.of_leases(self._responder.header(revision), ids):
             parts.append(encode(responses.LeaseLeasesResponse, part))
-            await self._budget.wait(call.client.name)
+            await self._admission.budget.wait(call.client.name)
         return b"".join(parts)
 
     async def _members(self, call: Call) -> bytes:
