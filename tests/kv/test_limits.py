@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import tempfile
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cbor2
+from h2.settings import SettingCodes
 from twisted.internet.defer import Deferred
+from twisted.internet.testing import StringTransport
 
 from tests.kits.etcd_messages import RPCS
 from tests.kits.etcd_wire import EtcdCase, Wire, b64
 from tests.kits.grpc import GrpcClient, framed
 from tests.kits.turns import turn
-from zlayer_consensus import Principal, Right, Status, kv
+from zlayer_consensus import ANYBODY, Principal, Right, Status, kv
 from zlayer_consensus._encoding.calls import MAX_CALLS, CallKind
 from zlayer_consensus._util.admission import Admission, RequestKind
 from zlayer_consensus.daemon._api import _access
@@ -23,6 +27,8 @@ from zlayer_consensus.daemon._api._status import find_problems
 
 KEY = b"key"
 MANY = 192
+LARGE = 300_000
+MEMORY = 3 << 20
 RIGHTS = {"nobody": (), "reader": (Right.READ,), "victim": (Right.READ,), "operator": tuple(Right)}
 
 
@@ -64,6 +70,10 @@ class Limits(Mixin):
 
     def wait_for_many(self, client: str) -> list[Exchange]:
         """Open :data:`MANY` watches, or else as many reads, in the fewest requests that the protocol allows."""
+        raise NotImplementedError
+
+    def connect_silently(self) -> StringTransport:
+        """Open a connection that makes only a request that needs no token; return the node's end."""
         raise NotImplementedError
 
     def setUp(self) -> None:
@@ -136,6 +146,29 @@ class Limits(Mixin):
 
         self.assert_ends_in_turns(lambda: self.revoke("reader"), *[close_aborted] * 20)
 
+    def assert_memory_is_bounded(self, start: Callable[[], object], seconds: float = 1.0) -> None:
+        """Assert that clients who do not read hold little more than the limit, at any time and without a collection."""
+        self.admission.memory = MEMORY
+        gc.disable()
+        self.addCleanup(gc.enable)
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        start()
+        for _ in range(round(seconds / 0.01)):
+            self.cluster.clock.rightNow += 0.01
+            turn(self.cluster.clock)
+            self.assertLess(tracemalloc.get_traced_memory()[0], 2 * MEMORY)
+
+    def test_unread_responses_stay_within_the_limit_for_memory(self) -> None:
+        self.cluster.result(self.stores[self.node.node_id].execute(ANYBODY, kv.Put(KEY, bytes(LARGE))))
+        self.assert_memory_is_bounded(lambda: [self.read("reader", reads=False) for _ in range(60)])
+        self.assertGreater(self.admission.refused, 0)
+
+    def test_silent_connection_without_a_token_is_closed(self) -> None:
+        transport = self.connect_silently()
+        self.cluster.run(80, step=0.5)
+        self.assertTrue(transport.disconnecting)
+
     def test_client_without_rights_is_refused_before_it_takes_a_slot(self) -> None:
         self.take_all_slots()
         exchanges = self.request_everything("nobody")
@@ -180,14 +213,60 @@ class Limits(Mixin):
         self.assertEqual(shown, [False, True])
 
 
+class EtcdLimits(Limits):
+    """More of the table, for what only etcd's protocols have."""
+
+    def list_leases(self, client: str) -> Exchange:
+        """Ask for the ids of all leases, and do not read them."""
+        raise NotImplementedError
+
+    def watch_key(self, client: str) -> Exchange:
+        """Open a watch for :data:`KEY`, and do not read its events."""
+        raise NotImplementedError
+
+    def test_unread_lists_of_leases_stay_within_the_limit_for_memory(self) -> None:
+        ids = range(1 << 60, (1 << 60) + 20_000)
+        self.patch(self.node.machine.store.leases, "ids", list(ids).copy)
+        self.assert_memory_is_bounded(lambda: [self.list_leases("reader") for _ in range(30)], seconds=3)
+        self.assertGreater(self.admission.refused, 0)
+
+    def test_unread_events_stay_within_the_limit_for_memory(self) -> None:
+        for _ in range(60):
+            self.watch_key("reader")
+        self.cluster.run(0.1)
+        self.assert_memory_is_bounded(
+            lambda: self.stores[self.lead.node_id].execute(ANYBODY, kv.Put(KEY, bytes(LARGE)))
+        )
+        self.assertGreater(self.admission.refused, 0)
+
+
+class Socket(Wire):
+    """Like a real transport, it is full only after a large write, and is lost in the turn after an abort."""
+
+    def write(self, data: bytes) -> None:
+        StringTransport.write(self, data)
+        if not self.reads and len(data) > 1 << 16:
+            self.producer.pauseProducing()
+
+    def abortConnection(self) -> None:
+        super().abortConnection()
+        self.clear()
+        self.channel.site.reactor.callLater(0, self.hang_up)
+
+
 class Http1Limits(Limits):
+    def connect_silently(self) -> StringTransport:
+        wire = Wire(self.site, b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        self.addCleanup(wire.hang_up)
+        return wire
+
     def http(
         self, client: str, start: str, body: Any = b"", *lines: str, complete: bool = True, reads: bool = True
     ) -> Exchange:
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         head = [f"{start} HTTP/1.1", "Host: localhost", f"Authorization: Bearer {token_of(client)}", *lines]
         request = "\r\n".join([*head, f"Content-Length: {len(data)}", "", ""]).encode() + data
-        wire = Wire(self.site, request if complete else request[:-1])
+        wire = Socket(self.site, request if complete else request[:-1])
         wire.reads = reads
         self.addCleanup(wire.hang_up)
         return Exchange(wire.value, lambda: wire.aborted or wire.is_complete, wire.hang_up)
@@ -227,7 +306,7 @@ class CallsTests(Http1Limits, EtcdCase):
         return [self.batch(client, CallKind.QUERY, kv.Range(KEY), MAX_CALLS) for _ in range(MANY // MAX_CALLS)]
 
 
-class JsonTests(Http1Limits, EtcdCase):
+class JsonTests(Http1Limits, EtcdLimits, EtcdCase):
     def read(self, client: str, **options: bool) -> Exchange:
         return self.http(client, "POST /v3/kv/range?timeout=100", {"key": b64(KEY)}, **options)
 
@@ -240,8 +319,14 @@ class JsonTests(Http1Limits, EtcdCase):
         body = json.dumps({"create_request": {"key": b64(KEY)}}).encode() * (MANY // 2)
         return [self.http(client, "POST /v3/watch", body) for _ in range(2)]
 
+    def list_leases(self, client: str) -> Exchange:
+        return self.http(client, "POST /v3/lease/leases", reads=False)
 
-class GrpcTests(Limits, EtcdCase):
+    def watch_key(self, client: str) -> Exchange:
+        return self.http(client, "POST /v3/watch", {"create_request": {"key": b64(KEY)}}, reads=False)
+
+
+class GrpcTests(EtcdLimits, EtcdCase):
     def setUp(self) -> None:
         super().setUp()
         self.client = GrpcClient(self.site)
@@ -249,7 +334,9 @@ class GrpcTests(Limits, EtcdCase):
         self.addCleanup(self.client.hang_up)
 
     def grpc(self, client: str, method: str, data: bytes, *, end: bool = True, reads: bool = True) -> Exchange:
-        self.client.opens_windows = reads
+        if not reads and self.client.opens_windows:
+            self.client.opens_windows = False
+            self.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100})
         call = self.client.call(RPCS[method].path, end=False, headers={"token": token_of(client), "grpc-timeout": "9M"})
         call.closing = end
         call.send_raw(data)
@@ -272,6 +359,33 @@ class GrpcTests(Limits, EtcdCase):
         exchange = self.grpc(client, "Watch", framed(RPCS["Watch"].encode({"create_request": {"key": KEY}})) * MANY)
         self.client.takes_turns = False
         return [exchange]
+
+    def list_leases(self, client: str) -> Exchange:
+        return self.grpc(client, "LeaseLeases", framed(b""), reads=False)
+
+    def watch_key(self, client: str) -> Exchange:
+        return self.grpc(client, "Watch", framed(RPCS["Watch"].encode({"create_request": {"key": KEY}})), reads=False)
+
+    def connect_silently(self) -> StringTransport:
+        self.grpc("unknown", "Authenticate", framed(b""))
+        transport: StringTransport = self.client.transport
+        return transport
+
+    def test_silent_connection_that_has_shown_a_token_stays_open(self) -> None:
+        self.cluster.until(self.read("reader").has_ended)
+        self.cluster.run(80, step=0.5)
+        self.client.pump()
+        self.assertEqual((self.client.is_connected, self.client.goaway), (True, None))
+
+    def test_unread_keepalives_hold_little_memory(self) -> None:
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        for _ in range(5):
+            self.grpc("operator", "LeaseKeepAlive", framed(RPCS["LeaseKeepAlive"].encode({"ID": 1})) * 150, reads=False)
+        self.cluster.run(1)
+        gc.collect()
+        places = [tracemalloc.Filter(True, "*/twisted/*"), tracemalloc.Filter(True, "*/_etcd/*")]  # not the log
+        self.assertLess(sum(each.size for each in tracemalloc.take_snapshot().filter_traces(places).traces), 5 * 40_000)
 
     def test_stream_takes_no_slot_before_its_first_message(self) -> None:
         exchanges = [self.grpc("operator", method, b"", end=False) for method in ("Watch", "LeaseKeepAlive") * 20]

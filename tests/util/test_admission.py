@@ -10,7 +10,7 @@ from twisted.logger import Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.turns import turn
-from zlayer_consensus._util.admission import Admission, RefusalLog, RequestKind, TimeBudget
+from zlayer_consensus._util.admission import Admission, RefusalLog, RequestKind, TimeBudget, in_turns
 from zlayer_consensus.errors import Overloaded
 
 
@@ -105,6 +105,16 @@ class TimeBudgetTests(SynchronousTestCase):
         for number in range(1, 4):
             turn(self.clock)
             self.assertEqual(len(self.done), number)
+
+    def test_cleanup_is_spread_over_turns_ahead_of_queued_work_even_if_it_is_cancelled(self) -> None:
+        for _ in range(100):
+            self.budget.later(self.make_work("other", 0.01), caller="anna")
+        cleanup = in_turns(self.budget, range(12), lambda _: self.make_work("cleanup")(), "anna")
+        cleanup.cancel()
+        self.failureResultOf(cleanup)
+        for count in (4, 8, 12):
+            self.assertEqual(self.done, ["cleanup"] * count)
+            turn(self.clock)
 
     def test_no_timer_is_left_when_the_queue_is_empty(self) -> None:
         self.submit("one")

@@ -6,6 +6,7 @@ checks for each of them:
 
 - A request takes a slot only when its client's right is checked, and it has arrived.
 - Work for many things is spread over the turns of the event loop, also when they end.
+- A response waits for its client only as bytes that are counted here, and that are freed as soon as they are forfeited.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred
@@ -160,15 +162,19 @@ class TimeBudget:
 
 
 def in_turns(budget: TimeBudget, items: Iterable[_T], work: Callable[[_T], object], caller: str) -> Deferred[None]:
-    """Call ``work`` with each item: at once while the budget lasts, and for the rest in later turns.
+    """Clean up many things: call ``work`` with each item, at once while the budget lasts, and then in later turns.
 
-    :return: a Deferred that fires after the last one. Cancelling it does not stop the work, which is often a cleanup.
+    That is urgent. Behind other work, the things would keep memory that is no longer counted.
+
+    :return: a Deferred that fires after the last one. Cancelling it does not stop the work.
     """
 
     async def run() -> None:
         for item in items:
             if budget.over:
-                await budget.wait(caller)
+                turn: Deferred[None] = Deferred()
+                budget.later(partial(turn.callback, None), urgent=True, caller=caller)
+                await turn
             work(item)
 
     done: Deferred[None] = Deferred()

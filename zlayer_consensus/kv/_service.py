@@ -207,14 +207,18 @@ class KeyValueService:
 
         return self._node.read_state(read, timeout, linearizable=not stale, forward=forward).addCallback(itemgetter(0))
 
-    def leases(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[tuple[int, list[int]]]:
-        """Fires with the revision, and the ids of all leases in no particular order. The read is linearizable.
+    def leases(
+        self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[tuple[int, list[int]]]:
+        """Fires with the revision, and the ids of all leases in no particular order; see :meth:`range` for the options.
 
-        Every client may ask: knowing an id gives no right to the lease.
+        This checks no right: knowing an id gives no right to the lease.
         """
-        return self._node.read_state(
-            lambda machine: (machine.revision, machine.store.leases.ids()), timeout, forward=forward
-        )
+
+        def read(machine: KeyValueMachine) -> tuple[int, list[int]]:
+            return machine.revision, machine.store.leases.ids()
+
+        return self._node.read_state(read, timeout, linearizable=not stale, forward=forward)
 
     def catch_up(self, timeout: float | None = None) -> Deferred[None]:
         """Wait until this node has once been up to date since it started; that needs a leader only the first time.

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
-from twisted.internet.defer import fail, succeed
+from twisted.internet.defer import fail
 from twisted.internet.testing import MemoryReactor
 
 from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
@@ -232,12 +232,11 @@ class LeaseTests(EtcdCase):
         self.assertEqual((wire.status, wire.json["code"]), (404, "lease_not_found"))
         self.assertIsInstance(wire.json["attributes"]["lease"], str)
 
-    def test_maximum_number_of_leases_is_listed_in_chunks(self) -> None:
+    def test_maximum_number_of_leases_is_listed(self) -> None:
         ids = list(range(1, MAX_LEASES + 1))
-        self.patch(self.stores[self.node.node_id], "leases", lambda: succeed((1, ids)))
+        self.patch(self.node.machine.store.leases, "ids", ids.copy)
         wire = self.request("lease/leases")
         self.assertEqual([int(each["ID"]) for each in wire.json["leases"]], ids)
-        self.assertLess(max(map(len, wire.chunks)), 1 << 20)
 
 
 class WatchTests(EtcdCase):

@@ -23,7 +23,7 @@ _STREAMS: Final = ((b"watch",), (b"lease", b"keepalive"))
 def add_etcd(host: Host, store: KeyValueService) -> None:
     """Serve etcd's protocol as JSON, and as gRPC if the extra is installed."""
     listener = host.listener
-    responder = Responder(host.node, listener.components.certificates.keys())
+    responder = Responder(host.node, store, host.budget, listener.components.certificates.keys())
     api = EtcdApi(host, store, responder)
     routes = api.routes()
     for prefix in _PREFIXES:

@@ -5,15 +5,16 @@ JSON and gRPC both encode these dictionaries. Their fields are numbered like tho
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection
 from enum import IntEnum
 from typing import TYPE_CHECKING, Annotated, Any, Final, NewType, TypedDict
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredLock
 
 from ... import kv
 
 if TYPE_CHECKING:
+    from ..._util.admission import TimeBudget
     from ...node import ConsensusNode
 
 SERVER_VERSION: Final = "3.5.13"
@@ -176,12 +177,6 @@ def of_time_to_live(header: Header, result: kv.LeaseResult) -> LeaseTimeToLiveRe
     return {"header": header, "ID": result.lease, "TTL": result.ttl, "grantedTTL": result.granted_ttl, "keys": keys}
 
 
-def of_leases(header: Header, ids: Sequence[int]) -> Iterator[LeaseLeasesResponse]:
-    """Iterate over the parts of the list of all leases, each small enough for one turn. There is at least one."""
-    for start in range(0, len(ids) or 1, _LEASES_PER_PART):
-        yield {"header": header, "leases": [{"ID": each} for each in ids[start : start + _LEASES_PER_PART]]}
-
-
 # Watches
 
 
@@ -255,9 +250,14 @@ class Responder:
     :param secure: the listeners that use TLS, of ``peer`` and ``client``.
     """
 
-    def __init__(self, node: ConsensusNode, secure: Collection[str]) -> None:
+    def __init__(
+        self, node: ConsensusNode, store: kv.KeyValueService, budget: TimeBudget, secure: Collection[str]
+    ) -> None:
         self._node = node
+        self._store = store
+        self._budget = budget
         self._secure = secure
+        self._listing = DeferredLock()
 
     def header(self, revision: int = 0, *, stale: bool = False) -> Header:
         """Return the header of a response at this moment.
@@ -300,6 +300,26 @@ class Responder:
     def compacted_revision(self) -> Deferred[int]:
         """Fires with the oldest revision in this node's history."""
         return self._node.read_state(lambda machine: machine.compacted_revision, linearizable=False)
+
+    async def leases(self, encode: Callable[[LeaseLeasesResponse, bool, bool], bytes], **options: Any) -> bytes:
+        """Return the encoded list of all leases. One list is made at a time, because no limit counts its memory yet.
+
+        :param encode: gets a part that is small enough for one turn, and whether that is the first and the last.
+        :param options: for the wait for the leader.
+        """
+        await self._node.ensure_linearizable(**options)
+        has_to_wait = self._listing.locked
+        async with self._listing:
+            if has_to_wait:  # or a long queue for the lock could overflow the stack
+                await self._budget.wait()
+            revision, ids = await self._store.leases(stale=True)
+            header, starts, parts = self.header(revision), range(0, len(ids) or 1, _LEASES_PER_PART), []
+            for start in starts:
+                if start:
+                    await self._budget.wait()
+                leases: list[_LeaseStatus] = [{"ID": each} for each in ids[start : start + _LEASES_PER_PART]]
+                parts.append(encode({"header": header, "leases": leases}, not start, start == starts[-1]))
+            return b"".join(parts)
 
     def members(self) -> MemberListResponse:
         """Return the members as this node knows them; none if it belongs to no cluster yet."""

@@ -54,7 +54,6 @@ class EtcdApi:
         self._store = store
         self._gate = host.listener.gate
         self._errors = host.listener.errors
-        self._budget = host.budget
         self._admission = host.admission
         self._responder = responder
         self._streams = host.listener.streams
@@ -162,22 +161,14 @@ class EtcdApi:
 
         return self._store.get(principal, key, **options).addCallback(respond)
 
-    def leases(self, request: HttpRequest) -> Deferred[Response]:
+    async def leases(self, request: HttpRequest) -> HttpResponse:
         """Serve ``lease/leases``."""
+
+        def encode(part: Mapping[str, object], is_first: bool, is_last: bool) -> bytes:
+            return json.encode_part(part, "leases", is_first=is_first, is_last=is_last)
+
         json.decode(requests.EmptyRequest, request.body)
-        options, stream = read_options(request.head), self._streams.create(request)
-
-        async def write() -> bytes:
-            revision, ids = await self._store.leases(**options)
-            parts = responses.of_leases(self._responder.header(revision), ids)
-            part = next(parts)
-            for following in parts:
-                await stream.write(json.encode_part(part, "leases", is_first=not stream.started, is_last=False))
-                await self._budget.wait(request.principal.name)
-                part = following
-            return json.encode_part(part, "leases", is_first=not stream.started, is_last=True)
-
-        return stream.respond(Deferred.fromCoroutine(write()))
+        return HttpResponse(200, JSON_HEADERS, await self._responder.leases(encode, **read_options(request.head)))
 
     # Watches
 

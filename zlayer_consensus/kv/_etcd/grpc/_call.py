@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -22,6 +22,7 @@ _HEADER_MEMORY: Final = 256
 _ORDINARY_MEMORY: Final = 16 << 10
 """A call of up to this size is not charged for itself if it has a slot. Otherwise watches would be the first to be
 ended when memory runs out."""
+_NOTHING: Final = memoryview(b"")
 _TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _DEADLINE_EXCEEDED: Final = "context deadline exceeded"
@@ -89,6 +90,8 @@ class Call:
         self._input_closed = False
         self._needs_message = not self.endless
         self._receiver: Deferred[None] | None = None
+        self._output = _NOTHING
+        """What is left to send. No coroutine has it, so that it is freed as soon as the call ends."""
         self._unsent = 0
         self._memory = _CALL_MEMORY + _HEADER_MEMORY * sum(map(len, head.headers.values()))
         self._deadline: IDelayedCall | None = None
@@ -188,36 +191,44 @@ class Call:
 
     # Sending
 
-    async def send(self, message: bytes, length: int | None = None) -> None:
+    def send(self, message: bytes, length: int | None = None) -> Awaitable[None]:
         """Send a message, and return when the transport has it. Only one coroutine may send at a time.
 
         In an endless call, this also waits until the client accepts more. So a watch whose client does not read stops
-        before it takes further events.
+        before it takes further events. The caller must not keep the message meanwhile: that would not be counted.
 
         :param length: the length of the whole message, if this is only its start. :meth:`write` sends the rest.
         """
-        await self.write(b"\0%b%b" % ((len(message) if length is None else length).to_bytes(4), message))
+        return self.write(b"\0%b%b" % ((len(message) if length is None else length).to_bytes(4), message))
 
-    async def write(self, chunk: bytes) -> None:
+    def write(self, chunk: bytes) -> Awaitable[None]:
         """Send more of the message that :meth:`send` has started."""
-        self._unsent, timer = len(chunk), None
+        if not self.ended:
+            self._output, self._unsent = memoryview(chunk), len(chunk)
+        return self._send_output()
+
+    async def _send_output(self) -> None:
+        timer = None
         try:
             await self._take_turn(now=self.endless)  # a watch has waited for its turn, and must not fall behind
-            rest = self._connection.send_data(self._stream_id, memoryview(chunk))
-            if rest:
+            self._send_some()
+            if self._output:
                 self._account()
                 if not self.endless:
-                    timer = self._limit_transfer(len(rest), "the client reads the response too slowly")
-            while rest:
+                    timer = self._limit_transfer(len(self._output), "the client reads the response too slowly")
+            while self._output or self.ended:
                 await self._wait_for_room()
-                rest = self._connection.send_data(self._stream_id, rest)
+                self._send_some()
         finally:
             _cancel(timer)
-            self._unsent = 0
+            self._output, self._unsent = _NOTHING, 0
             self._account()
-        del chunk, rest
         if self.endless:
             await self._wait_for_room()
+
+    def _send_some(self) -> None:
+        rest = self._connection.send_data(self._stream_id, self._output)
+        self._output = _NOTHING if self.ended else rest
 
     async def _wait_for_room(self) -> None:
         if not self.ended:
@@ -294,6 +305,7 @@ class Call:
             return
         self.ended = True
         self._input.clear()
+        self._output = _NOTHING
         self._account()
         _cancel(self._deadline)
         _cancel(self._arrival)

@@ -134,6 +134,7 @@ class Http2Connection(protocol.Protocol):
         self._last_stream_id: int | None = None
         """What GOAWAY has named, if it was sent."""
         self._linger: IDelayedCall | None = None
+        self._anonymous = self._clock.callLater(self.site.limits.idle_timeout, self.go_away, "no call has had a token")
 
     # Events of the transport
 
@@ -176,6 +177,8 @@ class Http2Connection(protocol.Protocol):
         self._uploading.clear()
         if self._linger is not None and self._linger.active():
             self._linger.cancel()
+        if self._anonymous.active():
+            self._anonymous.cancel()
         if self.calls:
             # Not from here: a call may be running, and have caused this by its write.
             self._budget.later(self._cancel_all, caller=self.network)
@@ -383,6 +386,11 @@ class Http2Connection(protocol.Protocol):
         """Pass a stream's input to a call."""
         self.calls[stream_id] = call
         self._calls_without_slot += not call.needs_slot
+
+    def keep_open(self) -> None:
+        """Let the client stay for any time, because it is authenticated."""
+        if self._anonymous.active():
+            self._anonymous.cancel()
 
     def mark_busy(self, stream_id: int) -> None:
         """Note that a call has taken a slot. Until it ends, no new connection can replace this one."""

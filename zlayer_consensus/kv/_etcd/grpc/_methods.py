@@ -148,12 +148,9 @@ class Services:
 
     async def _leases(self, call: Call) -> bytes:
         await call.request()
-        revision, ids = await self._store.leases(timeout=_timeout(call))
-        parts = []
-        for part in responses.of_leases(self._responder.header(revision), ids):
-            parts.append(encode(responses.LeaseLeasesResponse, part))
-            await self._admission.budget.wait(call.client.name)
-        return b"".join(parts)
+        return await self._responder.leases(
+            lambda part, _is_first, _is_last: encode(responses.LeaseLeasesResponse, part), timeout=_timeout(call)
+        )
 
     async def _members(self, call: Call) -> bytes:
         await call.request()

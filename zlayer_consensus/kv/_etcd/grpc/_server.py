@@ -16,6 +16,7 @@ from twisted.python.failure import Failure
 
 from ...._http import Connection, Head, HttpRequest, LimitedSite, Route
 from ...._util.admission import RequestKind
+from ...._util.rights import NOBODY
 from ....errors import DomainError, Overloaded
 from .._errors import Code, EtcdError
 from ._call import Call, GrpcError, Method
@@ -110,6 +111,8 @@ class GrpcServer:
             route = route._replace(kind=RequestKind.WATCH)
         call = Call(connection, stream_id, admitted, route)
         connection.add(stream_id, call)
+        if admitted.principal is not NOBODY:
+            connection.keep_open()
         self._site.calls += 1
         unfollow = self._host.follow(admitted, call.revoke)
         call.task = task = Deferred.fromCoroutine(self._run(call, method))
@@ -125,7 +128,9 @@ class GrpcServer:
             self._host.explain(error, call.head)  # counts it
             call.turn_away(str(error))
         if not call.ended and (last := await method.serve(call)) is not None:
-            await call.send(last)
+            sending = call.send(last)
+            del last  # the call has a copy, which counts towards the limit on memory
+            await sending
 
     def _call_ended(self, failure: Failure | None, call: Call, unfollow: Callable[[], object]) -> None:
         unfollow()
