@@ -53,6 +53,7 @@ class SecretTests(ProcessesTestCase):
             ("a", {"ZCONSENSUS_TOKEN": TOKEN}, 0),
             ("b", {"ZCONSENSUS_TOKEN_FILE": "token"}, 0),
             ("c", {"ZCONSENSUS_TOKEN": WRONG}, 14),
+            ("e", {"ZCONSENSUS_TOKEN_FILE": TOKEN}, 2),
             ("d", {"ZCONSENSUS_TOKEN": TOKEN + "\x01"}, 2),
         ):
             code, output = self.run_command([*backup, name], **variables)

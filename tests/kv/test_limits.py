@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import sys
 import tempfile
 import tracemalloc
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from twisted.internet.testing import StringTransport
 from tests.kits.etcd_messages import RPCS
 from tests.kits.etcd_wire import EtcdCase, Wire, b64
 from tests.kits.grpc import GrpcClient, framed
+from tests.kits.node_cluster import log_lines
 from tests.kits.turns import turn
 from zlayer_consensus import ANYBODY, Principal, Right, Status, kv
 from zlayer_consensus._encoding.calls import MAX_CALLS, CallKind
@@ -168,6 +170,14 @@ class Limits(Mixin):
         transport = self.connect_silently()
         self.cluster.run(80, step=0.5)
         self.assertTrue(transport.disconnecting)
+
+    def test_token_with_a_line_break_is_not_logged(self) -> None:
+        lines, token = log_lines(self), token_of("reader")
+        self.patch(sys.modules[__name__], "token_of", lambda _name: f"{token}\n")
+        self.cluster.until(self.read("reader").has_ended)
+        [line] = lines
+        self.assertRegex(line, r"(is not valid HTTP|line break in a token)$")
+        self.assertNotIn(token, line)
 
     def test_client_without_rights_is_refused_before_it_takes_a_slot(self) -> None:
         self.take_all_slots()
@@ -330,6 +340,7 @@ class GrpcTests(EtcdLimits, EtcdCase):
     def setUp(self) -> None:
         super().setUp()
         self.client = GrpcClient(self.site)
+        self.client.h2.config.normalize_outbound_headers = self.client.h2.config.validate_outbound_headers = False
         self.client.h2.increment_flow_control_window(1 << 30)
         self.addCleanup(self.client.hang_up)
 
@@ -343,7 +354,7 @@ class GrpcTests(EtcdLimits, EtcdCase):
 
         def has_ended() -> bool:
             self.client.pump()
-            return call.status is not None or call.reset_code is not None
+            return call.status is not None or call.reset_code is not None or not self.client.is_connected
 
         return Exchange(lambda: b"".join(call.messages), has_ended, lambda: None if has_ended() else call.reset())
 

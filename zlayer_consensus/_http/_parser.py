@@ -187,8 +187,8 @@ def _feed(parser: HttpRequestParser, data: bytes | bytearray) -> None:
         parser.feed_data(data)
     except HttpParserUpgrade:
         pass  # the resource decides whether to upgrade; until then this is an ordinary request
-    except HttpParserError as error:
-        raise HttpRefusal(400, f"the request is not valid HTTP: {error}") from None
+    except HttpParserError:  # its text would be logged, and nothing keeps it from quoting the input
+        raise HttpRefusal(400, "the request is not valid HTTP") from None
 
 
 class _HeadFields:

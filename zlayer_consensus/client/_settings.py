@@ -123,8 +123,11 @@ def _token(path: str | None) -> str:
     if path is None:
         source, text = _TOKEN, os.environ.get(_TOKEN, "")
     else:
-        with open(path, "rb") as file:
-            source, text = path, file.read(4096).decode("latin-1")
+        try:
+            with open(path, "rb") as file:
+                source, text = path, file.read(4096).decode("latin-1")
+        except (FileNotFoundError, NotADirectoryError) as error:  # without the name, which may be the token itself
+            raise ValueError(f"the token file cannot be read: {error.strerror}") from None
     words = text.split()[:1]  # the file has two during a token rotation
     if words and not (words[0].isascii() and words[0].isprintable()):
         raise ValueError(f"{source} has characters that no token can have")

@@ -609,6 +609,11 @@ class OptionsTests(RemoteTestCase):
         path.unlink()
         self.assertEqual(token(), "new")
 
+    def test_token_in_place_of_its_file_is_not_shown(self) -> None:
+        shown = self.run_program("get", "a", "--token-file", "s3cr3t", exit_code=2).stderr
+        self.assertIn("the token file cannot be read: No such file or directory", shown)
+        self.assertNotIn("s3cr3t", shown)
+
     def test_token_file_can_be_a_pipe(self) -> None:
         """An example is ``--token-file <(pass show cluster)``."""
         reading, writing = os.pipe()

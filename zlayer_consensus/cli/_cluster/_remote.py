@@ -36,7 +36,7 @@ from ...errors import (
 )
 from ...kv import ConsensusClient
 from .._exit import CommandFailed
-from .._options import FILE, common_options
+from .._options import FILE, NEW_FILE, common_options
 from .._output import Output
 
 if TYPE_CHECKING:
@@ -334,7 +334,7 @@ _OPTIONS = (
     click.option("--key", "key_file", type=FILE, envvar="ZCONSENSUS_KEY", help="The private key of this certificate."),
     click.option(
         "--token-file",
-        type=FILE,
+        type=NEW_FILE,  # FILE would show the name of a missing file, which may be the token itself
         envvar="ZCONSENSUS_TOKEN_FILE",
         help="A file with your token. Or set ZCONSENSUS_TOKEN to the token itself.",
     ),

@@ -11,7 +11,7 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError
+from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 from hpack import NeverIndexedHeaderTuple
 from hyperframe.frame import ContinuationFrame, DataFrame, GoAwayFrame, HeadersFrame
@@ -65,6 +65,7 @@ _SETTINGS: Final = {
     SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW,
 }
 _RESPONSE_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
+_INVALID: Final = "it has sent invalid HTTP/2, such as a line break in a token"
 _UNQUOTED: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 
 _log = Logger()
@@ -78,6 +79,14 @@ class _Call(Protocol):
     def data_received(self, data: bytes, is_last: bool) -> None: ...
 
     def cancel(self) -> None: ...
+
+
+class _OverLimit(ProtocolError):
+    """The client has exceeded a limit of this module."""
+
+    def __init__(self, reason: str, code: ErrorCodes = ErrorCodes.ENHANCE_YOUR_CALM) -> None:
+        super().__init__(reason)
+        self.error_code = code
 
 
 class _H2(H2Connection):
@@ -209,11 +218,12 @@ class Http2Connection(protocol.Protocol):
             self._flush()
             self._wake_senders()
         except ProtocolError as error:
-            text = "Disconnected the HTTP/2 client {client}: {reason}"
+            # The texts of h2 quote the client's input, which may be a token.
+            reason = str(error) if isinstance(error, _OverLimit) else _INVALID
             host = getattr(self.transport.getPeer(), "host", "unknown")
-            self.site.refusals.log(text, client=host, reason=ascii(str(error)[:200])[1:-1])
+            self.site.refusals.log("Disconnected the HTTP/2 client {client}: {reason}", client=host, reason=reason)
             self._h2.clear_outbound_data_buffer()  # it may have a GOAWAY of its own
-            self._send_goaway(error.error_code, str(error))
+            self._send_goaway(error.error_code, reason)
             self._stop()
             self._link.close()
         except Exception:  # a bug; work in a turn must not raise
@@ -227,7 +237,7 @@ class Http2Connection(protocol.Protocol):
             return 0
         length = int.from_bytes(self._input[:3])
         if length > _MAX_FRAME_BYTES:  # h2 would buffer it first
-            raise FrameTooLargeError(f"a frame has {length} bytes, the limit is {_MAX_FRAME_BYTES}")
+            raise _OverLimit(f"a frame has more than {_MAX_FRAME_BYTES} bytes", ErrorCodes.FRAME_SIZE_ERROR)
         size = _FRAME_HEADER_BYTES + length
         return size if size <= len(self._input) else 0
 
@@ -235,14 +245,14 @@ class Http2Connection(protocol.Protocol):
         kind = frame[3]
         self._header_bytes = self._header_bytes + len(frame) if kind == ContinuationFrame.type else len(frame)
         if kind in (HeadersFrame.type, ContinuationFrame.type) and self._header_bytes > _MAX_HEADER_BLOCK_BYTES:
-            raise DenialOfServiceError(f"the headers of a call have more than {_MAX_HEADER_BLOCK_BYTES} bytes")
+            raise _OverLimit(f"the headers of a call have more than {_MAX_HEADER_BLOCK_BYTES} bytes")
         now = self._clock.seconds()
         self._credit = min(_MAX_CREDIT, self._credit + (now - self._credited_at) * _CREDIT_PER_SECOND)
         self._credited_at = now
         if kind != DataFrame.type or len(frame) < _FRAME_HEADER_BYTES + _EMPTY_MESSAGE_BYTES:
             self._credit -= 1
         if self._credit < 0:
-            raise DenialOfServiceError("it sends many frames that lead to no response")
+            raise _OverLimit("it sends many frames that lead to no response")
         if kind == GoAwayFrame.type:  # h2 would refuse to finish the open calls
             return
         for event in self._h2.receive_data(frame):
@@ -263,7 +273,7 @@ class Http2Connection(protocol.Protocol):
             changes = (each for each in event.changed_settings.values() if each.new_value != each.original_value)
             self._settings += sum(each.setting not in _TUNED_SETTINGS for each in changes)
             if self._settings > _MAX_SETTINGS:
-                raise DenialOfServiceError(f"it has changed more than {_MAX_SETTINGS} settings")
+                raise _OverLimit(f"it has changed more than {_MAX_SETTINGS} settings")
 
     def _request_received(self, event: events.RequestReceived) -> None:
         if self._last_stream_id is not None or self._calls_without_slot >= _MAX_CALLS_WITHOUT_SLOT:
