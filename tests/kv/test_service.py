@@ -158,20 +158,6 @@ class ReadTests(ServiceTestCase):
         if not isinstance(command, Compact):
             self.assertEqual(self.execute(command), model.apply(command))
 
-    def test_paged_read_is_cut_at_the_page_size_only_if_it_is_ascending_and_has_a_key_limit(self) -> None:
-        self.fill()
-        self.patch(_reads, "_PAGE_BYTES", 150)
-
-        def read(paged: bool = True, **options: Any) -> tuple[list[bytes], bool, int]:
-            parts = list[kv.RangeResult]()
-            reading = self.service.range(ANYBODY, Range(b"", TO_THE_END, **options), on_part=parts.append, paged=paged)
-            last = self.result(reading).result
-            return sorted(each.key for part in (*parts, last) for each in part.kvs), last.more, last.count
-
-        self.assertEqual(read(limit=100), (KEYS[:4], True, len(KEYS)))
-        for whole in (read(), read(limit=100, descending=True), read(paged=False, limit=100)):
-            self.assertEqual(whole, (KEYS, False, len(KEYS)))
-
     def test_compaction_succeeds_for_a_revision_that_was_dropped_automatically(self) -> None:
         self.start(history_changes=2)
         for _ in range(6):

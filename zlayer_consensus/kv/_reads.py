@@ -26,8 +26,6 @@ _SMALL_SORT_BYTES: Final = 32 << 10
 """A read that sorts no more than this is never refused, so that large reads cannot keep a lock from its waiters."""
 _SORT_OVERHEAD: Final = 120
 """Approximate memory of a key that is being sorted, besides its bytes."""
-_PAGE_BYTES: Final = 2 << 20
-"""A page ends with the slice that takes it to this size. It stays below the 4 MiB that gRPC's clients accept."""
 _UNLIMITED: Final = 1 << 63
 
 _Entry = tuple[Any, bytes]
@@ -81,22 +79,18 @@ class RangeRead:
         self._is_first = True
         self._sort_bytes = 0
 
-    async def run(self, on_part: OnPart | None, paged: bool) -> Applied[RangeResult]:
+    async def run(self, on_part: OnPart | None) -> Applied[RangeResult]:
         """Read the range; see :meth:`KeyValueService.range`."""
         request = self._request
         kvs: list[KeyValue] = []
         size = 0
         is_sorted = request.sort is not None or request.descending
-        room = _PAGE_BYTES if paged and request.limit and not is_sorted else _UNLIMITED
         try:
             take = await self._sort() if is_sorted else self._take_in_order
             while self._cursor is not None:
-                if size >= room:
-                    self._more = True
-                    break
                 if on_part is not None and (len(kvs) >= MAX_RANGE_KEYS or size >= MAX_RESULT_BYTES):
                     written = on_part(RangeResult(self._present, tuple(kvs), True, self._count))
-                    kvs, size, room = [], 0, room - size
+                    kvs, size = [], 0
                     if written is not None:
                         await written
                 for key, whole in await self._slice(take):

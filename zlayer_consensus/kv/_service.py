@@ -174,7 +174,6 @@ class KeyValueService:
         timeout: float | None = None,
         forward: bool | None = None,
         on_part: OnPart | None = None,
-        paged: bool = False,
     ) -> Deferred[Applied[RangeResult]]:
         """Read a range of any size at one revision; fires with the result and the log index of the state.
 
@@ -187,8 +186,6 @@ class KeyValueService:
         :param on_part: called with the keys that were read so far, each time that there are 1000 of them or 1 MiB. The
             result then has only the keys after the last such part, and only its ``more`` counts. If the function
             returns an awaitable, the read waits for it.
-        :param paged: end a read that has a limit, and is in the order of the keys, once it has 2 MiB. The result then
-            has ``more``, and the client continues behind its last key.
         :raises DomainError: with the reason ``compacted`` or ``future_revision``.
         :raises Overloaded: if the sorted reads of this node need more than 64 MiB together, and this one more than
             32 KiB.
@@ -203,7 +200,7 @@ class KeyValueService:
 
         def read(machine: KeyValueMachine) -> tuple[Deferred[Applied[RangeResult]]]:
             reading = RangeRead(self._reader, machine, request, client.name, timeout)
-            return (Deferred.fromCoroutine(reading.run(on_part, paged)),)  # read_state does not wait for a Deferred
+            return (Deferred.fromCoroutine(reading.run(on_part)),)  # read_state does not wait for a Deferred
 
         return self._node.read_state(read, timeout, linearizable=not stale, forward=forward).addCallback(itemgetter(0))
 

@@ -111,11 +111,12 @@ class KeyTests(GrpcTestCase):
         self.assertEqual(call.messages, [])
 
     @pytest.mark.slow
-    def test_range_of_large_values_returns_fewer_keys_than_its_limit_but_the_full_count(self) -> None:
+    def test_range_of_large_values_has_as_many_keys_as_its_limit_allows(self) -> None:
+        """Programs take a page with fewer keys than their limit for the last one."""
         self.fill(8, 600_000)
-        page = self.rpc("Range", **ALL, limit=10_000)
-        self.assertEqual((page["count"], page["more"]), (8, True))
-        self.assertIn(len(page["kvs"]), range(1, 8))
+        for limit, expected in ((10, (8, False)), (7, (7, True))):
+            page = self.rpc("Range", **ALL, limit=limit)
+            self.assertEqual((len(page["kvs"]), "more" in page, page["count"]), (*expected, 8))
 
     def test_write_waits_until_a_leader_is_elected(self) -> None:
         self.cluster.isolate(self.lead)

@@ -128,7 +128,7 @@ class Services:
             keys += len(part.kvs)
             length += len(_encode_keys(part))
 
-        read = self._store.range(call.client, request, stale=stale, timeout=_timeout(call), paged=True, on_part=measure)
+        read = self._store.range(call.client, request, stale=stale, timeout=_timeout(call), on_part=measure)
         result = (await read).result
         header = {**(header if stale else self._responder.header()), "revision": result.revision}
         if not keys:
