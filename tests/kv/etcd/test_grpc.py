@@ -318,6 +318,12 @@ class WatchTests(GrpcTestCase):
 
 
 class RightsTests(GrpcTestCase):
+    def test_member_list_without_a_token_has_only_client_urls(self) -> None:
+        """With ``--cluster``, etcdctl asks for them before it authenticates."""
+        self.clients.add(Principal("alice", {}), certificate="alice")
+        members = [{"clientURLs": [f"http://client{each}:8000"]} for each in (1, 2, 3)]
+        self.assertEqual(self.rpc("MemberList"), {"header": {}, "members": members})
+
     def test_token_from_authenticate_gives_the_rights_of_its_client(self) -> None:
         disabled = self.finish(self.start("Authenticate", name="alice", password="x"))
         self.assertEqual(disabled, (9, "etcdserver: authentication is not enabled"))
@@ -325,9 +331,10 @@ class RightsTests(GrpcTestCase):
         path.touch(0o600)
         path.write_text("alice" * 8)
         self.clients.add(Principal("alice", dict.fromkeys((Right.READ, Right.WRITE), (b"alice",))), str(path))
-        self.assertEqual(self.finish(self.start("MemberList")), (3, "etcdserver: user name is empty"))
+        self.assertEqual(self.finish(self.start("Status")), (3, "etcdserver: user name is empty"))
         self.assertEqual(self.finish(self.start("Authenticate", name="bob", password="alice" * 8))[0], 3)
         self.headers = {"token": self.rpc("Authenticate", name="alice", password="alice" * 8)["token"]}
+        self.assertIn("peerURLs", self.rpc("MemberList")["members"][0])
         self.rpc("Put", key=b"alice")
         self.wait(11)  # so that the next refusal is logged
         lines = log_lines(self)

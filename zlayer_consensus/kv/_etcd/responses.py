@@ -321,8 +321,11 @@ class Responder:
                 parts.append(encode({"header": header, "leases": leases}, not start, start == starts[-1]))
             return b"".join(parts)
 
-    def members(self) -> MemberListResponse:
-        """Return the members as this node knows them; none if it belongs to no cluster yet."""
+    def members(self, *, is_authenticated: bool) -> MemberListResponse:
+        """Return the members as this node knows them; none if it belongs to no cluster yet.
+
+        Patroni and etcdctl ask before they authenticate. So an unknown client gets the URLs for clients, and no more.
+        """
         members: list[_Member] = [
             {
                 "ID": Unsigned(node_id),
@@ -333,7 +336,9 @@ class Responder:
             }
             for node_id, member in sorted(self._node.membership.members.items())
         ]
-        return {"header": self.header(), "members": members}
+        if is_authenticated:
+            return {"header": self.header(), "members": members}
+        return {"header": {}, "members": [{"clientURLs": urls} for each in members if (urls := each["clientURLs"])]}
 
     def _urls(self, listener: str, address: str) -> list[str]:
         return [f"{'https' if listener in self._secure else 'http'}://{address}"] if address else []

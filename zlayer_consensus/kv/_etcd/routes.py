@@ -221,19 +221,12 @@ class EtcdApi:
         return succeed(HttpResponse(200, JSON_HEADERS, _VERSIONS))
 
     def members(self, request: HttpRequest) -> Deferred[HttpResponse]:
-        """Serve ``cluster/member/list``.
-
-        Patroni asks for the list before it authenticates. So an unknown client gets the URLs for clients, and nothing
-        else.
-        """
+        """Serve ``cluster/member/list``."""
         json.decode(requests.EmptyRequest, request.body)
-        response = self._responder.members()
-        if not response["members"]:
+        if not self._node.membership.members:
             raise ApiError(503, "not_ready", self._node.metrics().not_ready, {b"retry-after": b"1"})
-        if self._gate.identify(request.head) is None:
-            urls = [member["clientURLs"] for member in response["members"]]
-            response = {"header": {}, "members": [{"clientURLs": each} for each in urls if each]}
-        return succeed(_response(response))
+        is_authenticated = self._gate.identify(request.head) is not None
+        return succeed(_response(self._responder.members(is_authenticated=is_authenticated)))
 
     def status(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``maintenance/status``."""

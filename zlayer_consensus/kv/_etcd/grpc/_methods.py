@@ -9,8 +9,9 @@ from typing import Any, Final, get_type_hints
 import attrs
 from msgspec import Struct
 
-from ...._http import HttpRequest
+from ...._http import Head, HttpRequest
 from ...._util.admission import Admission
+from ...._util.rights import Principal
 from ..._model import Range, RangeResult
 from ..._service import KeyValueService
 from .. import requests, responses
@@ -57,12 +58,14 @@ class Services:
     """Serves etcd's services for one node.
 
     :param check_password: takes an admitted call, a name and a password. It raises if they do not match.
+    :param identify: returns the client of a public call, or None if it is unknown.
     """
 
     _store: KeyValueService
     _responder: responses.Responder
     _admission: Admission
     _check_password: Callable[[HttpRequest, str, str], None]
+    _identify: Callable[[Head], Principal | None]
 
     def methods(self) -> dict[bytes, Method]:
         """Return the methods by their paths."""
@@ -80,7 +83,7 @@ class Services:
                 "lease/timetolive", requests.LeaseTimeToLiveRequest, responses.of_time_to_live
             ),
             "Lease/LeaseLeases": Method(self._leases, "lease/leases"),
-            "Cluster/MemberList": Method(self._members, _STATUS),
+            "Cluster/MemberList": Method(self._members, "cluster/member/list"),
             "Maintenance/Status": Method(self._status, _STATUS),
             "Maintenance/Alarm": Method(self._alarm, _STATUS),
             "Maintenance/Defragment": Method(self._defragment, _STATUS),
@@ -154,7 +157,8 @@ class Services:
 
     async def _members(self, call: Call) -> bytes:
         await call.request()
-        return encode(responses.MemberListResponse, self._responder.members())
+        members = self._responder.members(is_authenticated=self._identify(call.head) is not None)
+        return encode(responses.MemberListResponse, members)
 
     async def _status(self, call: Call) -> bytes:
         await call.request()
