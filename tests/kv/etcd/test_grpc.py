@@ -14,6 +14,7 @@ from tests.kits.etcd_messages import RPCS
 from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import ClientCall, GrpcClient, framed
 from tests.kits.node_cluster import log_lines
+from zlayer_consensus import Status
 from zlayer_consensus._util.admission import RequestKind
 from zlayer_consensus._util.rights import Principal, Right
 from zlayer_consensus.kv._etcd import streams
@@ -165,6 +166,19 @@ class KeyTests(GrpcTestCase):
         for method in ("Alarm", "Defragment"):
             self.assertEqual(self.rpc(method), {"header": status["header"]})
         self.assertEqual(self.rpc("Alarm", action=2), {"header": status["header"]}, "no alarm was cleared")
+
+
+class HealthTests(GrpcTestCase):
+    def test_health_check_needs_no_token_and_knows_only_the_whole_server(self) -> None:
+        self.clients.add(Principal("alice", {}), certificate="alice")
+        whole, other = (self.client.call("/grpc.health.v1.Health/Check", each) for each in (b"", b"\x0a\x01x"))
+        self.assertEqual((self.finish(whole), whole.messages), ((0, ""), [b"\x08\x01"]))
+        self.assertEqual(self.finish(other), (5, "unknown service"))
+
+    def test_health_check_says_not_serving_as_soon_as_the_node_is_not_ready(self) -> None:
+        self.patch(self.node, "metrics", lambda: Status(node_id=1, not_ready="no leader is known"))
+        call = self.client.call("/grpc.health.v1.Health/Check", b"")
+        self.assertEqual((call.status, call.messages), (0, [b"\x08\x02"]))
 
 
 class LeaseTests(GrpcTestCase):

@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -143,6 +144,16 @@ class CallTests(Http2TestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual(self.client.call("/t/Echo", headers={":method": "GET"}).headers[b":status"], b"415")
         self.assert_nothing_is_held()
+
+    def test_call_with_too_much_metadata_fails_alone(self) -> None:
+        chat = self.client.call("/t/Chat", b"", end=False)
+        for size, code in ((6000, 0), (12_000, 8), (10, 0)):
+            call = self.client.call("/t/Echo", b"", headers={"trace": Random(size).randbytes(size // 2).hex()})
+            self.assertEqual((call.status, chat.status, self.client.goaway), (code, None, None))
+
+    def test_incomplete_headers_count_towards_the_limit_for_memory(self) -> None:
+        self.client.protocol.dataReceived(frame.HeadersFrame(1, bytes(10_000)).serialize())
+        self.assertGreater(self.site.admission.kept, 10_000)
 
     def test_expired_deadline_cancels_the_grpc_method(self) -> None:
         call = self.client.call("/t/Wait", b"", headers={"grpc-timeout": "1500m"})
@@ -453,7 +464,7 @@ class FloodTests(Http2TestCase):
 
     def test_continuation_flood_closes_the_connection(self) -> None:
         self.assert_flood_is_stopped(
-            [frame.HeadersFrame(1), *[frame.ContinuationFrame(1, b"\x82" * 1000)] * 10], max_frames=6
+            [frame.HeadersFrame(1), *[frame.ContinuationFrame(1, b"\x82" * 4000)] * 10], max_frames=6
         )
 
     def test_empty_continuation_flood_closes_the_connection(self) -> None:

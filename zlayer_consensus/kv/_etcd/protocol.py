@@ -63,8 +63,10 @@ class GrpcHost:
         except ImportError as error:
             reason = f"install this package with its extra grpc, and restart the node ({error})"
             return lambda site: site.refuse_http2(reason)
-        gate = self._host.listener.gate
-        methods = grpc.Services(store, responder, self._host.admission, gate.check_password, gate.identify).methods()
+        admission, gate = self._host.admission, self._host.listener.gate
+        methods = grpc.Services(
+            store, responder, admission, gate.check_password, gate.identify, self.not_ready
+        ).methods()
         return lambda site: grpc.GrpcServer(site, self, methods)
 
     def not_ready(self) -> str:

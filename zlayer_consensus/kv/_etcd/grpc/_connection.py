@@ -24,16 +24,21 @@ from zope.interface import implementer
 
 from ...._http import HTTP2_PREFACE, Connection
 from ...._util.admission import in_turns
+from .._errors import Code
 
 _MAX_STREAMS: Final = 1000
 _MAX_CALLS_WITHOUT_SLOT: Final = 32
 """Anybody may make these, and a connection's tables do not shrink."""
 _FRAME_HEADER_BYTES: Final = 9
+_END_HEADERS: Final = 0x4
 _MAX_FRAME_BYTES: Final = 16 << 10
-_MAX_HEADER_BLOCK_BYTES: Final = 4 << 10
-"""The limit for a call's headers as they arrive. hpack needs up to 1.6 ms for each KiB."""
 _MAX_HEADER_LIST_BYTES: Final = 8 << 10
-"""The limit after decompression, where each header counts 32 bytes more."""
+"""The limit for a call's headers after decompression, where each header counts 32 bytes more."""
+_MAX_HEADER_BLOCK_BYTES: Final = 16 << 10
+"""The limit for headers as they arrive, beyond which the connection is closed. Even those of a refused call have to be
+decoded, because later ones refer to them, and hpack needs up to 1.6 ms for each KiB."""
+_MAX_DECODED_BYTES: Final = 64 << 10
+"""The same after decompression."""
 _MAX_SETTINGS: Final = 64
 """How often a client may change settings, other than those that gRPC tunes. h2 keeps each unknown one."""
 _TUNED_SETTINGS: Final = (SettingCodes.INITIAL_WINDOW_SIZE, SettingCodes.MAX_FRAME_SIZE)
@@ -119,7 +124,7 @@ class Http2Connection(protocol.Protocol):
         self._clock = self.site.reactor
         self._h2 = _H2(_CONFIG)
         self._h2.local_settings = Settings(client=False, initial_values=_SETTINGS)
-        self._h2.decoder.max_header_list_size = _MAX_HEADER_LIST_BYTES
+        self._h2.decoder.max_header_list_size = _MAX_DECODED_BYTES
         self._input = bytearray()
         self._queued = False
         self._reading_paused = False
@@ -137,6 +142,7 @@ class Http2Connection(protocol.Protocol):
         self._busy: set[int] = set()
         """The streams whose calls have one."""
         self._header_bytes = 0
+        """The size of the incomplete headers that h2 keeps."""
         self._settings = 0
         self._credit = float(_MAX_CREDIT)
         self._credited_at = self._clock.seconds()
@@ -243,9 +249,12 @@ class Http2Connection(protocol.Protocol):
 
     def _receive(self, frame: bytearray) -> None:
         kind = frame[3]
-        self._header_bytes = self._header_bytes + len(frame) if kind == ContinuationFrame.type else len(frame)
-        if kind in (HeadersFrame.type, ContinuationFrame.type) and self._header_bytes > _MAX_HEADER_BLOCK_BYTES:
-            raise _OverLimit(f"the headers of a call have more than {_MAX_HEADER_BLOCK_BYTES} bytes")
+        if kind in (HeadersFrame.type, ContinuationFrame.type):
+            self._header_bytes += len(frame)
+            if self._header_bytes > _MAX_HEADER_BLOCK_BYTES:
+                raise _OverLimit(f"the headers of a call have more than {_MAX_HEADER_BLOCK_BYTES} bytes")
+            if frame[4] & _END_HEADERS:
+                self._header_bytes = 0
         now = self._clock.seconds()
         self._credit = min(_MAX_CREDIT, self._credit + (now - self._credited_at) * _CREDIT_PER_SECOND)
         self._credited_at = now
@@ -288,6 +297,10 @@ class Http2Connection(protocol.Protocol):
         if headers[b":method"] != [b"POST"] or not content_type.startswith(b"application/grpc"):
             reason = (b"grpc-message", b"HTTP/2 serves only gRPC here; use HTTP/1.1")
             self._end_stream(event.stream_id, [(b":status", b"415"), reason])
+            return
+        if sum(len(name) + len(value) + 32 for name, value in event.headers) > _MAX_HEADER_LIST_BYTES:
+            text = f"the metadata of the call has more than {_MAX_HEADER_LIST_BYTES} bytes"
+            self.send_status(event.stream_id, Code.RESOURCE_EXHAUSTED, text)
             return
         self._on_request(self, event.stream_id, headers)
         if event.stream_ended is not None:
@@ -388,7 +401,7 @@ class Http2Connection(protocol.Protocol):
         if pause != self._reading_paused:
             self._reading_paused = pause
             (self.transport.pauseProducing if pause else self.transport.resumeProducing)()
-        self._link.hold(len(self._input) + self._unsent)
+        self._link.hold(len(self._input) + self._header_bytes + self._unsent)
 
     # The open calls
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, TypedDict, get_type_hints
 
 import attrs
 from msgspec import Struct
@@ -22,7 +22,9 @@ from ._streams import KeepAliveStream, WatchStream
 
 _MAX_TIMEOUT: Final = 600.0
 _RAISE_ALARM: Final = 1
+_SERVING, _NOT_SERVING = 1, 2
 _STATUS: Final = "maintenance/status"
+_PUBLIC_PROBE: Final = "cluster/member/list"
 _UNIMPLEMENTED: Final = {
     "etcdserverpb.Cluster": {
         "MemberAdd": "use zconsensus member add",
@@ -53,12 +55,25 @@ class AlarmRequest(Struct):
     action: int = 0
 
 
+class HealthCheckRequest(Struct):
+    """Ask whether a service can be used; without a name, the whole server."""
+
+    service: str = ""
+
+
+class HealthCheckResponse(TypedDict):
+    """Whether it can."""
+
+    status: int
+
+
 @attrs.frozen
 class Services:
     """Serves etcd's services for one node.
 
     :param check_password: takes an admitted call, a name and a password. It raises if they do not match.
     :param identify: returns the client of a public call, or None if it is unknown.
+    :param not_ready: returns why the node cannot serve, or an empty string.
     """
 
     _store: KeyValueService
@@ -66,6 +81,7 @@ class Services:
     _admission: Admission
     _check_password: Callable[[HttpRequest, str, str], None]
     _identify: Callable[[Head], Principal | None]
+    _not_ready: Callable[[], str]
 
     def methods(self) -> dict[bytes, Method]:
         """Return the methods by their paths."""
@@ -83,13 +99,14 @@ class Services:
                 "lease/timetolive", requests.LeaseTimeToLiveRequest, responses.of_time_to_live
             ),
             "Lease/LeaseLeases": Method(self._leases, "lease/leases"),
-            "Cluster/MemberList": Method(self._members, "cluster/member/list"),
+            "Cluster/MemberList": Method(self._members, _PUBLIC_PROBE),
             "Maintenance/Status": Method(self._status, _STATUS),
             "Maintenance/Alarm": Method(self._alarm, _STATUS),
             "Maintenance/Defragment": Method(self._defragment, _STATUS),
             "Auth/Authenticate": Method(self._authenticate, "auth/authenticate"),
         }
         methods = {f"/etcdserverpb.{path}".encode(): method for path, method in served.items()}
+        methods[b"/grpc.health.v1.Health/Check"] = Method(self._health, _PUBLIC_PROBE)
         for service, hints in _UNIMPLEMENTED.items():
             for names, hint in hints.items():
                 for name in names.split():
@@ -163,6 +180,11 @@ class Services:
     async def _status(self, call: Call) -> bytes:
         await call.request()
         return encode(responses.StatusResponse, await self._responder.status(_timeout(call)))
+
+    async def _health(self, call: Call) -> bytes:
+        if decode(HealthCheckRequest, await call.request()).service:
+            raise GrpcError(Code.NOT_FOUND, "unknown service")
+        return encode(HealthCheckResponse, {"status": _NOT_SERVING if self._not_ready() else _SERVING})
 
     async def _alarm(self, call: Call) -> bytes:
         if decode(AlarmRequest, await call.request()).action == _RAISE_ALARM:
