@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -245,6 +246,15 @@ class DocumentedCommandTests(SynchronousTestCase):
         for page in PAGES:
             if not all(SKIPPED.search(command) for command, _ in examples(page)):
                 self.assertRegex(source, f'"{page}("| before )')
+
+
+class MovedKeysTests(SynchronousTestCase):
+    def test_check_for_moved_keys_ends_with_the_mirror_and_succeeds_only_for_equal_stores(self) -> None:
+        [check] = [command for command, _ in examples("etcd") if "kill $mirror" in command]
+        for etcdctl, is_same in (("echo keys", True), ("return 1", False), ('echo "$2"', False)):
+            setup = f"etcdctl() {{ {etcdctl}; }}; true & mirror=$!; wait"
+            ended = subprocess.run(["bash", "-c", f"{setup}\n{check}"], capture_output=True, timeout=30, check=False)
+            self.assertEqual((ended.returncode == 0, b"have moved" in ended.stdout), (is_same, is_same), etcdctl)
 
 
 class DocumentedOptionTests(SynchronousTestCase):

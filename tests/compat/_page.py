@@ -79,10 +79,12 @@ def follow_etcd(directory: Path) -> str:
     """
     commands = [command for command, _ in examples("etcd") if not command.startswith(("curl", "python3 -m venv"))]
     lines = [f"export PATH={sys.prefix}/bin:{PROGRAMS}:$PATH"]
-    for command in commands:
-        lines += [_BEFORE_THE_MOVE, command] if "make-mirror" in command else [command]
-    printed = _run([*lines, "echo moved: $(new get --prefix '' --print-value-only | grep -c old)"], directory)
-    for expected in ("\ngreeting ", "\n/registry/configmaps/default/greeting\n", "\nmoved: 1101\n"):
+    *kubernetes, move, check, move_back = commands
+    count = "echo {0}: $({0} get --prefix '' --print-value-only | grep -c old)"
+    lines += [*kubernetes, _BEFORE_THE_MOVE, move, check, count.format("new")]
+    lines += ["old del --prefix ''", move_back, check, count.format("old")]
+    printed = _run(lines, directory)
+    for expected in ("\ngreeting ", "\n/registry/configmaps/default/greeting\n", "\nnew: 1101\n", "\nold: 1101\n"):
         if expected not in printed:
             raise Failed(f"{expected!r} is not in the output:\n{printed}")
     return f"{len(commands)} blocks of commands"
