@@ -74,7 +74,9 @@ def _consequences(plan: RestorePlan, paths: Mapping[BackupFile, str]) -> Iterato
             yield "dropped", f"entries {dropped[0]} to {dropped[-1]} of {path}, which conflict with the chosen backup"
         if (directory := backup.header.directory) and directory.found_index > last:
             yield "damaged", f"{path} lacks {left_out(directory)}"
-    yield "lost", f"any writes after entry {last} ({at_time(end.time_ms)}); clients may have had them acknowledged"
+    # Others may have committed different entries in place of the uncommitted ones, also before the last one's time.
+    which = "that only other members had" if last > committed else f"({at_time(end.time_ms)})"
+    yield "lost", f"any writes after entry {committed} {which}; clients may have had them acknowledged"
     if plan.terms_used_up:
         yield "terms", "the old cluster has used up its terms; the new one starts in a low term"
 
