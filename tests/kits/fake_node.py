@@ -22,7 +22,7 @@ from zlayer_consensus.errors import (
     SessionSequenceReused,
     TransferFailed,
 )
-from zlayer_consensus.kv import KeyValueMachine
+from zlayer_consensus.kv import TYPES, KeyValueMachine
 from zlayer_consensus.node import Applied
 from zlayer_consensus.node._health._status import members_of
 from zlayer_consensus.raft import (
@@ -194,6 +194,10 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
             return Applied(self.applied, outcome)
 
         return self._do(act, forward)
+
+    def propose_encoded(self, request: Any, **options: Any) -> Deferred[Applied]:
+        applied = self.propose_with_index(request, **options)
+        return applied.addCallback(lambda each: Applied(each.index, TYPES.encode_response(each.result)))
 
     def _outcome(self, request: Any) -> Any:
         try:

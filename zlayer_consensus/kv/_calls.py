@@ -30,8 +30,7 @@ class KeyValueCalls:
             raise RequestRefused(error.reason, error.message, error.details) from None
         if isinstance(command, AsClient):
             raise RequestRefused("invalid_command", "a client cannot send a command in the name of a client")
-        applied = await self._service.execute(client, command, session=session, sequence=sequence, timeout=timeout)
-        return Applied(applied.index, dump_result(applied.result))
+        return await self._service.execute_encoded(client, command, session=session, sequence=sequence, timeout=timeout)
 
     async def query(
         self, client: Principal, data: bytes, *, timeout: float, on_part: Callable[[bytes], Awaitable[object]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import itemgetter
 from typing import Any, Final
 
@@ -12,7 +13,7 @@ from .._util.admission import TimeBudget
 from .._util.rights import ANYBODY, Principal, Right
 from ..errors import ConsensusError
 from ..node import Applied, ConsensusNode
-from ._commands import AsClient, decode_result, encode, frees_space
+from ._commands import AsClient, decode_result, dump_result, encode, frees_space
 from ._machine import KeyValueMachine
 from ._model import (
     MAX_KEY_BYTES,
@@ -107,6 +108,31 @@ class KeyValueService:
 
         :raises DomainError: if the store refuses the command, which then has changed nothing.
         """
+        applied = self._propose(self._node.propose_with_index, client, command, session, sequence, timeout, forward)
+        return applied.addCallback(_decoded, client)
+
+    def execute_encoded(
+        self, client: Principal, command: Command, *, session: int, sequence: int, timeout: float
+    ) -> Deferred[Applied[bytes]]:
+        """Like :meth:`execute`, but fires with the result as it is sent to a client.
+
+        :meta private:
+        """
+        if isinstance(command, Grant | KeepAlive | TimeToLive):  # the client may not see all keys of the result
+            applied = self.execute(client, command, session=session, sequence=sequence, timeout=timeout)
+            return applied.addCallback(lambda each: Applied(each.index, dump_result(each.result)))
+        return self._propose(self._node.propose_encoded, client, command, session, sequence, timeout, None)
+
+    def _propose(
+        self,
+        submit: Callable[..., Deferred[Applied[Any]]],
+        client: Principal,
+        command: Command,
+        session: int,
+        sequence: int,
+        timeout: float | None,
+        forward: bool | None,
+    ) -> Deferred[Applied[Any]]:
         try:
             data = encode(_on_behalf(client, command))
             for part in parts_of(command) if isinstance(command, Txn) else (command,):
@@ -117,7 +143,7 @@ class KeyValueService:
             session = sequence = 0
 
         def propose(seconds: float | None) -> Deferred[Applied[Any]]:
-            return self._node.propose_with_index(
+            return submit(
                 data,
                 session=session,
                 sequence=sequence,
@@ -127,12 +153,9 @@ class KeyValueService:
             )
 
         if session and client is not ANYBODY:
-            applied = self._node.check_session(
-                session, client.name, timeout or self._timeout, forward=forward
-            ).addCallback(propose)
-        else:
-            applied = propose(timeout)
-        return applied.addCallback(_decoded, client)
+            checked = self._node.check_session(session, client.name, timeout or self._timeout, forward=forward)
+            return checked.addCallback(propose)
+        return propose(timeout)
 
     # Reads
 
