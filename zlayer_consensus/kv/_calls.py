@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from twisted.internet.defer import Deferred
+
 from .._util.rights import Principal
 from ..errors import DomainError, RequestRefused
 from ..node import Applied
 from ._commands import APPLICATION_NAME, AsClient, decode, decode_query, dump_result
-from ._model import RangeResult
+from ._model import KeyValue, RangeResult
 from ._service import KeyValueService
 
 
@@ -20,9 +22,9 @@ class KeyValueCalls:
     def __init__(self, service: KeyValueService) -> None:
         self._service = service
 
-    async def propose(
+    def propose(
         self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
-    ) -> Applied[bytes]:
+    ) -> Deferred[Applied[bytes]]:
         """Execute a command, and return its encoded result."""
         try:
             command = decode(data)
@@ -30,18 +32,25 @@ class KeyValueCalls:
             raise RequestRefused(error.reason, error.message, error.details) from None
         if isinstance(command, AsClient):
             raise RequestRefused("invalid_command", "a client cannot send a command in the name of a client")
-        return await self._service.execute_encoded(client, command, session=session, sequence=sequence, timeout=timeout)
+        return self._service.execute_encoded(client, command, session=session, sequence=sequence, timeout=timeout)
 
-    async def query(
+    def query(
         self, client: Principal, data: bytes, *, timeout: float, on_part: Callable[[bytes], Awaitable[object]]
-    ) -> bytes:
+    ) -> Deferred[bytes]:
         """Read a range of this node's state, and return the encoded result with the keys after the last part."""
         request, service = decode_query(data), self._service
-        await service.catch_up(timeout)
-        if isinstance(request, bytes):
-            kv, revision, _ = await service.get(client, request, stale=True, timeout=timeout)
-            return dump_result(RangeResult(revision, () if kv is None else (kv,)))
-        read = await service.range(
-            client, request, stale=True, timeout=timeout, on_part=lambda part: on_part(dump_result(part))
-        )
-        return dump_result(read.result)
+
+        def read(_caught_up: None) -> Deferred[bytes]:
+            if isinstance(request, bytes):
+                return service.get(client, request, stale=True, timeout=timeout).addCallback(_dump_key)
+            reading = service.range(
+                client, request, stale=True, timeout=timeout, on_part=lambda part: on_part(dump_result(part))
+            )
+            return reading.addCallback(lambda applied: dump_result(applied.result))
+
+        return service.catch_up(timeout).addCallback(read)
+
+
+def _dump_key(found: tuple[KeyValue | None, int, int]) -> bytes:
+    kv, revision, _ = found
+    return dump_result(RangeResult(revision, () if kv is None else (kv,)))

@@ -18,8 +18,8 @@ HEADERS = {"Content-Type": "application/cbor", "X-ZLayer-Application": "kv"}
 COMMAND, QUERY, STALE_QUERY = range(3)
 
 
-def call(kind: int, request: Any) -> list[Any]:
-    return [kind, request if isinstance(request, bytes) else kv.encode(request), 5000, 0, 0]
+def call(kind: int, request: Any, timeout_ms: int = 5000) -> list[Any]:
+    return [kind, request if isinstance(request, bytes) else kv.encode(request), timeout_ms, 0, 0]
 
 
 def replies_of(wire: Wire) -> list[Reply]:
@@ -60,6 +60,11 @@ class CallsTests(EtcdCase):
         )
         self.assertEqual(codes_of(wire), ["invalid_command", "invalid_command", "domain", ""])
         self.assertEqual(replies_of(wire)[3].log_index, last + 1)
+
+    def test_each_query_of_a_batch_waits_for_the_leader_until_its_own_timeout(self) -> None:
+        self.cluster.network.default.delay = (0.02, 0.02)
+        wire = self.batch(*(call(QUERY, kv.Range(b"a"), each) for each in (5000, 10, 5000, 10)))
+        self.assertEqual(codes_of(wire), ["", "deadline_exceeded"] * 2)
 
     def test_command_with_too_many_values_is_refused(self) -> None:
         largest = kv.Range(b"a", b"b", 1, 1, kv.Target.VERSION, True, True, True, 1, 1, 1, 1)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.python.failure import Failure
 
 from ..._encoding.calls import (
     ANY_IN_JSON,
@@ -25,7 +26,7 @@ from ..._encoding.calls import (
 from ..._http import BATCH_LABEL, ApiError, HttpRequest, LimitedSite, Options, Policy, Response, Stream, text_of
 from ..._util.admission import Admission, RequestKind, in_turns
 from ..._util.rights import Principal, Right
-from ...errors import ConversionError, DomainError, InternalError, RequestRefused
+from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused
 from ...node import Applied, ConsensusNode
 from ._errors import ErrorResponses
 from ._streams import Streams
@@ -107,51 +108,74 @@ class CallsApi:
             raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
         stream = self._streams.create(request, content_type=CONTENT_TYPE.encode())
         replies = _Replies(len(calls), self._clock, self._site)
-        tasks = [
-            Deferred.fromCoroutine(self._serve_call(handler, request, replies, *each)) for each in enumerate(calls)
-        ]
+        groups: dict[tuple[CallKind, int], deque[tuple[int, Call]]] = defaultdict(deque)
+        for position, call in enumerate(calls):
+            groups[call.kind, call.timeout_ms if call.kind is CallKind.QUERY else 0].append((position, call))
+        for (_, wait_ms), group in groups.items():
+            replies.calls.append(Deferred.fromCoroutine(self._start(handler, request, replies, group, wait_ms / 1000)))
 
         def cancel_unfinished(result: _T) -> _T:
             if replies.unfinished:
-                _ = in_turns(self._budget, tasks, Deferred.cancel, request.principal.name)
+                _ = in_turns(self._budget, replies.calls, Deferred.cancel, request.principal.name)
             return result
 
         return stream.respond(replies.send(stream).addBoth(cancel_unfinished))
 
-    async def _serve_call(
-        self, handler: CallHandler, request: HttpRequest, replies: _Replies, position: int, call: Call
+    async def _start(
+        self, handler: CallHandler, request: HttpRequest, replies: _Replies, calls: deque[tuple[int, Call]], wait: float
     ) -> None:
-        started, site = self._clock.seconds(), self._site
-        try:
-            # The first call has the request's slot.
-            with self._admission.slot(RequestKind.DATA, request.client) if position else nullcontext():
-                log_index, data = await self._execute(handler, request.principal, replies, position, call)
-            reply = Reply(position, RESULT, data, log_index)
-        except Exception as error:  # a defect, too, fails only this call
-            if isinstance(error, CancelledError) and replies.has_ended:
-                return
-            reply = Reply(position, *self._encode_error(request, error), 0)
-        if site is not None:
-            label = "propose" if call.kind is CallKind.COMMAND else "query"
-            site.count_request(label, reply.status, self._clock.seconds() - started)
-        replies.add(reply)
+        """Start calls of one kind, one after the other. That is much cheaper than a coroutine for each.
 
-    async def _execute(
-        self, handler: CallHandler, client: Principal, replies: _Replies, position: int, call: Call
-    ) -> tuple[int, bytes]:
-        end = self._clock.seconds() + call.timeout_ms / 1000
-        if call.kind is CallKind.QUERY:
-            # All queries that wait here continue in the same turn. Their work and their results are paced below.
-            await self._node.ensure_linearizable(call.timeout_ms / 1000)
-        # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
-        if (position or call.kind is not CallKind.COMMAND) and (replies.is_full or self._budget.over):
-            await self._wait(client, replies)
-        timeout = max(0.001, end - self._clock.seconds())
+        :param wait: the seconds for which linearizable queries wait for the leader, which they do together.
+        """
+        seconds, site, client, kind = self._clock.seconds, self._site, request.principal, calls[0][1].kind
+        started, label = seconds(), "propose" if kind is CallKind.COMMAND else "query"
+        holder = request.client
+
+        def ended(outcome: Any, position: int, has_slot: bool = True) -> None:
+            if position and has_slot:
+                self._admission.leave(RequestKind.DATA, holder)
+            if not isinstance(outcome, Failure):
+                log_index, data = outcome if kind is CallKind.COMMAND else (0, outcome)
+                reply = Reply(position, RESULT, data, log_index)
+            elif replies.has_ended and outcome.check(CancelledError):
+                return
+            else:  # a defect, too, fails only this call
+                reply = Reply(position, *self._encode_error(request, outcome.value), 0)
+            if site is not None:
+                site.count_request(label, reply.status, seconds() - started)
+            replies.add(reply)
+
+        for position, call in list(calls):  # the first has the request's slot
+            try:
+                if position:
+                    self._admission.enter(RequestKind.DATA, holder)
+            except Overloaded as error:
+                calls.remove((position, call))
+                ended(Failure(error), position, has_slot=False)
+        try:
+            if calls and kind is CallKind.QUERY:
+                await self._node.ensure_linearizable(wait)
+            while calls:
+                # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
+                if (calls[0][0] or kind is not CallKind.COMMAND) and (replies.is_full or self._budget.over):
+                    await self._wait(client, replies)
+                position, call = calls.popleft()
+                timeout = max(0.001, started + call.timeout_ms / 1000 - seconds())
+                running = maybeDeferred(self._execute, handler, client, replies, position, call, timeout)
+                replies.calls.append(running.addBoth(ended, position))
+        except Exception:  # of a wait
+            failure = Failure()
+            for position, _ in calls:
+                ended(failure, position)
+
+    def _execute(
+        self, handler: CallHandler, client: Principal, replies: _Replies, position: int, call: Call, timeout: float
+    ) -> Any:
         if call.kind is CallKind.COMMAND:
-            session, sequence = call.session, call.sequence
-            return await handler.propose(client, call.data, session=session, sequence=sequence, timeout=timeout)
+            return handler.propose(client, call.data, session=call.session, sequence=call.sequence, timeout=timeout)
         on_part = partial(self._send_part, client, replies, position)
-        return 0, await handler.query(client, call.data, timeout=timeout, on_part=on_part)
+        return handler.query(client, call.data, timeout=timeout, on_part=on_part)
 
     async def _send_part(self, client: Principal, replies: _Replies, position: int, data: bytes) -> None:
         replies.add(Reply(position, PART, data, 0))
@@ -165,7 +189,7 @@ class CallsApi:
             await replies.room()
             await self._budget.wait(client.name)
 
-    def _encode_error(self, request: HttpRequest, error: Exception) -> tuple[int, bytes]:
+    def _encode_error(self, request: HttpRequest, error: Any) -> tuple[int, bytes]:
         described = self._errors.describe(error, request.head)
         code, attributes = described.code, described.attributes
         if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
@@ -187,6 +211,8 @@ class _Replies:
     def __init__(self, count: int, clock: IReactorTime, site: LimitedSite | None) -> None:
         self.has_ended = False
         self.unfinished = count
+        self.calls: list[Deferred[Any]] = []
+        """What has been started for the batch, and has to be cancelled if the response ends early."""
         self._clock = clock
         self._site = site
         self._replies: list[Reply] = []
