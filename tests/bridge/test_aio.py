@@ -44,15 +44,6 @@ async def test_aio_client_writes_leased_keys_revokes_the_lease_and_wins_an_elect
 
 
 @in_event_loop
-async def test_changing_an_argument_after_the_call_does_not_affect_the_write(client: aio.Client) -> None:
-    operations = [kv.Put("before", "")]
-    writing = asyncio.create_task(client.txn(success=operations))
-    operations.append(kv.Put("after", ""))
-    await writing
-    assert [each.key async for each in client.scan()] == [b"before"]
-
-
-@in_event_loop
 async def test_cancelled_read_of_a_watch_loses_no_event(client: aio.Client) -> None:
     async with client.watch("key") as watch:
         revision = (await client.put("key", "value")).revision

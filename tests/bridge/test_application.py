@@ -36,6 +36,7 @@ def test_blocking_and_aio_clients_send_typed_commands_and_queries() -> None:
         async with aio.ApplicationClient(application, [address], timeout=60) as client:
             command = Add(["b"])
             proposing = asyncio.create_task(client.propose(command))
+            await asyncio.sleep(0)
             command.items.append("too late")
             assert assert_type(await proposing, int) == 2
             assert assert_type(await client.query(Items()), list[str]) == ["a", "b"]

@@ -104,12 +104,12 @@ def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client
         assert [each.key for each in client.scan()] == [lock.key]
 
 
-def test_blocking_client_refuses_to_run_under_gevent(address: str) -> None:
+def test_locks_are_refused_under_gevent(address: str) -> None:
     program = """
         import types
         sys.modules["gevent.monkey"] = types.SimpleNamespace(is_module_patched=lambda name: name == "threading")
         try:
-            client.get("key")
+            client.lock("lock")
         except RuntimeError as error:
             print(str(error).split(",")[0])
     """

@@ -8,10 +8,7 @@ import pytest
 from zlayer_consensus import ConsensusNode, Leadership, aio, blocking, client, kv, node_service
 from zlayer_consensus.node import ProposeOptions
 
-ADMINISTRATION = {
-    *("add_member", "promote_member", "move_member", "replace_member", "remove_member", "members"),
-    *("at", "backup", "check_writes", "cluster", "snapshot", "status", "transfer"),
-}
+ADMINISTRATION = {"at", "backup", "check_writes", "cluster", "snapshot"}
 CLASSES: dict[str, tuple[type, set[str]]] = {
     "ApplicationClient": (client.ApplicationClient, ADMINISTRATION),
     "Client": (kv.ConsensusClient, ADMINISTRATION),

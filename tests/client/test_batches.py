@@ -31,7 +31,7 @@ class BatchTests(StoreTestCase):
         self.requests: list[list[Call]] = []
         call = Caller.call
 
-        def record(caller: Caller, url: str, request: Any, *arguments: Any) -> Deferred[Any]:
+        def record(caller: Caller, url: str, request: Any, *arguments: Any) -> Any:
             if request.target == "/v1/calls":
                 self.requests.append(decode_calls(request.body))
             return call(caller, url, request, *arguments)

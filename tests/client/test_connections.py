@@ -18,7 +18,8 @@ from tests.kits.hosts import client_resource
 from tests.kits.relay import Relay
 from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus.client._batches import BATCH_BYTES
-from zlayer_consensus.client._caller import Caller, Request
+from zlayer_consensus.client._driver import Exchange, Request
+from zlayer_consensus.client._treq import TreqDriver
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, OutcomeUnknown, PeerUnreachable
 from zlayer_consensus.kv import ConsensusClient, KeyValue, PutResult, RangeResult, Result
 from zlayer_consensus.kv._commands import dump_result
@@ -184,9 +185,10 @@ class SocketTests(TestCase):
         listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         clock = Clock()
-        caller = Caller(reactor, clock, None, "", "", None)
-        self.addCleanup(lambda: Deferred.fromCoroutine(caller.close()))
-        call = caller.call(f"http://127.0.0.1:{listener.getsockname()[1]}", Request("PUT", "/", bytes(1 << 20)), 3)
+        driver = TreqDriver(reactor, clock, None, None)
+        self.addCleanup(lambda: Deferred.fromCoroutine(driver.close()))
+        url, request = f"http://127.0.0.1:{listener.getsockname()[1]}", Request("PUT", "/", bytes(1 << 20))
+        call = Deferred.fromCoroutine(driver.exchange(Exchange(driver, url, request, {}, 3, 60, None)))
         for _ in range(100):
             await deferLater(reactor, 0)
         clock.advance(3)

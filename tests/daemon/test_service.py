@@ -31,7 +31,8 @@ from tests.kits.functions import function_application
 from tests.kits.pki import issue, write
 from zlayer_consensus import errors
 from zlayer_consensus._config.file import ConfigFileError
-from zlayer_consensus._util.clock import install_monotonic_clock, monotonic_source
+from zlayer_consensus._util.clock import install_monotonic_clock
+from zlayer_consensus._util.monotonic import monotonic_source
 from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.daemon._application import application_named, application_resource
 from zlayer_consensus.daemon._assembly import Recovering

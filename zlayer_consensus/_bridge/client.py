@@ -1,31 +1,68 @@
-"""The parts of the store's clients that never wait, and so are the same for both interfaces."""
+"""The base of all clients without Twisted."""
 
 from __future__ import annotations
 
-import weakref
-from collections import deque
 from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
 
-from ..client import complete_settings
-from ..kv import Compare, ConsensusClient, Election, Event, Lease, Lock, WatchStream
-from ..tls import ClientTls
-from .methods import Attribute, Proxy
-from .per_process import PerProcess
-from .reactor import PrivateReactor
+from .._encoding.raft_types import Request, Response
+from ..client import ApplicationCalls, ClusterCalls, KnownCluster, Settings, complete_settings, described
+from .process import Process, this_process
 
-SCAN_BATCH: Final = 32
-"""How many keys of a scan change threads together."""
+if TYPE_CHECKING:
+    from ..client import AsyncioDriver, BlockingDriver
+    from ..node import Application
+    from ..tls import ClientTls
+
+_Calls = TypeVar("_Calls")
 
 
-class BaseClient(PerProcess[ConsensusClient]):
-    """The constructor and attributes of a client of the store."""
+class PerProcess(Generic[_Calls]):
+    """Gives each process connections and sessions of its own.
 
-    cluster_id = Attribute[str]()
+    :param settings: for all processes. A child may have another environment, or lack the right to read the files.
+    """
+
+    _driver: ClassVar[type[BlockingDriver | AsyncioDriver]]
+
+    def __init__(self, make_calls: Callable[[ClusterCalls], _Calls], settings: Settings, timeout: float) -> None:
+        self._make_calls = make_calls
+        self._known = KnownCluster(settings)
+        self._timeout = timeout
+        self._by_process: dict[Process, tuple[ClusterCalls, _Calls]] = {}
+        self._parts()  # now, so that an invalid token is reported now
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster that this client uses; empty until a member has responded."""
+        return self._known.id
+
+    @property
+    def _cluster(self) -> ClusterCalls:
+        return self._parts()[0]
+
+    @property
+    def _calls(self) -> _Calls:
+        return self._parts()[1]
+
+    def _parts(self) -> tuple[ClusterCalls, _Calls]:
+        if (process := this_process()) not in self._by_process:
+            driver = self._driver(self._known.settings.tls)
+            check = process.check_may_block if driver.blocks else lambda: None
+            cluster = ClusterCalls.connect(driver, self._known, self._timeout, check)
+            self._by_process.setdefault(process, (cluster, self._make_calls(cluster)))  # another thread may be faster
+        return self._by_process[process]
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
+
+
+class BaseApplicationClient(PerProcess[ApplicationCalls], Generic[Request, Response]):
+    """The constructor of a client for an application."""
 
     def __init__(
         self,
+        application: Application[Request, Response, Any] | type[Request],
         addresses: Iterable[str] | None = None,
         *,
         discover: bool = True,
@@ -33,81 +70,7 @@ class BaseClient(PerProcess[ConsensusClient]):
         tls: ClientTls | None = None,
         token: str | Callable[[], str] = "",
         timeout: float = 10.0,
-        max_watches: int = 256,
     ) -> None:
+        description = described(application)
         settings = complete_settings(addresses, discover, cluster_id, tls, token)
-        super().__init__(partial(ConsensusClient, timeout=timeout, max_watches=max_watches), settings)
-
-
-class BaseWatchStream(Proxy[WatchStream]):
-    """Keeps a watch's events until the caller has taken them, so that an interrupted read loses none."""
-
-    def __init__(self, reactor: PrivateReactor, target: WatchStream) -> None:
-        super().__init__(reactor, target)
-        self._events: deque[Event] = deque()
-        self._fetched = target.revision
-        """The events up to this revision have been delivered, or are in ``_events``."""
-        self._is_closed = False
-        # After a ``break``, nobody may ever close the watch.
-        weakref.finalize(self, reactor.post, target.close).atexit = False
-
-    @property
-    def revision(self) -> int:
-        """All events up to this revision have been delivered. A later watch can start at the next one."""
-        fetched = self._fetched  # first, because the reactor's thread adds the events before it raises this
-        try:
-            return self._events[0].kv.mod_revision - 1
-        except IndexError:
-            return fetched
-
-    def _must_fetch(self) -> bool:
-        self._reactor.check_process()
-        return not self._events and not self._is_closed
-
-    def _take(self, limit: int | None = None) -> tuple[Event, ...]:
-        if self._is_closed:
-            return ()
-        return tuple(self._events.popleft() for _ in range(len(self._events))[:limit])
-
-    # These run in the reactor's thread.
-
-    async def _start(self) -> None:
-        await self._target.start()
-        self._fetched = self._target.revision
-
-    async def _fetch(self) -> None:
-        try:
-            if not self._events:  # an interrupted read may have added some since the caller looked
-                self._events.extend(await self._target.read())
-        finally:
-            self._fetched = self._target.revision
-
-    def _close(self) -> None:
-        self._is_closed = True
-        self._target.close()
-
-
-class BaseLease(Proxy[Lease]):
-    """The attributes of a lease."""
-
-    id = Attribute[int]()
-    ttl = Attribute[int]()
-    remaining = Attribute[float]()
-    alive = Attribute[bool]()
-
-
-class BaseLock(Proxy[Lock]):
-    """The attributes of a lock."""
-
-    name = Attribute[bytes]()
-    key = Attribute[bytes]()
-    held = Attribute[bool]()
-    token = Attribute[int]()
-    guard = Attribute[Compare]()
-
-
-class BaseElection(Proxy[Election]):
-    """The attributes of an election."""
-
-    name = Attribute[bytes]()
-    is_leader = Attribute[bool]()
+        super().__init__(lambda cluster: ApplicationCalls(cluster, description), settings, timeout)

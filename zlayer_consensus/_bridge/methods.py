@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from copy import deepcopy
-from functools import partial, wraps
+from functools import partial
 from typing import Any, Concatenate, Generic, Never, ParamSpec, Self, TypeVar
 
+from .._util.functions import named_like
 from .reactor import PrivateReactor
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Target = TypeVar("_Target")
-_Proxy = TypeVar("_Proxy")
 
 
 class Proxy(Generic[_Target]):
@@ -55,72 +54,48 @@ def blocking_method(original: Callable[Concatenate[Any, _P], Awaitable[_T]]) -> 
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         return self._reactor.call(bind(getattr(self._target, original.__name__), *args, **kwargs))
 
-    return _like(original, method)
+    return named_like(original, method)
 
 
 def async_method(
     original: Callable[Concatenate[Any, _P], Awaitable[_T]],
 ) -> Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]]:
-    """Like :func:`blocking_method`, for asyncio. The arguments are copied at the call, not when it is awaited."""
+    """Like :func:`blocking_method`, for asyncio."""
 
-    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        return self._reactor.acall(bind(getattr(self._target, original.__name__), *args, **kwargs))
+    async def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return await self._reactor.acall(bind(getattr(self._target, original.__name__), *args, **kwargs))
 
-    return _like(original, method)
+    return named_like(original, method)
 
 
 def blocking_iterator(
-    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]], batch: int = 1
+    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]],
 ) -> Callable[Concatenate[Any, _P], Iterator[_T]]:
-    """Like :func:`blocking_method`, for an asynchronous generator.
-
-    :param batch: how many items to wait for with each call into the reactor.
-    """
+    """Like :func:`blocking_method`, for an asynchronous generator."""
 
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Iterator[_T]:
         reactor, source = self._reactor, getattr(self._target, original.__name__)(*args, **kwargs)
-        while items := reactor.call(lambda: _take(source, batch)):
-            yield from items
+        while items := reactor.call(lambda: _take(source)):
+            yield items[0]
 
-    return _like(original, method)
+    return named_like(original, method)
 
 
 def async_iterator(
-    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]], batch: int = 1
+    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]],
 ) -> Callable[Concatenate[Any, _P], AsyncIterator[_T]]:
     """Like :func:`blocking_iterator`, for asyncio."""
 
     async def method(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[_T]:
         reactor, source = self._reactor, getattr(self._target, original.__name__)(*args, **kwargs)
-        while items := await reactor.acall(lambda: _take(source, batch)):
-            for item in items:
-                yield item
+        while items := await reactor.acall(lambda: _take(source)):
+            yield items[0]
 
-    return _like(original, method)
-
-
-def factory_method(
-    original: Callable[Concatenate[Any, _P], _Target], proxy: Callable[[PrivateReactor, _Target], _Proxy]
-) -> Callable[Concatenate[Any, _P], _Proxy]:
-    """Return a method that puts a proxy around a new object. The original may only construct it: it runs at once."""
-
-    def method(self: Any, /, *args: Any, **kwargs: Any) -> _Proxy:
-        return proxy(self._reactor, getattr(self._target, original.__name__)(*args, **kwargs))
-
-    return _like(original, method)
+    return named_like(original, method)
 
 
-async def _take(source: AsyncIterator[Any], count: int) -> list[Any]:
-    items = []
+async def _take(source: AsyncIterator[_T]) -> list[_T]:
+    """Return the next item in a list, which is empty at the end."""
     async for item in source:
-        items.append(item)
-        if len(items) == count:
-            break
-    return items
-
-
-def _like(original: Callable[..., object], method: Any) -> Callable[..., Any]:
-    """Give a method the name, docstring and parameters of another, for ``help`` and for mocks."""
-    wraps(original, assigned=("__name__", "__doc__"))(method)
-    method.__signature__ = inspect.signature(original).replace(return_annotation=inspect.Signature.empty)
-    return method  # type: ignore[no-any-return]
+        return [item]
+    return []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import concurrent.futures
 import logging
 import math
@@ -25,6 +24,7 @@ from twisted.python import threadable
 from twisted.python.failure import Failure
 
 from .._util.clock import install_monotonic_clock
+from .process import this_process
 
 if TYPE_CHECKING or hasattr(select, "poll"):
     from twisted.internet.pollreactor import PollReactor as _Reactor
@@ -80,10 +80,7 @@ class PrivateReactor(_Reactor):
         :param undo: called in the reactor's thread with a result that an interrupted caller does not receive.
         :raises RuntimeError: in the reactor's own thread, in a forked child, or after the end of the program.
         """
-        if threading.current_thread() is self._loop_thread:
-            raise RuntimeError(
-                "a function that a node or a client runs cannot make a blocking call: it would wait for its own thread"
-            )
+        this_process().check_may_block()
         outcomes: SimpleQueue[Any] = SimpleQueue()  # unlike a Future, it has no lock that Ctrl-C could leave locked
         call = _Call(function, outcomes.put, undo)
         self._prepare()
@@ -157,12 +154,7 @@ class PrivateReactor(_Reactor):
         self.check_process()
         if self._has_exited:
             raise RuntimeError("the program is ending, and its clients and nodes have stopped")
-        monkey = sys.modules.get("gevent.monkey")
-        if monkey is not None and monkey.is_module_patched("threading"):
-            raise RuntimeError(
-                "gevent has replaced threads by greenlets, so a busy greenlet would stop the renewal of locks; "
-                "use real threads, such as gunicorn's sync or gthread workers"
-            )
+        check_threads()
         if self._loop_thread is None:
             self._start_thread()
 
@@ -170,6 +162,7 @@ class PrivateReactor(_Reactor):
         with self._start_lock:
             if self._loop_thread is None:
                 self._loop_thread = threading.Thread(target=self._run_loop, name="zlayer-consensus", daemon=True)
+                this_process().reactor_thread = self._loop_thread
                 try:
                     self._loop_thread.start()
                 except RuntimeError:  # the system cannot start another thread now
@@ -194,14 +187,14 @@ class PrivateReactor(_Reactor):
             error = None if failure is None else (failure.type, failure.value, failure.getTracebackObject())
             logger.log(level, "%s", formatEvent(event), exc_info=error)
 
-    def _exit(self) -> None:
+    def exit(self) -> None:
         """Stop, so that the thread is not in a library or in the log while the interpreter is taken down."""
         if self._loop_thread is not None and not self.is_inherited:
             self.callFromThread(self.stop)
             self._loop_thread.join(_EXIT_SECONDS)
         self._has_exited = True
 
-    def _close_in_child(self) -> None:
+    def close_in_child(self) -> None:
         """Close this process's copies of the descriptors. That sends nothing while the parent has them open."""
         self.waker.connectionLost(Failure(ConnectionDone()))
         for transport in self._transports:
@@ -243,33 +236,19 @@ def _result_of(outcome: Any) -> Any:
     outcome.raiseException()
 
 
-_reactors: dict[int, PrivateReactor] = {}
-"""This process's reactor, by process id: a server that is written in C may fork without running Python's hooks."""
-_inherited: list[PrivateReactor] = []
-"""Kept, because the garbage collector would run the ``finally`` clauses of the parent's coroutines."""
-
-
 def private_reactor() -> PrivateReactor:
     """Return the private reactor of this process. After a fork, that is a new one."""
-    process_id = os.getpid()
-    if process_id not in _reactors:
-        new = PrivateReactor()
-        if _reactors.setdefault(process_id, new) is not new:  # another thread was faster
-            new.waker.connectionLost(Failure(ConnectionDone()))
-    return _reactors[process_id]
+    reactors: list[PrivateReactor] = this_process().reactors
+    if not reactors:
+        reactors.append(PrivateReactor())
+    return reactors[0]
 
 
-def _after_fork() -> None:
-    while _reactors:
-        _inherited.append(_reactors.popitem()[1])
-        _inherited[-1]._close_in_child()
-
-
-def _at_exit() -> None:
-    for reactor in list(_reactors.values()):
-        reactor._exit()
-
-
-os.register_at_fork(after_in_child=_after_fork)
-# Registered on import, so that the program's own handlers, which run in reverse order, can still make calls.
-atexit.register(_at_exit)
+def check_threads() -> None:
+    """Raise ``RuntimeError`` if the private reactor would not get a real thread."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        raise RuntimeError(
+            "gevent has replaced threads by greenlets, so a busy greenlet would stop the renewal of locks; "
+            "use real threads, such as gunicorn's sync or gthread workers"
+        )

@@ -42,9 +42,7 @@ from ._site import SiteLimits as SiteLimits
 from ._streams import Outflow as Outflow
 from ._streams import STALL_TIMEOUT as STALL_TIMEOUT
 from ._streams import Stream as Stream
-from ._treq import base_url as base_url
 from ._treq import BytesProducer as BytesProducer
 from ._treq import make_client as make_client
 from ._treq import NO_COOKIES as NO_COOKIES
-from ._treq import ready_url as ready_url
 from ._treq import ReadyUrl as ReadyUrl

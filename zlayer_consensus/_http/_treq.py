@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from hyperlink import DecodedURL, EncodedURL
+from hyperlink import EncodedURL
 from treq.client import HTTPClient
 from treq.cookies import IndexableCookieJar
-from twisted.internet.abstract import isIPv6Address
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IConsumer
 from twisted.web.http_headers import Headers
@@ -35,35 +34,6 @@ class ReadyUrl(EncodedURL):
     def to_text(self, with_password: bool = False) -> str:
         """Return the text; it has no password."""
         return self._ready
-
-
-def ready_url(url: DecodedURL) -> ReadyUrl:
-    """Return ``url`` in the form in which it is sent."""
-    if isIPv6Address(url.host):
-        # hyperlink refuses an IPv6 address because it takes it for a name, so the URL is encoded without it.
-        return ReadyUrl(url.replace(host="host").encoded_url.to_uri().replace(host=url.host).to_text())
-    return ReadyUrl(url.encoded_url.to_uri().to_text())
-
-
-def base_url(address: str, scheme: str = "http") -> DecodedURL:
-    """Return the URL of a node.
-
-    :param address: ``host:port``, or a URL with or without a path.
-    :param scheme: ``https`` if the node uses TLS, else ``http``.
-    :raises ValueError: if the address is neither, or a URL with the other scheme.
-    """
-    url = DecodedURL.from_text(address if "://" in address else f"{scheme}://{address}")
-    if not url.host.isascii() or not url.host.isprintable() or " " in url.host:
-        raise ValueError("a host has only printable ASCII characters, and no spaces")
-    if "://" not in address and not address.rpartition(":")[2].isdecimal():
-        raise ValueError("an address without a scheme must be host:port")
-    if (url.scheme, scheme) == ("https", "http"):
-        raise ValueError("an https URL needs TLS settings, with the authority of the nodes' certificates")
-    if url.scheme != scheme or not url.host or not 0 < (url.port or 0) < 1 << 16:
-        raise ValueError(f"an address must be host:port or an {scheme} URL")
-    if url.encoded_url.userinfo or url.query or url.fragment:
-        raise ValueError("an address must not have a user, query or fragment")
-    return url.replace(path=[segment for segment in url.path if segment])
 
 
 @implementer(IBodyProducer)

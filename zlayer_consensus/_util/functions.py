@@ -1,8 +1,9 @@
-"""Checks the functions that an application passes."""
+"""Checks the functions that an application passes, and names those that stand for others."""
 
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 from typing import Any
 
 
@@ -20,3 +21,15 @@ def check_function(name: str, function: Any, *parameters: str) -> None:
         raise TypeError(f"{wanted}, not {function!r}") from None
     except ValueError:  # a built-in function may have no signature
         pass
+
+
+def named_like(original: Callable[..., object], method: Any, returns: str = "") -> Callable[..., Any]:
+    """Give a method the name, docstring and parameters of another, for ``help``, the documentation and mocks.
+
+    :param returns: the return annotation, with ``{}`` for that of the original; empty for none.
+    """
+    signature = inspect.signature(original)
+    annotation = returns.format(signature.return_annotation) or signature.empty
+    method.__name__, method.__doc__ = original.__name__, original.__doc__
+    method.__signature__ = signature.replace(return_annotation=annotation)
+    return method  # type: ignore[no-any-return]

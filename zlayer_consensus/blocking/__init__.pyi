@@ -2,9 +2,9 @@
 
 from ._application import ApplicationClient as ApplicationClient
 from ._client import Client as Client
-from ._client import Election as Election
-from ._client import Lease as Lease
-from ._client import Lock as Lock
-from ._client import WatchStream as WatchStream
+from ._coordination import Election as Election
+from ._coordination import Lease as Lease
+from ._coordination import Lock as Lock
+from ._coordination import WatchStream as WatchStream
 from ._node import Leadership as Leadership
 from ._node import Node as Node

@@ -1,144 +1,36 @@
-"""The clients for programs with ordinary, blocking calls."""
+"""The client of the store, for programs with ordinary, blocking calls. Twisted is imported only for coordination."""
 
 from __future__ import annotations
 
-from typing import Any, Self, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from .. import kv
-from .._bridge.client import SCAN_BATCH, BaseClient, BaseElection, BaseLease, BaseLock, BaseWatchStream
-from .._bridge.methods import bind, blocking_iterator, blocking_method, factory_method
-from ..errors import ConsensusError
-from ..kv import ConsensusClient
+from .._bridge.process import this_process
+from .._bridge.store import BaseClient
+from ..client import run_blocking
+from ..kv import Keys, RemoteKeys
+from ._cluster import ClusterMethods, blocking_call, blocking_generator
+
+if TYPE_CHECKING:
+    from ._coordination import Election, Lease, Lock, WatchStream
 
 
-class WatchStream(BaseWatchStream):
-    """A :class:`~zlayer_consensus.kv.WatchStream` for ``with`` and ``for``.
-
-    A read that is interrupted loses no event. A watch that nothing refers to any more is closed.
-    """
-
-    def start(self) -> Self:
-        """Start the watch; see :meth:`zlayer_consensus.kv.WatchStream.start`."""
-        self._reactor.call(self._start)
-        return self
-
-    def read(self) -> tuple[kv.Event, ...]:
-        """Wait for the next events: all those of one or more revisions. After :meth:`close`, there are none."""
-        if self._must_fetch():
-            self._reactor.call(self._fetch)
-        return self._take()
-
-    def close(self) -> None:
-        """End the watch, and with it an iteration in another thread. Idempotent."""
-        self._reactor.call(self._close)
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> kv.Event:
-        if self._must_fetch():
-            self._reactor.call(self._fetch)
-        if events := self._take(1):
-            return events[0]
-        raise StopIteration
-
-    def __enter__(self) -> Self:
-        return self.start()
-
-    def __exit__(self, *_error: object) -> None:
-        if not self._reactor.is_inherited:
-            self.close()
-
-
-class Lease(BaseLease):
-    """A :class:`~zlayer_consensus.kv.Lease` for ``with``. It is renewed in the background."""
-
-    revoke = blocking_method(kv.Lease.revoke)
-
-    def grant(self, *, timeout: float | None = None) -> Self:
-        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.kv.Lease.grant`."""
-        self._reactor.call(lambda: self._target.grant(timeout=timeout), undo=kv.Lease.revoke)
-        return self
-
-    def abandon(self, reason: str = "it was abandoned") -> None:
-        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live."""
-        self._reactor.call(lambda: self._target.abandon(reason))
-
-    def when_ended(self) -> ConsensusError | None:
-        """Wait until the lease ends. Return a :exc:`~zlayer_consensus.errors.LeaseLost`, or None if it was revoked."""
-        return self._reactor.call(self._target.when_ended)
-
-    def __enter__(self) -> Self:
-        return self.grant()
-
-    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        self._reactor.exit_block(self._target, kind)
-
-
-class Lock(BaseLock):
-    """A :class:`~zlayer_consensus.kv.Lock` for ``with``.
-
-    The block is not interrupted if the lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`.
-    """
-
-    release = blocking_method(kv.Lock.release)
-
-    @property
-    def lease(self) -> Lease:
-        """The lease of this acquisition. Keys that are attached to it are deleted when the lock is released."""
-        return Lease(self._reactor, self._target.lease)
-
-    def acquire(self) -> Self:
-        """Wait for the lock; see :meth:`zlayer_consensus.kv.Lock.acquire`."""
-        self._reactor.call(self._target.acquire, undo=kv.Lock.release)
-        return self
-
-    def when_ended(self) -> ConsensusError | None:
-        """Wait until the lock ends. Return a :exc:`~zlayer_consensus.errors.LockLost`, or None if it was released."""
-        return self._reactor.call(self._target.when_ended)
-
-    def __enter__(self) -> Self:
-        return self.acquire()
-
-    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        self._reactor.exit_block(self._target, kind)
-
-
-class Election(BaseElection):
-    """An :class:`~zlayer_consensus.kv.Election` whose methods block."""
-
-    proclaim = blocking_method(kv.Election.proclaim)
-    resign = blocking_method(kv.Election.resign)
-    leader = blocking_method(kv.Election.leader)
-    observe = blocking_iterator(kv.Election.observe)
-
-    def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:
-        """Wait until this candidate leads; see :meth:`zlayer_consensus.kv.Election.campaign`."""
-        campaign = bind(self._target.campaign, value, timeout=timeout)
-        return Lock(self._reactor, self._reactor.call(campaign, undo=kv.Lock.release))
-
-
-class Client(BaseClient):
+class Client(BaseClient, ClusterMethods):
     """A client of the key-value store whose methods block. Threads can share it.
 
     The parameters are those of :class:`~zlayer_consensus.kv.ConsensusClient`, and the methods those of
     :class:`~zlayer_consensus.kv.KeyValueClient`. It connects at the first call. ``with`` closes it.
     """
 
-    get = blocking_method(ConsensusClient.get)
-    put = blocking_method(ConsensusClient.put)
-    delete = blocking_method(ConsensusClient.delete)
-    delete_prefix = blocking_method(ConsensusClient.delete_prefix)
-    range = blocking_method(ConsensusClient.range)
-    scan = blocking_iterator(ConsensusClient.scan, SCAN_BATCH)
-    txn = blocking_method(ConsensusClient.txn)
-    compact = blocking_method(ConsensusClient.compact)
-    leases = blocking_method(ConsensusClient.leases)
-    close = blocking_method(ConsensusClient.close)
-    watch = factory_method(ConsensusClient.watch, WatchStream)
-    lease = factory_method(ConsensusClient.lease, Lease)
-    lock = factory_method(ConsensusClient.lock, Lock)
-    election = factory_method(ConsensusClient.election, Election)
+    get = blocking_call(Keys.get, "_calls")
+    put = blocking_call(Keys.put, "_calls")
+    delete = blocking_call(Keys.delete, "_calls")
+    delete_prefix = blocking_call(Keys.delete_prefix, "_calls")
+    range = blocking_call(Keys.range, "_calls")
+    txn = blocking_call(Keys.txn, "_calls")
+    compact = blocking_call(Keys.compact, "_calls")
+    scan = blocking_generator(Keys.scan, "_calls")
+    leases = blocking_call(RemoteKeys.leases, "_calls")
 
     @overload
     def execute(self, command: kv.Put, *, timeout: float | None = None) -> kv.PutResult: ...
@@ -159,11 +51,50 @@ class Client(BaseClient):
 
     def execute(self, command: kv.Command, *, timeout: float | None = None) -> Any:
         """Execute any request of :mod:`zlayer_consensus.kv`, with all its options, and return its result."""
-        execute: Any = self._target.execute
-        return self._reactor.call(bind(execute, command, timeout=timeout))
+        return run_blocking(self._calls.execute(command, timeout))
 
-    def __enter__(self) -> Self:
-        return self
+    def watch(
+        self,
+        key: bytes | str,
+        *,
+        prefix: bool = False,
+        start_revision: int = 0,
+        prev_kv: bool = False,
+        progress_seconds: float = 5.0,
+    ) -> WatchStream:
+        """Return a watch that has not started yet; see :meth:`zlayer_consensus.kv.KeyValueClient.watch`."""
+        from ._coordination import WatchStream
 
-    def __exit__(self, *_error: object) -> None:
-        self.close()
+        reactor, client = self._background()
+        watch = client.watch(
+            key, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv, progress_seconds=progress_seconds
+        )
+        return WatchStream(reactor, watch)
+
+    def lease(self, ttl: int = 10) -> Lease:
+        """Return a lease that is not granted yet; see :meth:`zlayer_consensus.kv.KeyValueClient.lease`."""
+        from ._coordination import Lease
+
+        reactor, client = self._background()
+        return Lease(reactor, client.lease(ttl))
+
+    def lock(self, name: bytes | str, *, ttl: int = 10, timeout: float | None = None, value: bytes | str = b"") -> Lock:
+        """Return a lock that is not acquired yet; see :meth:`zlayer_consensus.kv.KeyValueClient.lock`."""
+        from ._coordination import Lock
+
+        reactor, client = self._background()
+        return Lock(reactor, client.lock(name, ttl=ttl, timeout=timeout, value=value))
+
+    def election(self, name: bytes | str, *, ttl: int = 10) -> Election:
+        """Return an election; see :meth:`zlayer_consensus.kv.KeyValueClient.election`."""
+        from ._coordination import Election
+
+        reactor, client = self._background()
+        return Election(reactor, client.election(name, ttl=ttl))
+
+    def close(self) -> None:
+        """End all calls, watches, leases and locks; see :meth:`zlayer_consensus.kv.KeyValueClient.close`."""
+        super().close()
+        if this_process() in self._in_background:
+            reactor, client = self._background()
+            reactor.call(client.close)

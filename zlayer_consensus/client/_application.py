@@ -1,22 +1,21 @@
-"""The client for an application of one's own."""
+"""The client of an application, for Twisted programs."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from .._encoding.raft_types import Command, Description, Query, RaftTypes, Request, Response, description_of
-from ..errors import DomainError, RequestRefused, ResultUnavailable, for_python
-from ..tls import ClientTls
-from ._calls import Calls
+from .._encoding.raft_types import Command, Query, Request, Response
+from ._application_calls import ApplicationCalls, described
 from ._cluster import ClusterClient
 
 if TYPE_CHECKING:
     from ..node import Application
+    from ..tls import ClientTls
 
 _T = TypeVar("_T")
 
@@ -49,7 +48,7 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         timeout: float = 10.0,
         agent: IAgent | None = None,
     ) -> None:
-        described = _described(application)
+        self._described = described(application)
         super().__init__(
             reactor,
             addresses,
@@ -61,14 +60,12 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
             timeout=timeout,
             agent=agent,
         )
-        self._name = described.name
-        self._types = described.types
-        self._calls = Calls(self._members, self.clock, self._name)
+        self._calls = ApplicationCalls(self._cluster, self._described)
 
     def at(self, address: str) -> Self:
         """See :meth:`ClusterClient.at`."""
         client = super().at(address)
-        client._calls = Calls(client._members, self.clock, self._name)
+        client._calls = ApplicationCalls(client._cluster, self._described)
         return client
 
     @overload
@@ -86,17 +83,7 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         :raises ConsensusError: after any other error, the command is not applied. That includes ``CommandRefused``, a
             subclass of ``DomainError``, and ``ConversionError`` if the client's or the node's types do not allow it.
         """
-
-        async def run() -> Any:
-            self._thread.check()
-            data = self._types.client_command_codec.encode(command)
-            response = await self._with_own_refusals(self._calls.propose(data, self._limit(timeout)))
-            try:
-                return self._types.response_codec(command).decode(response.body)
-            except Exception as error:  # the application's classes may raise anything
-                raise ResultUnavailable(response.log_index, str(error)) from error
-
-        return Deferred.fromCoroutine(run())
+        return Deferred.fromCoroutine(self._calls.propose(command, timeout))
 
     def query(
         self, query: Query[_T, Request], timeout: float | None = None, *, linearizable: bool = True
@@ -109,29 +96,4 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         :raises CallFailed: if it raised another exception.
         :raises ConversionError: if the query or its result does not fit the client's or the node's types.
         """
-
-        async def run() -> _T:
-            self._thread.check()
-            data = self._types.client_query_codec.encode(query)
-            response = await self._with_own_refusals(self._calls.query(data, self._limit(timeout), linearizable))
-            return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
-
-        return Deferred.fromCoroutine(run())
-
-    async def _with_own_refusals(self, call: Awaitable[_T]) -> _T:
-        try:
-            return await call
-        except (DomainError, RequestRefused) as error:
-            own = for_python(self._types.own_refusal(error) if isinstance(error, DomainError) else error)
-            raise own from own.__cause__
-
-
-def _described(application: Any) -> Description:
-    """Return the name and the types of a class or an ``Application``, without importing the node for a class.
-
-    :raises TypeError: if it is neither.
-    """
-    described = description_of(application) or application
-    if not isinstance(getattr(described, "types", None), RaftTypes):
-        raise TypeError(f"a client needs a subclass of Replicated, or an Application, not {application!r}")
-    return cast("Description", described)
+        return Deferred.fromCoroutine(self._calls.query(query, timeout, linearizable))

@@ -2,140 +2,223 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
-
-from twisted.internet.defer import Deferred, maybeDeferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
-from twisted.python.failure import Failure
+from weakref import WeakValueDictionary
 
 from .._encoding.calls import MAX_CALLS, PART, Call, Reply, encode_calls, take_frames
 from ..errors import DeadlineExceeded, PeerUnreachable
-from ._caller import Caller, Request, ResponseTruncated, node_timeout
+from ._caller import Caller
+from ._driver import Loop, Request, node_timeout
 from ._responses import CallResponse, Response
-from ._waiting import Slots
+from ._waiting import Event, Waiter, wait
 
 BATCH_BYTES: Final = 64 << 10
 """The size at which a batch is complete. A call that is as large needs a request of its own."""
 _HOLD_SECONDS: Final = 0.005
 """How long calls wait for the end of the request before them."""
+_NOT_A_NODE: Final = "the response was not from a node"
 
 
-class _Attempt(Deferred[Response]):
-    """One call in a queue or in a request. Cancelling it affects nothing else."""
+class Batches:
+    """Sends a call at once, unless the latest request of its event loop is in progress. Threads share no batch."""
 
-    def __init__(self, request: Request, deadline: float) -> None:
-        super().__init__()
-        self.request = request
-        self.deadline = deadline
-        self.parts: list[bytes] = []
-        self.request_deadline: float | None = None
-        """When its request ends at the latest; None until it is in one."""
-
-
-class CallQueue:
-    """Sends a call at once, unless the latest request is in progress. Calls that wait meanwhile are sent together.
-
-    :param silence: seconds without progress after which a request fails.
-    :param slots: each request needs one.
-    """
-
-    def __init__(self, caller: Caller, clock: IReactorTime, url: str, silence: float, slots: Slots) -> None:
+    def __init__(self, caller: Caller) -> None:
         self._caller = caller
-        self._clock = clock
-        self._url = url
-        self._silence = silence
-        self._slots = slots
-        self._waiting: deque[_Attempt] = deque()
-        self._latest: _Batch | None = None
-        self._timer: IDelayedCall | None = None
-        self._needs_slot = False
+        self._queues: WeakValueDictionary[tuple[Loop, str, int], _Queue] = WeakValueDictionary()
+        """By loop, member and seconds of silence, so that a retry that gets more time does not delay first attempts."""
 
-    def call(self, request: Request, timeout: float) -> Deferred[Response]:
-        """Send a call. Fires with its reply, or with the response that has refused the whole request.
+    async def call(self, url: str, request: Request, silence: float, timeout: float) -> Response:
+        """Send a call. Return its reply, or the response that has refused the whole request.
 
         :raises PeerUnreachable: as :meth:`Caller.call` does.
         :raises DeadlineExceeded: if it was not sent in time.
         """
+        caller = self._caller
+        attempt = _Attempt(request, caller.driver.seconds() + timeout)
+        if request.silence or (loop := caller.driver.loop()) is None:
+            await _Batch(caller, url, silence).send([attempt])
+        elif len(request.body) >= BATCH_BYTES:
+            await caller.request_slots.run(lambda _: _Batch(caller, url, silence).send([attempt]), timeout)
+        elif (queue := self._queues.get(key := (loop, url, round(silence)))) is not None and queue.is_busy:
+            await queue.send_later(attempt, timeout)
+        else:
+            queue = self._queues[key] = _Queue(caller, loop, url, silence)
+            await queue.send_first(attempt, timeout)
+        if isinstance(attempt.outcome, Response):
+            return attempt.outcome
+        assert attempt.outcome is not None
+        raise attempt.outcome.with_traceback(None)
 
-        def ended(result: Response | Failure) -> Response | Failure:
-            if timer.active():
-                timer.cancel()
-            return result
 
-        attempt = _Attempt(request, self._clock.seconds() + timeout)
-        timer = self._clock.callLater(timeout, self._expire, attempt, timeout)
-        _ = attempt.addBoth(ended)
+class _Attempt:
+    """One call in a queue or in a request."""
+
+    def __init__(self, request: Request, deadline: float) -> None:
+        self.request = request
+        self.deadline = deadline
+        self.parts: list[bytes] = []
+        self.outcome: Response | Exception | None = None
+        self.request_deadline: float | None = None
+        """When its request ends at the latest; None until it is in one."""
+        self.waiter: Waiter | None = None
+        """Set while its caller waits for a request that a queue sends."""
+
+
+def _end(attempts: Iterable[_Attempt], outcome: Response | Exception) -> None:
+    for each in attempts:
+        if each.outcome is None:
+            each.outcome = outcome
+            if each.waiter is not None:
+                each.waiter.wake()
+
+
+class _Queue:
+    """Gathers calls while the latest request is in progress, and sends them together.
+
+    The first caller sends its own request. Later ones are sent beside their callers, so that cancelling a call affects
+    no other.
+    """
+
+    def __init__(self, caller: Caller, loop: Loop, url: str, silence: float) -> None:
+        self._caller = caller
+        self._loop = loop
+        self._url = url
+        self._silence = silence
+        self._waiting: deque[_Attempt] = deque()
+        self._latest: _Batch | None = None
+        self._next: _Batch | None = None
+        """The batch that will take the waiting calls."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a new call has something to wait for."""
+        return self._latest is not None or self._next is not None
+
+    async def send_first(self, attempt: _Attempt, timeout: float) -> None:
+        """Send a call alone."""
+        batch = self._latest = _Batch(self._caller, self._url, self._silence, self._ending)
+        try:
+            await self._caller.request_slots.run(lambda _: batch.send([attempt]), timeout)
+        finally:
+            self._ended(batch)
+
+    async def send_later(self, attempt: _Attempt, timeout: float) -> None:
+        """Wait for the outcome of a call in one of the next batches."""
+        waiter = attempt.waiter = self._caller.driver.waiter()
         self._waiting.append(attempt)
-        if self._latest is None or len(self._waiting) >= MAX_CALLS:
-            self._flush()
-        elif self._timer is None:
-            self._timer = self._clock.callLater(_HOLD_SECONDS, self._flush)
-        return attempt
+        try:
+            self._schedule(at_once=len(self._waiting) >= MAX_CALLS)
+            await waiter.wait(timeout)
+            if attempt.outcome is None and attempt.request_deadline == attempt.deadline:
+                attempt.waiter = self._caller.driver.waiter()
+                await attempt.waiter.wait(math.inf)  # its request fails now, and knows whether it was sent
+        finally:
+            attempt.waiter = None
+        if attempt.outcome is None and attempt.request_deadline is None:
+            raise DeadlineExceeded("the wait for other calls of this client", timeout)
+        if attempt.outcome is None:
+            raise PeerUnreachable(self._url, f"no response within {round(timeout, 1):g} s", sent=True)
 
-    def _expire(self, attempt: _Attempt, timeout: float) -> None:
-        if attempt.request_deadline is None:
-            attempt.errback(DeadlineExceeded("the wait for other calls of this client", timeout))
-        elif attempt.deadline < attempt.request_deadline:  # otherwise the request fails now, and knows if it was sent
-            attempt.errback(PeerUnreachable(self._url, f"no response within {round(timeout, 1):g} s", sent=True))
+    def _schedule(self, at_once: bool) -> None:
+        """Make sure that the waiting calls will be sent."""
+        while self._waiting and self._waiting[0].waiter is None:
+            self._waiting.popleft()
+        if self._waiting and self._next is None:
+            batch = self._next = _Batch(self._caller, self._url, self._silence, self._ending)
+            self._loop.spawn(self._send_next(batch, 0 if at_once else _HOLD_SECONDS), partial(self._ended, batch))
+        elif self._next is not None and at_once:
+            self._next.due.set()
 
-    def _flush(self) -> None:
-        if self._timer is not None and self._timer.active():
-            self._timer.cancel()
-        self._timer = None
-        if self._waiting and not self._needs_slot:
-            self._needs_slot = True
-            _ = self._slots.acquire().addCallback(self._send)
-
-    def _send(self, _slot: None) -> None:
-        self._needs_slot = False
+    async def _send_next(self, batch: _Batch, hold: float) -> None:
         attempts: list[_Attempt] = []
-        size = 0
-        while self._waiting and len(attempts) < MAX_CALLS and size < BATCH_BYTES:
-            attempt = self._waiting.popleft()
-            if not attempt.called:
-                attempts.append(attempt)
-                size += len(attempt.request.body or b"")
-        if not attempts:
-            self._slots.release()
-            return
-        now, deadline, calls = self._clock.seconds(), max(each.deadline for each in attempts), []
+
+        async def send(_seconds: float) -> None:
+            size = 0
+            while self._waiting and len(attempts) < MAX_CALLS and size < BATCH_BYTES:
+                if (attempt := self._waiting.popleft()).waiter is not None:
+                    attempts.append(attempt)
+                    size += len(attempt.request.body)
+            self._next, self._latest = None, batch
+            self._schedule(at_once=True)
+            if attempts:
+                await batch.send(attempts)
+
+        try:
+            if hold:
+                await wait(self._caller.driver, hold, batch.due)
+            await self._caller.request_slots.run(send, math.inf)
+        except Exception as error:  # of the function for the token, for example
+            _end(attempts, error)
+        except BaseException:  # a program may cancel all tasks but its own
+            _end(attempts, PeerUnreachable(self._url, "the request was cancelled", sent=True))
+            raise
+
+    def _ending(self, batch: _Batch, error: PeerUnreachable | None) -> None:
+        self._latest = batch  # the calls that its callers make now are sent together, too
+        if error is not None:
+            waiting, self._waiting = self._waiting, deque()  # they should not wait for this member, too
+            _end(waiting, PeerUnreachable(self._url, error.reason, sent=False))
+
+    def _ended(self, batch: _Batch) -> None:
+        if self._next is batch:  # it was cancelled before it had taken any call
+            self._next = None
+        if self._latest is batch:
+            self._latest = None
+        self._schedule(at_once=True)
+
+
+class _Batch:
+    """One request, whose response it passes on to its calls.
+
+    :param on_end: called when the request has ended, before the last calls do; with its error, if it has failed.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        url: str,
+        silence: float,
+        on_end: Callable[[_Batch, PeerUnreachable | None], object] = lambda *_: None,
+    ) -> None:
+        self.due = Event[None]()
+        """Set when it should wait for no further calls."""
+        self._caller = caller
+        self._url = url
+        self._silence = silence
+        self._on_end = on_end
+        self._unanswered: dict[int, _Attempt] = {}
+        self._buffer = bytearray()
+        self._answered: deque[tuple[_Attempt, Reply]] = deque()
+
+    async def send(self, attempts: list[_Attempt]) -> None:
+        """Send some calls, and give each its outcome."""
+        now, deadline, calls = self._caller.driver.seconds(), max(each.deadline for each in attempts), []
         for each in attempts:
             assert each.request.call is not None
             kind, session, sequence = each.request.call
             timeout_ms = round(1000 * node_timeout(min(self._silence, each.deadline - now)))
-            calls.append(Call(kind, each.request.body or b"", timeout_ms, session, sequence))
+            calls.append(Call(kind, each.request.body, timeout_ms, session, sequence))
             each.request_deadline = deadline
-        batch = self._latest = _Batch(self._url, attempts)
-        request = Request("POST", "/v1/calls", encode_calls(calls), attempts[0].request.headers)
-        sending = maybeDeferred(
-            self._caller.call, self._url, request, self._silence, max(0.0, deadline - now), batch.received
-        )
-        _ = sending.addBoth(self._ended, batch)
-        self._flush()
-
-    def _ended(self, result: Response | Failure, batch: _Batch) -> None:
-        self._latest = batch  # the calls that its callers make now are sent together, too
-        if isinstance(result, Failure) and isinstance(result.value, PeerUnreachable):
-            waiting, self._waiting = self._waiting, deque()  # they should not wait for this member, too
-            _fail(list(waiting), PeerUnreachable(self._url, result.value.reason, sent=False))
-        batch.finish(result)
-        if self._latest is batch:
-            self._latest = None
-        self._slots.release()
-        self._flush()
-
-
-class _Batch:
-    """Passes the response to one request on to its calls."""
-
-    def __init__(self, url: str, attempts: list[_Attempt]) -> None:
-        self._url = url
         self._unanswered = dict(enumerate(attempts))
-        self._buffer = bytearray()
-        self._answered: deque[tuple[_Attempt, Reply]] = deque()
+        request = Request("POST", "/v1/calls", encode_calls(calls), attempts[0].request.headers)
+        rest: Response | PeerUnreachable
+        try:
+            rest = await self._caller.call(self._url, request, self._silence, max(0.0, deadline - now), self._received)
+        except PeerUnreachable as error:
+            # For the calls that have no reply, a truncated response is an ordinary failure.
+            rest = PeerUnreachable(self._url, error.reason, error.sent)
+        self._on_end(self, rest if isinstance(rest, PeerUnreachable) else None)
+        self._deliver()
+        if self._unanswered:
+            if isinstance(rest, Response) and rest.status < 300:
+                rest = PeerUnreachable(self._url, _NOT_A_NODE, sent=True)
+            _end(self._unanswered.values(), rest)
 
-    def received(self, data: bytes) -> None:
+    def _received(self, data: bytes) -> None:
         """Take a chunk of the body of a successful response."""
         self._buffer += data
         try:
@@ -145,35 +228,11 @@ class _Batch:
                 else:
                     self._answered.append((self._unanswered.pop(reply.position), reply))
         except (ValueError, KeyError):
-            raise PeerUnreachable(self._url, "the response was not from a node", sent=True) from None
+            raise PeerUnreachable(self._url, _NOT_A_NODE, sent=True) from None
         if self._unanswered:  # otherwise the response ends now, which frees the connection for the callers' next calls
             self._deliver()
-
-    def finish(self, result: Response | Failure) -> None:
-        """End all calls that still wait."""
-        self._deliver()
-        rest = list(self._unanswered.values())
-        if isinstance(result, Failure):
-            error = result.value
-            if isinstance(error, ResponseTruncated):  # for the calls that have no reply, that is an ordinary failure
-                error = PeerUnreachable(self._url, error.reason, error.sent)
-            assert error is not None
-            _fail(rest, error)
-        elif result.status < 300:
-            _fail(rest, PeerUnreachable(self._url, "the response was not from a node", sent=True))
-        else:
-            for each in rest:
-                if not each.called:
-                    each.callback(result)
 
     def _deliver(self) -> None:
         while self._answered:
             attempt, reply = self._answered.popleft()
-            if not attempt.called:
-                attempt.callback(CallResponse.of(reply, attempt.parts))
-
-
-def _fail(attempts: list[_Attempt], error: BaseException) -> None:
-    for each in attempts:
-        if not each.called:
-            each.errback(error.with_traceback(None))
+            _end((attempt,), CallResponse.of(reply, attempt.parts))

@@ -2,30 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from functools import partial
-from typing import Any, Final
-
-from twisted.internet.interfaces import IReactorTime
-from twisted.web.iweb import IAgent
+from typing import Final
 
 from .._encoding.calls import CONTENT_TYPE, CallKind
 from ..errors import ProposalTooLarge, RequestRefused
-from ._caller import JSON, Caller, Request
+from ._driver import JSON, Request
 from ._members import Members, Retry
 from ._responses import CallResponse
 from ._sessions import Sessions
-from ._settings import Settings
 
 _REGISTER: Final = Request("POST", "/v1/sessions", b"{}", JSON, waits=True)
-
-
-def connect(reactor: Any, clock: IReactorTime, settings: Settings, agent: IAgent | None) -> Members:
-    """Return the members of a cluster, without sending anything. See :class:`ClusterClient` for the parameters."""
-    if not re.fullmatch("([0-9a-f]{32})?", settings.cluster_id):
-        raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
-    caller = Caller(reactor, clock, settings.tls, settings.token, settings.cluster_id, agent)
-    return Members(caller, clock, settings.addresses, "http" if settings.tls is None else "https", settings.discover)
 
 
 class Calls:
@@ -34,10 +21,10 @@ class Calls:
     :param application: the name of the application, which nodes compare with theirs.
     """
 
-    def __init__(self, members: Members, clock: IReactorTime, application: str) -> None:
+    def __init__(self, members: Members, application: str) -> None:
         self._members = members
         self._headers = {"Content-Type": CONTENT_TYPE, "X-ZLayer-Application": application}
-        self._sessions = Sessions(clock, self._register)
+        self._sessions = Sessions(members.caller.driver, self._register)
 
     async def propose(self, data: bytes, timeout: float) -> CallResponse:
         """Send a command in a session."""

@@ -12,6 +12,6 @@ class JsonClient(ClusterClient):
 
     async def call(self, call: bytes, is_query: bool, linearizable: bool = True) -> bytes:
         """Return the result of ``{"NAME": {"PARAMETER": ...}}``. A command is applied at most once."""
-        calls, timeout = Calls(self._members, self.clock, ANY_IN_JSON), self._limit(None)
+        calls, timeout = Calls(self._cluster.connection, ANY_IN_JSON), self._cluster.limit(None)
         response = await (calls.query(call, timeout, linearizable) if is_query else calls.propose(call, timeout))
         return response.body

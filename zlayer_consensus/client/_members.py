@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, maybeDeferred
-from twisted.internet.interfaces import IReactorTime
-from twisted.python.failure import Failure
+import attrs
 
-from .._http import base_url, ready_url
 from ..errors import (
     ClientClosed,
     ClusterUnreachable,
@@ -26,11 +24,13 @@ from ..errors import (
     ResultUnavailable,
     WrongCluster,
 )
-from ._batches import BATCH_BYTES, CallQueue
-from ._caller import Caller, Request, ResponseTruncated, reply_margin
+from ._batches import Batches
+from ._caller import Caller
+from ._driver import CLOSED_BY_PEER, Request, ResponseTruncated
 from ._responses import Response
 from ._retries import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
-from ._waiting import Slots
+from ._settings import KnownCluster
+from ._waiting import Event, reply_margin, wait
 
 _AVOID_SECONDS: Final = 5.0
 """Seconds for which an unresponsive member is used only as a last resort."""
@@ -57,37 +57,31 @@ class Members:
     A learned address can lead anywhere: ``127.0.0.1`` on the nodes' machine is not this one. So until the cluster's id
     is known, only the status is requested, and only from the given addresses. Every later request names the id.
 
-    :param addresses: the addresses given by the user, as ``host:port`` or URLs.
-    :param scheme: ``http`` or ``https``, for addresses that are not URLs.
-    :param discover: whether to use discovered members as well.
-    :raises ValueError: if an address is invalid, or there is none.
+    :param cluster: has the addresses. The id is that of the caller.
     """
 
-    def __init__(
-        self, caller: Caller, clock: IReactorTime, addresses: Iterable[str], scheme: str, discover: bool
-    ) -> None:
+    def __init__(self, caller: Caller, cluster: KnownCluster) -> None:
         self.caller = caller
-        self._clock = clock
-        self._scheme = scheme
-        self._given = [ready_url(base_url(each, scheme)).to_text().rstrip("/") for each in addresses]
-        if not self._given:
-            raise ValueError("a client needs the address of at least one member")
-        self._learned: list[str] = []
-        self._current = self._given[0]
+        self._cluster = cluster
+        self._driver = caller.driver
+        self._batches = Batches(caller)
         self._silent: dict[str, float] = {}
         """Unresponsive members, and the time until which each is avoided."""
         self._silence = SILENCE_TIMEOUT
         """Seconds of silence that end a first attempt; more while the cluster is slow."""
-        self._probes: dict[tuple[str, float], list[Deferred[Response]]] = {}
+        self._probes: dict[tuple[str, float], Event[Response | PeerUnreachable]] = {}
         """Concurrent status requests with the same member and silence timeout share one HTTP request."""
-        self._queues: dict[tuple[str, int], CallQueue] = {}
-        """By member and seconds of silence, so that a retry that gets more time does not delay first attempts."""
-        self._discover = discover
+        self._discover = cluster.settings.discover
         self._next_discovery = 0.0
 
     def only(self, address: str) -> Members:
         """Return a choice of just one member, with the same connections."""
-        return Members(self.caller, self._clock, [address], self._scheme, discover=False)
+        settings = attrs.evolve(self._cluster.settings, addresses=(address,), discover=False)
+        return Members(self.caller, KnownCluster(settings))
+
+    def use(self, cluster: KnownCluster) -> None:
+        """Share the knowledge of another client with the same settings. Call this before the first request."""
+        self._cluster = self.caller.cluster = cluster
 
     async def send(
         self, request: Request, timeout: float, retry: Retry, on_chunk: Callable[[bytes], object] | None = None
@@ -98,27 +92,14 @@ class Members:
         :raises ConsensusError: the last error. It is :exc:`OutcomeUnknown` if one of the attempts may have changed
             something, and :exc:`DeadlineExceeded` if other requests have occupied all connections.
         """
-        if request.stream is not None:  # watches have limits of their own
+        if (slots := self.caller.slots_for(request)) is None:
             return await self._send(request, timeout, retry, on_chunk)
-
-        def timed_out(_result: object, _seconds: float) -> None:
-            raise DeadlineExceeded("the wait for other calls of this client", timeout)
-
-        slots = self.caller.slots_for(request)
-        turn, left = slots.acquire(), timeout
-        if not turn.called:
-            end = self._clock.seconds() + timeout
-            await turn.addTimeout(max(0.0, timeout - reply_margin(timeout)), self._clock, timed_out)
-            left = end - self._clock.seconds()
-        try:
-            return await self._send(request, left, retry, on_chunk)
-        finally:
-            slots.release()
+        return await slots.run(lambda left: self._send(request, left, retry, on_chunk), timeout)
 
     async def _send(
         self, request: Request, timeout: float, retry: Retry, on_chunk: Callable[[bytes], object] | None
     ) -> Response:
-        end = self._clock.seconds() + timeout
+        end = self._driver.seconds() + timeout
         # A write that is sent at the last moment would only turn a definite failure into an unknown outcome.
         last_start = end - reply_margin(timeout)
         attempts = _Attempts(retry, request.silence or self._silence)
@@ -126,14 +107,14 @@ class Members:
         pause = next(delays)
         tried: set[str] = set()
         while True:
-            if self.caller.closed:
+            if self._driver.closed.is_set:
                 raise attempts.error(ClientClosed())
-            started = self._clock.seconds()
+            started = self._driver.seconds()
             url, *others = [each for each in self._order() if each not in tried] or [""]
-            if not url and attempts.foreign.issuperset(self._given):
-                raise attempts.error(WrongCluster(self.caller.cluster_id))
+            if not url and attempts.foreign.issuperset(self._cluster.given):
+                raise attempts.error(WrongCluster(self.caller.cluster.id))
             if not url and retry is not Retry.NEVER and last_start - started > max(pause, attempts.wait):
-                await self.caller.pause(max(pause, attempts.wait))
+                await wait(self._driver, max(pause, attempts.wait), self._driver.closed)
                 pause = next(delays)
                 tried.clear()
                 continue
@@ -154,14 +135,16 @@ class Members:
                 continue
             finally:
                 # If the cluster is merely slow, the next attempt needs more time than this one had.
-                allowed = max(request.silence or SILENCE_TIMEOUT, 2 * (self._clock.seconds() - started))
+                now = self._driver.seconds()
+                allowed = max(request.silence or SILENCE_TIMEOUT, 2 * (now - started))
                 attempts.silence = max(attempts.silence, allowed)
             self._silent.pop(url, None)
             if response.status not in RETRY_STATUSES:
                 # Another request may have found the leader meanwhile.
-                if self._current in tried or self._current in self._silent:
-                    self._current = url
-                self._follow()
+                if self._cluster.current in tried or self._cluster.current in self._silent:
+                    self._cluster.current = url
+                if self._discover and self.caller.cluster.id and now >= self._next_discovery:
+                    await self._follow(end - now, now - started)
             if response.status < 300:
                 if request.waits and not request.is_long and not request.silence:
                     self._silence = allowed
@@ -175,68 +158,68 @@ class Members:
         attempts.is_probing = True
         silence = attempts.silence
         # Silence during a long request does not indicate a failure, so check first that the member responds.
-        if request is STATUS or request.is_long or not self.caller.cluster_id:
-            status = await self._probe(url, silence, end - self._clock.seconds())
+        if request is STATUS or request.is_long or not self.caller.cluster.id:
+            status = await self._probe(url, silence, end - self._driver.seconds())
             if request is STATUS or status.status != 200:
                 return status
-            if not self.caller.cluster_id:
+            if not self.caller.cluster.id:
                 raise PeerUnreachable(url, "the node belongs to no cluster yet", sent=False)
             silence = math.inf if request.is_long else max(silence, 2 * SILENCE_TIMEOUT)
         attempts.is_probing = False
-        left = max(0.0, end - self._clock.seconds())
+        left = max(0.0, end - self._driver.seconds())
         if request.call is not None:
-            return await self._queue(url, request, silence).call(request, left)
+            return await self._batches.call(url, request, silence, left)
         silence = min(silence, left)
         return await self.caller.call(url, request.limited(silence), silence, math.inf if on_chunk else left, on_chunk)
 
-    def _queue(self, url: str, request: Request, silence: float) -> CallQueue:
-        """Return the queue for a call. A keepalive, which has a slot already, and a large call get their own."""
-        caller, key = self.caller, (url, round(silence))
-        if request.silence:
-            return CallQueue(caller, self._clock, url, silence, Slots(1))
-        if len(request.body or b"") >= BATCH_BYTES:
-            return CallQueue(caller, self._clock, url, silence, caller.request_slots)
-        if key not in self._queues:
-            self._queues[key] = CallQueue(caller, self._clock, *key, caller.request_slots)
-        return self._queues[key]
+    async def _probe(self, url: str, silence: float, timeout: float) -> Response:
+        """Request a member's status, or wait for the caller that does."""
+        key, limit = (url, silence), min(silence, timeout)
+        end = self._driver.seconds() + limit
+        while (other := self._probes.get(key)) is not None:
+            await wait(self._driver, end - self._driver.seconds(), other)
+            if isinstance(other.value, Response):
+                return other.value
+            if self._probes.get(key) is other:  # its caller may have been interrupted
+                self._probes.pop(key, None)
+            if other.value is not None:
+                raise other.value.with_traceback(None)
+            if not other.is_set:
+                raise PeerUnreachable(url, f"no response within {round(limit, 1):g} s", sent=False)
+            timeout = end - self._driver.seconds()
+        own = self._probes[key] = Event()
+        outcome: Response | PeerUnreachable | None = None
+        try:
+            outcome = self._identify(url, await self.caller.call(url, STATUS, silence, timeout))
+            return outcome
+        except PeerUnreachable as error:
+            if timeout >= silence or self._driver.seconds() < end:  # otherwise the others have more time
+                outcome = error
+            raise
+        finally:
+            self._probes.pop(key, None)
+            own.set(outcome)
 
-    def _probe(self, url: str, silence: float, timeout: float) -> Deferred[Response]:
-        """Request a member's status, and take the cluster's id from it unless that is known."""
-
-        def check(response: Response) -> Response:
-            if response.status == 200:
-                try:
-                    found = bytes.fromhex(response.json["cluster_id"]).hex()
-                except (ValueError, LookupError, TypeError, RecursionError):
-                    raise PeerUnreachable(url, "the response was not from a node", sent=False) from None
-                self.caller.cluster_id = self.caller.cluster_id or found
-            return response
-
-        def share(result: Response | Failure) -> None:
-            for each in self._probes.pop((url, silence)):
-                if not each.called:
-                    each.callback(result)
-
-        def timed_out(_result: object, seconds: float) -> Response:
-            raise PeerUnreachable(url, f"no response within {round(seconds, 1):g} s", sent=False)
-
-        status: Deferred[Response] = Deferred().addTimeout(timeout, self._clock, timed_out)
-        waiting = self._probes.setdefault((url, silence), [])
-        waiting.append(status)
-        if len(waiting) == 1:
-            _ = maybeDeferred(self.caller.call, url, STATUS, silence).addCallback(check).addBoth(share)
+    def _identify(self, url: str, status: Response) -> Response:
+        """Take the cluster's id from a member's status, unless it is known."""
+        if status.status == 200:
+            try:
+                found = bytes.fromhex(status.json["cluster_id"]).hex()
+            except (ValueError, LookupError, TypeError, RecursionError):
+                raise PeerUnreachable(url, "the response was not from a node", sent=False) from None
+            self.caller.cluster.id = self.caller.cluster.id or found
         return status
 
     def avoid(self, url: str) -> None:
         """Use a member only as a last resort for a while."""
-        self._silent[url] = self._clock.seconds() + _AVOID_SECONDS
-        if url == self._current:
+        self._silent[url] = self._driver.seconds() + _AVOID_SECONDS
+        if url == self._cluster.current:
             self._next_discovery = 0.0  # it may have been the leader
 
     def _order(self) -> list[str]:
         """Return the members to ask, the best one first."""
-        now = self._clock.seconds()
-        known = list(dict.fromkeys((self._current, *self._given, *self._learned)))
+        now = self._driver.seconds()
+        known = list(dict.fromkeys((self._cluster.current, *self._cluster.given, *self._cluster.learned)))
         return [each for each in known if self._silent.get(each, now) <= now] or known
 
     def _redirect(self, url: str, error: ConsensusError) -> None:
@@ -244,37 +227,39 @@ class Members:
         if isinstance(error, WrongCluster):
             self.avoid(url)
         elif isinstance(error, NotLeader) and error.leader_client_address and self._discover:
-            self._current = self._url(error.leader_client_address)
-
-    def _url(self, address: str) -> str:
-        return f"{self._scheme}://{address}"
+            with suppress(ValueError):
+                self._cluster.current = self._cluster.url(error.leader_client_address)
 
     # The leader
 
-    def _follow(self) -> None:
-        """Start leader discovery in the background if it is due.
+    async def _follow(self, left: float, took: float) -> None:
+        """Find the leader. Every member forwards requests to it, so this must not hold up a call for long.
 
-        Every member forwards requests to the leader, so no request has to wait for this.
+        :param left: the seconds until the timeout of the call that has just got a response.
+        :param took: the seconds for which it has waited for that.
         """
-        now = self._clock.seconds()
-        if self._discover and self.caller.cluster_id and now >= self._next_discovery:
-            self._next_discovery = now + _DISCOVERY_INTERVAL
-            # No response, or one that comes from another kind of server.
-            ignored = PeerUnreachable, ValueError, LookupError, TypeError
-            _ = Deferred.fromCoroutine(self._discover_leader()).addErrback(lambda failure: failure.trap(*ignored))
+        self._next_discovery = self._driver.seconds() + _DISCOVERY_INTERVAL
+        if self._driver.background is not None:
+            self._driver.background.spawn(self._discover_leader(SILENCE_TIMEOUT, SILENCE_TIMEOUT), lambda: None)
+        else:  # a new connection with TLS needs four round trips
+            await self._discover_leader(min(SILENCE_TIMEOUT, left / 3), min(0.1 + 4 * took, SILENCE_TIMEOUT, left / 3))
 
-    async def _discover_leader(self) -> None:
-        status = await self._status(self._current)
-        found = [self._url(each["client_address"]) for each in status["members"] if each["client_address"]]
-        self._learned = found or self._learned
-        leader = self._url(status["leader_client_address"] or "")
-        # The leader's advertised address may be unreachable from this client, so try it before switching.
-        if leader in self._learned and leader != self._current and (await self._status(leader))["role"] == "leader":
-            self._current = leader
+    async def _discover_leader(self, timeout: float, leader_timeout: float) -> None:
+        cluster = self._cluster
+        # No response, or one that comes from another kind of server.
+        with suppress(PeerUnreachable, ValueError, LookupError, TypeError, RecursionError):
+            status = await self._status(cluster.current, timeout)
+            found = [cluster.url(each["client_address"]) for each in status["members"] if each["client_address"]]
+            cluster.learned = found or cluster.learned
+            leader = cluster.url(status["leader_client_address"] or "")
+            # The leader's advertised address may be unreachable from this client, so try it before switching.
+            is_other = leader in cluster.learned and leader != cluster.current
+            if is_other and (await self._status(leader, leader_timeout))["role"] == "leader":
+                cluster.current = leader
 
-    async def _status(self, url: str) -> Any:
-        response = await self.caller.call(url, STATUS, SILENCE_TIMEOUT, _DISCOVERY_INTERVAL)
-        return response.json if response.status == 200 else {"members": [], "leader_client_address": "", "role": ""}
+    async def _status(self, url: str, timeout: float) -> Any:
+        response = await self.caller.call(url, STATUS, timeout, timeout)
+        return response.json if response.status == 200 else {}
 
 
 class _Attempts:
@@ -298,7 +283,7 @@ class _Attempts:
     def unreachable(self, url: str, error: PeerUnreachable) -> None:
         """Record that a member did not respond."""
         self._reasons[url] = error.reason
-        if self.is_probing and url.startswith("http:") and error.reason.startswith("ConnectionDone"):
+        if self.is_probing and url.startswith("http:") and error.reason == CLOSED_BY_PEER:
             self._reasons[url] += " (does the node expect TLS?)"
         if error.sent:
             self._may_have_happened(str(error))

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import attrs
-from twisted.internet.protocol import Protocol
-from twisted.web.http_headers import Headers
 
 from .._encoding.calls import Reply, decode_error
 from ..errors import ConsensusError, NotLeader, RequestRefused, error_classes
 
 _KINDS: Final = {**{kind.code: kind for kind in error_classes()}, "no_leader": NotLeader}
-_CALL_HEADERS: Final = Headers({"Retry-After": ["1"]})
+_CALL_HEADERS: Final = {b"retry-after": b"1"}
 
 
-@attrs.frozen
+@attrs.define
 class Response:
     """An HTTP response.
 
@@ -25,9 +23,9 @@ class Response:
     """
 
     status: int
-    headers: Headers
+    headers: Mapping[bytes, bytes]
     body: bytes
-    protocol: Protocol | None = None
+    protocol: Any = None
 
     @property
     def json(self) -> Any:
@@ -37,15 +35,18 @@ class Response:
         """
         return json.loads(self.body)
 
-    def number(self, header: str) -> int:
-        """Return the number in a header."""
-        return int(self.headers.getRawHeaders(header, [""])[0])
+    def header(self, name: bytes) -> bytes:
+        """Return the value of a header, whose name is given in lower case; an empty one if there is none."""
+        for each, value in self.headers.items():
+            if each.lower() == name:
+                return value
+        return b""
 
     @property
     def retry_after(self) -> float:
         """The seconds after which an overloaded node wants the request to be retried."""
-        text = self.headers.getRawHeaders("retry-after", ["0"])[0]
-        return float(text) if text.isdecimal() else 0.0
+        text = self.header(b"retry-after")
+        return float(text) if text.isdigit() else 0.0
 
     def error(self) -> ConsensusError | None:
         """Return the error that the node raised, with its text and attributes; None if this is not from a node."""
@@ -69,7 +70,7 @@ class Response:
         return self.json
 
 
-@attrs.frozen
+@attrs.define
 class CallResponse(Response):
     """The reply to one call of a batch.
 

@@ -2,32 +2,39 @@
 
 from __future__ import annotations
 
-from collections import deque
+import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
 from typing import Final, TypeVar
 
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IReactorTime
-
 from ..errors import DeadlineExceeded, OutOfSpace, SessionExpired, SessionSequenceStale
+from ._waiting import Event, Slots, Timing, wait
 
 _T = TypeVar("_T")
 _WINDOW: Final = 64
 """Maximum span of sequence numbers from the oldest unfinished write to the newest. The cluster keeps this
-many replies."""
-_MAX_SESSIONS: Final = 8
+many replies. A write that falls out of the window is refused, and never applied twice."""
+_WRITES: Final = 8 * _WINDOW
+"""How many writes have a number at a time."""
+_REGISTRATION_SECONDS: Final = 4.0
+"""How long writes wait for the registration of another. Its caller may not be running: its event loop may have stopped,
+or a signal handler may have interrupted it."""
 
 
 class _Session:
     def __init__(self, number: int) -> None:
         self.number = number
+        self.sequences = count(1)
+        """Unlike ``+=``, this never gives two threads the same number."""
         self.last = 0
-        self.unfinished: dict[int, None] = {}
-        """The sequence numbers of writes in progress, oldest first."""
+        self.unfinished: set[int] = set()
+        """The sequence numbers of writes in progress."""
 
     @property
     def is_full(self) -> bool:
-        return bool(self.unfinished) and self.last - next(iter(self.unfinished)) >= _WINDOW - 1
+        return self.last + 1 - _WINDOW in self.unfinished
 
 
 class Sessions:
@@ -36,12 +43,13 @@ class Sessions:
     :param register: registers a session within a number of seconds, and returns its number.
     """
 
-    def __init__(self, clock: IReactorTime, register: Callable[[float], Awaitable[int]]) -> None:
-        self._clock = clock
+    def __init__(self, timing: Timing, register: Callable[[float], Awaitable[int]]) -> None:
+        self._timing = timing
         self._register = register
-        self._is_registering = self._is_waking = False
+        self._slots = Slots(timing, _WRITES, "writes")
         self._sessions: list[_Session] = []
-        self._waiting: deque[Deferred[None]] = deque()
+        self._registration = Event[None](), -math.inf
+        """The end of the latest registration, and until when others wait for it."""
 
     async def write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
         """Send a write in a session.
@@ -51,68 +59,47 @@ class Sessions:
             With the session 0, it must not retry after an unknown outcome.
         :raises DeadlineExceeded: if the write was not sent in time.
         """
-        end = self._clock.seconds() + timeout
-        while True:
+        return await self._slots.run(partial(self._write, send), timeout)
+
+    async def _write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
+        seconds = self._timing.seconds
+        end = seconds() + timeout
+        while (left := end - seconds()) > 0:
+            if (session := self._with_room()) is None:
+                try:
+                    await self._open(left)
+                except OutOfSpace:
+                    # Full disks accept no new session, but they accept a command that frees space: the way out.
+                    return await send(0, 0, end - seconds())
+                continue
+            sequence = session.last = next(session.sequences)
             try:
-                session = await self._open(end, timeout)
-            except OutOfSpace:
-                # Full disks accept no new session, but they accept a command that frees space, which is the way out.
-                return await send(0, 0, end - self._clock.seconds())
-            sequence = session.last = session.last + 1
-            session.unfinished[sequence] = None
-            self._wake()  # writes that were waiting for the registration
-            try:
-                return await send(session.number, sequence, end - self._clock.seconds())
+                session.unfinished.add(sequence)
+                return await send(session.number, sequence, left)
             except SessionExpired:
-                if session in self._sessions:
+                with suppress(ValueError):  # another write has noticed it first
                     self._sessions.remove(session)
             except SessionSequenceStale:
                 pass  # the cluster's window is smaller than the default
             finally:
-                del session.unfinished[sequence]
-                self._wake()
-
-    async def _open(self, end: float, timeout: float) -> _Session:
-        """Return a session that has room for another write."""
-
-        def timed_out(_result: object, _seconds: float) -> None:
-            raise DeadlineExceeded("the wait for other writes of this client", timeout)
-
-        while True:
-            left = end - self._clock.seconds()
-            if left <= 0:
-                timed_out(None, 0)
-            if (session := self._with_room()) is not None:
-                return session
-            if self._may_register:
-                self._is_registering = True
-                try:
-                    session = _Session(await self._register(left))
-                    self._sessions.append(session)
-                    return session
-                finally:
-                    self._is_registering = False
-                    if session is None:
-                        self._wake()
-            turn: Deferred[None] = Deferred(self._waiting.remove)
-            self._waiting.append(turn)
-            await turn.addTimeout(left, self._clock, timed_out)
+                session.unfinished.discard(sequence)
+        raise DeadlineExceeded("the wait for other writes of this client", timeout)
 
     def _with_room(self) -> _Session | None:
-        return next((each for each in self._sessions if not each.is_full), None)
+        for each in self._sessions:
+            if not each.is_full:
+                return each
+        return None
 
-    @property
-    def _may_register(self) -> bool:
-        return not self._is_registering and len(self._sessions) < _MAX_SESSIONS
-
-    def _wake(self) -> None:
-        """Wake the waiting writes in order.
-
-        A woken write may call this method again. Such calls must not recurse, because thousands may be waiting.
-        """
-        if self._is_waking:
+    async def _open(self, timeout: float) -> None:
+        """Register a session, or wait for the write that does."""
+        now, (ended, until) = self._timing.seconds(), self._registration
+        if not ended.is_set and now < until:
+            await wait(self._timing, min(timeout, until - now), ended)
             return
-        self._is_waking = True
-        while self._waiting and (self._may_register or self._with_room() is not None):
-            self._waiting.popleft().callback(None)
-        self._is_waking = False
+        ended = Event()
+        try:
+            self._registration = ended, now + _REGISTRATION_SECONDS
+            self._sessions.append(_Session(await self._register(timeout)))
+        finally:
+            ended.set()

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 
-from ..tls import ClientTls
+from .._util.addresses import base_url
+
+if TYPE_CHECKING:
+    from ..tls import ClientTls
 
 DEFAULT_ENDPOINTS: Final = ("127.0.0.1:8001", "127.0.0.1:8002", "127.0.0.1:8003")
 """Those of ``zconsensus dev``."""
@@ -25,6 +29,30 @@ class Settings:
     token: Callable[[], str]
     discover: bool
     cluster_id: str
+
+
+class KnownCluster:
+    """What a client knows about its cluster. It has no connections, so the clients of several drivers can share it.
+
+    :raises ValueError: if the id or an address is invalid, or there is no address.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        if not re.fullmatch("([0-9a-f]{32})?", settings.cluster_id):
+            raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
+        if not settings.addresses:
+            raise ValueError("a client needs the address of at least one member")
+        self.settings = settings
+        self.id = settings.cluster_id
+        """Empty until a member has responded. After that, it never changes."""
+        self.given = [self.url(each) for each in settings.addresses]
+        self.learned: list[str] = []
+        self.current = self.given[0]
+        """The member to which requests go first."""
+
+    def url(self, address: str) -> str:
+        """Return the base URL for an address, or raise ``ValueError``."""
+        return base_url(address, "http" if self.settings.tls is None else "https")
 
 
 def complete_settings(
@@ -94,6 +122,8 @@ def find_settings(
             token_file = node.token_file or None
     addresses = addresses or list(DEFAULT_ENDPOINTS)
     if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
+        from ..tls import ClientTls  # slow to import
+
         configured = tls.files if tls else ("", "", "", "")
         own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]
         # The configured revocation list belongs to the configured CA, so it is not used with another one.

@@ -1,130 +1,126 @@
-"""Helpers for waiting: an end that interrupts work, a limit for concurrent work, and the thread that may wait."""
+"""Waiting for time, for an event, or for a slot, with any driver.
+
+Threads and event loops may share these objects, and the others of the client. There is no lock, because Ctrl-C, a fork
+or a call from a signal handler could find it locked. Instead, each step is one atomic operation on a container.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from collections import deque
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
-from threading import current_thread, get_ident
-from typing import Any, TypeVar
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from typing import Generic, Protocol, TypeVar
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
-from twisted.internet.interfaces import IReactorFromThreads
-
-from ..errors import ConsensusError
+from ..errors import DeadlineExceeded
 
 _T = TypeVar("_T")
 
 
-class Ending:
-    """The end of a client, a watch, a lease or a lock. It happens once, with an error or in order."""
+class Waiter(Protocol):
+    """One wait of one caller."""
+
+    async def wait(self, seconds: float) -> None:
+        """Return when :meth:`wake` has been called, or after some seconds, which may be ``math.inf``."""
+
+    def wake(self) -> None:
+        """End the wait, also if it has not started yet. Any thread may call this, any number of times."""
+
+
+class Timing(Protocol):
+    """The part of a driver that has no connections."""
+
+    def seconds(self) -> float:
+        """Return monotonic time."""
+
+    def waiter(self) -> Waiter:
+        """Return a waiter for the caller."""
+
+
+class Event(Generic[_T]):
+    """Something that happens once, and may have a value."""
 
     def __init__(self) -> None:
-        self.has_happened = False
-        self.error: ConsensusError | None = None
-        self._callbacks: dict[object, Callable[[], object]] = {}
+        self.is_set = False
+        self.value: _T | None = None
+        self.waiters: dict[Waiter, None] = {}
 
-    def happen(self, error: ConsensusError | None = None) -> None:
-        """Call the subscribers in order, unless the end has happened already."""
-        if not self.has_happened:
-            self.has_happened, self.error = True, error
-            for key in list(self._callbacks):
-                if (callback := self._callbacks.pop(key, None)) is not None:
-                    callback()
+    def set(self, value: _T | None = None) -> None:
+        """Wake all who wait, in order."""
+        self.value, self.is_set = value, True
+        for each in list(self.waiters):
+            each.wake()
 
-    def subscribe(self, callback: Callable[[], object]) -> Callable[[], object]:
-        """Call a function at the end, or at once after it; return a function that cancels the subscription."""
-        key = object()
-        if self.has_happened:
-            callback()
-        else:
-            self._callbacks[key] = callback
-        return lambda: self._callbacks.pop(key, None)
 
-    def wait(self) -> Deferred[ConsensusError | None]:
-        """Return a new Deferred that fires with :attr:`error` at the end."""
-        if self.has_happened:
-            return succeed(self.error)
+async def wait(timing: Timing, seconds: float, *events: Event[_T]) -> None:
+    """Wait until one of the events is set, but for no more than some seconds."""
+    waiter = timing.waiter()
+    try:
+        for each in events:
+            each.waiters[waiter] = None
+            if each.is_set:  # checked second, because another thread may set it at any time
+                return
+        await waiter.wait(seconds)
+    finally:
+        for each in events:
+            each.waiters.pop(waiter, None)
 
-        def cancel(_ended: object) -> None:
-            unsubscribe()
 
-        ended: Deferred[ConsensusError | None] = Deferred(cancel)
-        unsubscribe = self.subscribe(lambda: ended.callback(self.error))
-        return ended
+def reply_margin(timeout: float) -> float:
+    """Return the seconds of a timeout that are reserved for the response to arrive after the node stops waiting."""
+    return min(0.3, timeout / 5)
 
-    def check(self) -> None:
-        """After the end, raise its error, or ``CancelledError`` if it has none."""
-        if self.has_happened:
-            raise self.error.with_traceback(None) if self.error else CancelledError()
 
-    async def interrupt(self, work: Deferred[_T] | Coroutine[Any, Any, _T]) -> _T:
-        """Wait for some work. At the end, cancel it, and raise as :meth:`check` does."""
-        running = ensureDeferred(work)
-        unsubscribe = self.subscribe(running.cancel)
-        try:
-            return await running
-        except CancelledError:
-            self.check()
-            raise
-        finally:
-            unsubscribe()
+class _Ticket:
+    has_left = False
 
 
 class Slots:
-    """A semaphore. Unlike Twisted's, it does not recurse when thousands of waiters release their slots at once."""
+    """Limits concurrent work, which waits in the order of arrival. Threads that arrive together may exceed the limit.
 
-    def __init__(self, count: int) -> None:
-        self._free = count
-        self._waiting: deque[Deferred[None]] = deque()
-        self._is_waking = False
+    :param what: the kind of work, in the plural, for errors.
+    """
 
-    def acquire(self) -> Deferred[None]:
-        """Wait for a slot, in the order of arrival. Cancelling the Deferred leaves the queue."""
-        turn: Deferred[None] = Deferred(self._waiting.remove)
-        self._waiting.append(turn)
-        self._wake()
-        return turn
+    def __init__(self, timing: Timing, count: int, what: str = "calls") -> None:
+        self._timing = timing
+        self._count = count
+        self._what = what
+        self._holders: set[_Ticket] = set()
+        self._waiting: OrderedDict[_Ticket, Waiter] = OrderedDict()
 
-    def release(self) -> None:
-        """Give a slot back."""
-        self._free += 1
-        self._wake()
+    async def run(self, work: Callable[[float], Awaitable[_T]], timeout: float) -> _T:
+        """Wait for a slot, and await ``work`` in it, with the seconds that are left.
 
-    def _wake(self) -> None:
-        if not self._is_waking:
-            self._is_waking = True
-            while self._waiting and self._free:
-                self._free -= 1
-                self._waiting.popleft().callback(None)
-            self._is_waking = False
+        :raises DeadlineExceeded: if there is no slot in time.
+        """
+        ticket = _Ticket()
+        try:
+            if self._waiting or len(self._holders) >= self._count:
+                timeout = await self._wait(ticket, timeout)
+            else:
+                self._holders.add(ticket)
+            return await work(timeout)
+        finally:  # not in a method: Ctrl-C can strike at the start of one, and the slot would be lost
+            ticket.has_left = True
+            self._holders.discard(ticket)
+            if self._waiting:
+                self._waiting.pop(ticket, None)
+                self._admit()
 
+    async def _wait(self, ticket: _Ticket, timeout: float) -> float:
+        end = self._timing.seconds() + timeout
+        waiter = self._waiting[ticket] = self._timing.waiter()
+        self._admit()  # another thread may have left meanwhile
+        await waiter.wait(timeout - reply_margin(timeout))
+        if ticket not in self._holders:
+            raise DeadlineExceeded(f"the wait for other {self._what} of this client", timeout)
+        return end - self._timing.seconds()
 
-class ReactorThread:
-    """The thread of a client's reactor, which is known once the reactor has run. A simulated clock has none."""
-
-    def __init__(self, reactor: object) -> None:
-        self._ident: int | None = None
-        self._is_real = IReactorFromThreads.providedBy(reactor)
-        if self._is_real:
-            IReactorFromThreads(reactor).callFromThread(self._record)
-
-    def check(self) -> None:
-        """Raise ``RuntimeError`` in any other thread, and in an asyncio task, which could not await the result."""
-        if self._is_real and _in_asyncio_task():
-            raise RuntimeError("this client is for Twisted; in an asyncio task, use zlayer_consensus.aio")
-        if self._ident is not None and get_ident() != self._ident:
-            raise RuntimeError(
-                f"the client was called from the thread {current_thread().name}, and not from the reactor's; use "
-                "zlayer_consensus.blocking, or twisted.internet.threads.blockingCallFromThread"
-            )
-
-    def _record(self) -> None:
-        self._ident = get_ident()
-
-
-def _in_asyncio_task() -> bool:
-    with suppress(RuntimeError):  # no event loop is running
-        return asyncio.current_task() is not None
-    return False
+    def _admit(self) -> None:
+        while len(self._holders) < self._count:
+            try:
+                ticket, waiter = self._waiting.popitem(last=False)
+            except KeyError:
+                return
+            self._holders.add(ticket)
+            if ticket.has_left:  # in another thread, just now
+                self._holders.discard(ticket)
+            waiter.wake()

@@ -3,6 +3,8 @@
 from ._application import APPLICATION as APPLICATION
 from ._client._backend import OpenWatch as OpenWatch
 from ._client._base import KeyValueClient as KeyValueClient
+from ._client._keys import Keys as Keys
+from ._client._keys import RemoteKeys as RemoteKeys
 from ._client._lease import Lease as Lease
 from ._client._local import LocalClient as LocalClient
 from ._client._lock import Election as Election

@@ -2,6 +2,7 @@
 
 from ._certificate_authority import CertificateAuthority as CertificateAuthority
 from ._client import ClientTls as ClientTls
+from ._client import TlsLayer as TlsLayer
 from ._connection import HandshakeFailed as HandshakeFailed
 from ._connection import refuses_certificate as refuses_certificate
 from ._connection import tls_reason as tls_reason

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from typing import Final
+
 from OpenSSL import SSL, crypto
 from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
 
 from ..errors import ConfigError
 from ._chains import read_certificates, trust
-from ._connection import HandshakeFailed, TlsConnection, wrap_endpoint
+from ._connection import HandshakeFailed, TlsConnection, refuses_certificate, tls_reason, wrap_endpoint
 from ._context import is_ip_address, is_valid_for, make_context, verify_certificate
 from ._files import WatchedFiles
 from ._identity import describe
 from ._revocation import Revocations
+
+_CHUNK_BYTES: Final = 64 << 10
 
 
 class ClientTls:
@@ -42,16 +47,22 @@ class ClientTls:
         :param host: the name or IP address that the other side's certificate must have. Otherwise the connection fails
             with :exc:`HandshakeFailed`.
         """
+        return wrap_endpoint(lambda: self._create(host), endpoint, reactor)
 
-        def create() -> TlsConnection:
-            self._context.refresh()
-            self._revocations.refresh()
-            connection = TlsConnection(self._context.content, host)
-            if not is_ip_address(host):
-                connection.set_tlsext_host_name(host.encode("idna"))
-            return connection
+    def start(self, host: str) -> TlsLayer:
+        """Like :meth:`connect`, for one connection without Twisted.
 
-        return wrap_endpoint(create, endpoint, reactor)
+        :meta private:
+        """
+        return TlsLayer(self._create(host))
+
+    def _create(self, host: str) -> TlsConnection:
+        self._context.refresh()
+        self._revocations.refresh()
+        connection = TlsConnection(self._context.content, host)
+        if not is_ip_address(host):
+            connection.set_tlsext_host_name(host.encode("idna"))
+        return connection
 
     def _load(self) -> SSL.Context:
         authority, certificate, key, _ = self.files
@@ -71,3 +82,49 @@ class ClientTls:
         if depth == 0 and not is_valid_for(found, connection.wanted):
             raise HandshakeFailed(f"the certificate of {describe(found)} is not for {connection.wanted}")
         return True
+
+
+class TlsLayer:
+    """The client's side of a TLS connection, without I/O."""
+
+    def __init__(self, connection: TlsConnection) -> None:
+        self.is_established = False
+        self.problem = ""
+        """Why the connection has failed, as a clause; empty if it has not."""
+        self.is_refused = False
+        """Whether the other side has refused this side's certificate, and so has read no request."""
+        self._connection = connection
+        connection.set_connect_state()
+        self.decrypt(b"")
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether the certificate of the other side was revoked after the handshake."""
+        return self._connection.is_revoked
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Return what has to be sent: the data, and what the handshake needs."""
+        if data:
+            self._connection.sendall(data)
+        parts = []
+        with suppress(SSL.WantReadError):
+            while True:
+                parts.append(self._connection.bio_read(_CHUNK_BYTES))
+        return b"".join(parts)
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Take received bytes, and return the data in them. This continues the handshake, and sets :attr:`problem`."""
+        parts = []
+        try:
+            if data:
+                self._connection.bio_write(data)
+            if not self.is_established:
+                self._connection.do_handshake()
+                self.is_established = True
+            while True:
+                parts.append(self._connection.recv(_CHUNK_BYTES))
+        except (SSL.WantReadError, SSL.ZeroReturnError):  # the end of the socket follows the second
+            pass
+        except SSL.Error as error:
+            self.problem, self.is_refused = tls_reason(error), refuses_certificate(error)
+        return b"".join(parts)

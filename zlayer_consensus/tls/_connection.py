@@ -105,7 +105,9 @@ class TlsConnection(SSL.Connection):
 
     def abort(self) -> None:
         """End the connection at once, if it is still open. The protocol gets no more data."""
-        if self._protocol is not None and self._protocol.connected:
+        if self._protocol is None:
+            self.is_revoked = True
+        elif self._protocol.connected:
             self._protocol.abortConnection()
 
     def secured(self) -> Deferred[None]:

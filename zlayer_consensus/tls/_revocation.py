@@ -90,8 +90,9 @@ class Revocations:
         numbers = set[int]().union(*self._file.content.values())  # comparing the issuers takes much longer
         revoked = [
             connection
-            for connection, serials in self._connections.items()
-            if any(serial[1] in numbers and self._has(serial) for serial in serials)
+            for reference in self._connections.keyrefs()  # a copy, because another thread of a client may connect now
+            if (connection := reference()) is not None
+            and any(serial[1] in numbers and self._has(serial) for serial in self._connections[connection])
         ]
         abort(revoked)
         return True

@@ -18,7 +18,8 @@ from twisted.web.pages import notFound
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
-from zlayer_consensus._http import SiteLimits, base_url, limited_site
+from zlayer_consensus._http import SiteLimits, limited_site
+from zlayer_consensus._util.addresses import base_url
 from zlayer_consensus.errors import (
     InvalidMessage,
     NodeStopped,
@@ -366,7 +367,7 @@ class FakeAgentTests(SynchronousTestCase):
             ("https://node.example", "https://node.example"),
             ("https://node.example:8443/a/b/", "https://node.example:8443/a/b"),
         ):
-            self.assertEqual(base_url(address, url.partition(":")[0]).to_text(), url)
+            self.assertEqual(base_url(address, url.partition(":")[0]), url)
         call = self.network(self.silent).call("http://[::1]:7000/a", ENVELOPE, VOTE, 1.0)
         self.assertEqual(self.silent.requests[0][1], b"http://[::1]:7000/a/raft/vote")
         self.clock.advance(1)

@@ -1,5 +1,7 @@
 """The store's clients for Twisted programs.
 
+``_keys``
+    the calls for keys, which the clients without Twisted use, too.
 ``_base``, ``_backend``
     the interface, and the few primitives on which it is written.
 ``_watch``, ``_lease``, ``_lock``, ``_lock_watch``

@@ -13,10 +13,11 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ...client import Ending, Slots, is_temporary, pauses
+from ...client import ClockTiming, Ending, Slots, is_temporary, pauses
 from ...errors import ClientClosed, ConsensusError, DomainError, RequestRefused
-from .._model import Changes, Command, DeleteResult, Range, RangeResult, Result, Revoke, Watch
+from .._model import Changes, DeleteResult, Revoke, Watch
 from .._validation import validate
+from ._keys import Execute, Keys, Read, refusal
 
 _log = Logger()
 _T = TypeVar("_T")
@@ -37,22 +38,15 @@ class OpenWatch(Protocol):
         """End the watch. Idempotent."""
 
 
-_Execute = Callable[[Command, float, float | None], Awaitable[Result]]
-_Read = Callable[[Range, bool, float], Awaitable[RangeResult]]
 _Open = Callable[[Watch, float], Awaitable[OpenWatch]]
 
 
-def refusal(error: DomainError) -> RequestRefused:
-    """Return a refusal of the store in the form in which it arrives over HTTP."""
-    return RequestRefused(error.reason, str(error), error.details)
-
-
-class Backend:
+class Backend(Keys):
     """What watches, leases and locks need of their client. The functions are the client's primitives."""
 
-    def __init__(self, clock: IReactorTime, timeout: float, execute: _Execute, read: _Read, open_watch: _Open) -> None:
+    def __init__(self, clock: IReactorTime, timeout: float, execute: Execute, read: Read, open_watch: _Open) -> None:
+        super().__init__(timeout, execute, read, self._check_open)
         self.clock = clock
-        self.timeout = timeout
         self.closed = Ending()
         self.check_thread: Callable[[], None] = lambda: None
         """Raises ``RuntimeError`` if the caller is not in the reactor's thread."""
@@ -64,47 +58,24 @@ class Backend:
         """Those of locks, which the program's own must not crowd out."""
         self.lock_watches: dict[tuple[Backend, Watch], Any] = {}
         """The ``LockWatch`` of each lock that has contenders."""
-        self.waiter_slots = Slots(_WAITER_KEEPALIVES)
-        self._execute = execute
-        self._read = read
+        self.waiter_slots = Slots(ClockTiming(clock), _WAITER_KEEPALIVES)
         self._open_watch = open_watch
         self._revocations: dict[Deferred[None], None] = {}
         self._disconnected = Ending()
 
-    def with_primitives(self, execute: _Execute, read: _Read, open_watch: _Open) -> Backend:
+    def with_primitives(self, execute: Execute, read: Read, open_watch: _Open) -> Backend:
         """Return a backend with other primitives, which is closed together with this one."""
         other = copy(self)
         other._execute, other._read, other._open_watch = execute, read, open_watch
         return other
 
-    def seconds(self, timeout: float | None) -> float:
-        """Return the timeout of a call, or else the default."""
-        return self.timeout if timeout is None else timeout
-
-    async def execute(self, command: Command, timeout: float | None = None, silence: float | None = None) -> Any:
-        """Execute a command once, and return its result."""
+    def _check_open(self) -> None:
         self.check_thread()
         self.closed.check()
-        try:
-            validate(command)
-            return await self._execute(command, self.seconds(timeout), silence)
-        except DomainError as error:
-            raise refusal(error) from None
-
-    async def read(self, request: Range, stale: bool = False, timeout: float | None = None) -> RangeResult:
-        """Read a range."""
-        self.check_thread()
-        self.closed.check()
-        try:
-            validate(request)
-            return await self._read(request, stale, self.seconds(timeout))
-        except DomainError as error:
-            raise refusal(error) from None
 
     async def open_watch(self, request: Watch) -> OpenWatch:
         """Open a watch at one node."""
-        self.check_thread()
-        self.closed.check()
+        self._check_open()
         try:
             validate(request)
             return await self._open_watch(request, self.timeout)

@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from typing import Any, Final, overload
 
-import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from ..._util.clock import monotonic
-from ...errors import RequestRefused
+from ...client import deferred_method
 from .._model import (
-    MAX_RANGE_KEYS,
-    MAX_RESULT_BYTES,
-    TO_THE_END,
     Command,
     Compact,
     CompactResult,
-    Compare,
     Delete,
     DeleteResult,
     Grant,
@@ -27,7 +22,6 @@ from .._model import (
     KeepAlive,
     KeyValue,
     LeaseResult,
-    Operation,
     Put,
     PutResult,
     Range,
@@ -39,17 +33,14 @@ from .._model import (
     Txn,
     TxnResult,
     Watch,
-    prefix_end,
     to_bytes,
 )
 from ._backend import Backend, OpenWatch
+from ._keys import Keys, range_of
 from ._lease import Lease
 from ._lock import Election, Lock
 from ._watch import WatchStream
 
-_FIRST_KEY: Final = b"\0"
-_FIRST_PAGE: Final = 32
-"""The number of keys in the first page of a scan, while the size of the values is not known."""
 _SHORTEST_PROGRESS: Final = 0.1
 
 
@@ -112,89 +103,15 @@ class KeyValueClient(ABC):
 
     # Keys
 
-    def get(
-        self, key: bytes | str, *, revision: int = 0, stale: bool = False, timeout: float | None = None
-    ) -> Deferred[KeyValue | None]:
-        """Read a key.
+    get = deferred_method(Keys.get, "_backend")
+    put = deferred_method(Keys.put, "_backend")
+    delete = deferred_method(Keys.delete, "_backend")
+    delete_prefix = deferred_method(Keys.delete_prefix, "_backend")
+    range = deferred_method(Keys.range, "_backend")
+    txn = deferred_method(Keys.txn, "_backend")
+    compact = deferred_method(Keys.compact, "_backend")
 
-        :param revision: read the key as of this revision; 0 for the newest.
-        :param stale: read a member's local state, which may be out of date but needs no leader. Otherwise the read
-            reflects every write that was acknowledged before it.
-        :return: None if there is no such key.
-        """
-        reading = Deferred.fromCoroutine(self._backend.read(Range(key, revision=revision), stale, timeout))
-        return reading.addCallback(lambda result: result.kvs[0] if result.kvs else None)
-
-    def put(
-        self, key: bytes | str, value: bytes | str, *, lease: int = 0, timeout: float | None = None
-    ) -> Deferred[PutResult]:
-        """Set a key.
-
-        :param lease: the :attr:`~Lease.id` of a lease with which the key is deleted. With 0, the key has none.
-        """
-        return self.execute(Put(key, value, lease), timeout=timeout)
-
-    def delete(self, key: bytes | str, *, timeout: float | None = None) -> Deferred[DeleteResult]:
-        """Delete a key."""
-        return self.execute(Delete(key), timeout=timeout)
-
-    def delete_prefix(self, prefix: bytes | str, *, timeout: float | None = None) -> Deferred[DeleteResult]:
-        """Delete all keys that start with a prefix. An empty prefix deletes every key.
-
-        Up to 10,000 keys are deleted atomically. More are deleted in parts, in the order of the keys, which also needs
-        the right to read them. The timeout then applies to each part, and after an error some parts may be deleted.
-
-        :return: the number of all deleted keys, and the revision after the last part.
-        """
-
-        async def run() -> DeleteResult:
-            rest = _range_of(prefix)
-            start, end, deleted = rest.key, rest.range_end, 0
-            stop = end
-            while True:
-                try:
-                    result = await self.execute(Delete(start, stop), timeout=timeout)
-                except RequestRefused as error:
-                    if error.reason != "too_many_keys":
-                        raise
-                else:
-                    deleted += result.deleted
-                    if stop == end:
-                        return DeleteResult(result.revision, deleted)
-                    start = stop
-                page = await self._backend.read(Range(start, end, MAX_RANGE_KEYS, keys_only=True), timeout=timeout)
-                stop = page.kvs[-1].key + b"\0" if page.more else end
-
-        return Deferred.fromCoroutine(run())
-
-    def range(
-        self,
-        prefix: bytes | str = b"",
-        *,
-        start: bytes | str = b"",
-        end: bytes | str = b"",
-        limit: int = 0,
-        revision: int = 0,
-        keys_only: bool = False,
-        stale: bool = False,
-        timeout: float | None = None,
-    ) -> Deferred[RangeResult]:
-        """Read any number of keys at one revision, in byte order. :meth:`scan` needs less memory for many.
-
-        :param prefix: only keys that start with this prefix.
-        :param start, end: only keys from ``start`` up to, but not including, ``end``.
-        :param limit: the maximum number of keys; 0 for all.
-        :param keys_only: leave out the values.
-        :param revision, stale: as for :meth:`get`.
-        """
-
-        async def run() -> RangeResult:
-            request = attrs.evolve(_range_of(prefix, start, end), limit=limit, revision=revision, keys_only=keys_only)
-            return await self._backend.read(request, stale, timeout)
-
-        return Deferred.fromCoroutine(run())
-
-    async def scan(
+    def scan(
         self,
         prefix: bytes | str = b"",
         *,
@@ -204,31 +121,7 @@ class KeyValueClient(ABC):
         stale: bool = False,
     ) -> AsyncIterator[KeyValue]:
         """Iterate over a range as of one revision, and read it in pages. The parameters are those of :meth:`range`."""
-        limit = _FIRST_PAGE
-        while True:
-            page = await self.range(prefix, start=start, end=end, limit=limit, revision=revision, stale=stale)
-            for each in page.kvs:
-                yield each
-            if not page.more:
-                return
-            start, revision = page.kvs[-1].key + b"\0", revision or page.revision
-            size = sum(len(each.key) + len(each.value) for each in page.kvs)
-            limit = max(1, min(MAX_RANGE_KEYS, limit * MAX_RESULT_BYTES // size))
-
-    def txn(
-        self,
-        compare: Sequence[Compare] = (),
-        success: Sequence[Operation] = (),
-        failure: Sequence[Operation] = (),
-        *,
-        timeout: float | None = None,
-    ) -> Deferred[TxnResult]:
-        """Atomically execute the operations of ``success`` in order if all comparisons hold, else of ``failure``."""
-        return self.execute(Txn(compare, success, failure), timeout=timeout)
-
-    def compact(self, revision: int, *, timeout: float | None = None) -> Deferred[int]:
-        """Remove the history before a revision; return the oldest revision that can still be read."""
-        return self.execute(Compact(revision), timeout=timeout).addCallback(lambda result: result.compacted)
+        return self._backend.scan(prefix, start=start, end=end, revision=revision, stale=stale)
 
     @overload
     def execute(self, command: Put, *, timeout: float | None = None) -> Deferred[PutResult]: ...
@@ -249,8 +142,6 @@ class KeyValueClient(ABC):
 
     def execute(self, command: Command, *, timeout: float | None = None) -> Deferred[Any]:
         """Execute any request of :mod:`zlayer_consensus.kv`, with all its options, and return its result."""
-        if isinstance(command, Range):
-            return Deferred.fromCoroutine(self._backend.read(command, timeout=timeout))
         return Deferred.fromCoroutine(self._backend.execute(command, timeout))
 
     # Coordination
@@ -275,7 +166,7 @@ class KeyValueClient(ABC):
         """
         if not progress_seconds >= _SHORTEST_PROGRESS:
             raise ValueError(f"progress_seconds must be at least {_SHORTEST_PROGRESS}")
-        keys = _range_of(key) if prefix else Range(key)
+        keys = range_of(key) if prefix else Range(key)
         request = Watch(
             keys.key, keys.range_end, start_revision, prev_kv, progress_seconds=progress_seconds, require_leader=True
         )
@@ -304,14 +195,3 @@ class KeyValueClient(ABC):
     def election(self, name: bytes | str, *, ttl: int = 10) -> Election:
         """Return an election, in which to take part or which to observe. The parameters are those of :meth:`lock`."""
         return Election(self._backend, to_bytes(name), ttl)
-
-
-def _range_of(prefix: bytes | str, start: bytes | str = b"", end: bytes | str = b"") -> Range:
-    """Return the keys that have a prefix, and are between two optional bounds."""
-    prefix, start, end = to_bytes(prefix), to_bytes(start), to_bytes(end)
-    if not all(isinstance(each, bytes) for each in (prefix, start, end)):
-        raise TypeError("the key must be bytes or str")
-    first, bound = max(prefix, start, _FIRST_KEY), prefix_end(prefix)
-    if end == TO_THE_END:  # as a bound given here, it is before every key
-        return Range(first + b"\0", first + b"\0")
-    return Range(first, end if end and (bound == TO_THE_END or end < bound) else bound)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Final, Self
 
@@ -167,23 +168,22 @@ class Lease:
             self.abandon(f"it was not renewed within {_TRUSTED * self.ttl:g} s{self._problem}")
 
     async def _renew(self) -> None:
+        async def keep_alive(_seconds: float = 0.0) -> tuple[float, LeaseResult | None]:
+            sent, timeout = self._clock.seconds(), min(self.remaining, self._backend.timeout)
+            return sent, await self._backend.execute(KeepAlive(self._id), timeout, silence) if timeout else None
+
         silence, delays = min(_SILENCE * self.ttl, SILENCE_TIMEOUT), pauses()
         pause = self._sent + _RENEW_AFTER * self.ttl - self._clock.seconds()
         while self.alive:
             await self._backend.pause(max(0.0, pause))
-            if is_waiting := self._is_waiting():
-                await self._backend.waiter_slots.acquire()
-            sent, left = self._clock.seconds(), self.remaining
             try:
-                if not left:
-                    break
-                result = await self._backend.execute(KeepAlive(self._id), min(left, self._backend.timeout), silence)
+                slots = self._backend.waiter_slots
+                sent, result = await (slots.run(keep_alive, math.inf) if self._is_waiting() else keep_alive())
             except ConsensusError as error:
                 self._problem, pause = f" ({error})", next(delays)
                 continue
-            finally:
-                if is_waiting:
-                    self._backend.waiter_slots.release()
+            if result is None:
+                break
             if not result.granted_ttl:
                 self.abandon("it was revoked, or has run out")
             elif self.alive:  # a late response revives nothing

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 from twisted.internet.defer import Deferred
 
 from ..._util.rights import ANYBODY
-from ...client import SILENCE_TIMEOUT, Ending, Sessions, is_temporary, pauses
+from ...client import SILENCE_TIMEOUT, ClockTiming, Ending, Sessions, is_temporary, pauses
 from ...errors import (
     ClientClosed,
     CommandRefused,
@@ -46,7 +46,7 @@ class LocalClient(KeyValueClient):
         self._backend.check_thread = node.check_thread
         self._node = node
         self._service = KeyValueService(node)
-        self._sessions = Sessions(self.clock, self._register)
+        self._sessions = Sessions(ClockTiming(self.clock), self._register)
         self._disconnected = Ending()
         self._stopped = node.when_stopped()
         _ = self._stopped.addCallbacks(self._node_stopped, lambda _: None)

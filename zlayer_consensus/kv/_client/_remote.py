@@ -4,29 +4,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Self
 
-import attrs
-from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from ...client import (
-    JSON,
-    SILENCE_TIMEOUT,
-    Calls,
-    ClusterClient,
-    Request,
-    Retry,
-)
-from ...tls import ClientTls
-from .._commands import APPLICATION_NAME, encode, encode_query, load_result
-from .._model import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
+from ...client import SILENCE_TIMEOUT, ClusterClient, Request, Retry, deferred_method
+from .._model import Command, Range, RangeResult, Result, Watch
 from ._backend import OpenWatch
 from ._base import KeyValueClient
+from ._keys import V3_HEADERS, RemoteKeys
 from ._stream import HttpWatch, watch_request_of
 
-_V3: Final = {**JSON, "X-ZLayer-Errors": "native"}
+if TYPE_CHECKING:
+    from ...tls import ClientTls
+
 _LOCK_WATCHES: Final = 64
 """For how many locks the client opens a watch. It polls the others."""
 
@@ -67,43 +59,34 @@ class ConsensusClient(KeyValueClient, ClusterClient):
         )
         KeyValueClient.__init__(self, self.clock, timeout)
         self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
-        self._backend.check_thread = self._thread.check
-        self._calls = Calls(self._members, self.clock, APPLICATION_NAME)
+        self._backend.check_thread = self._cluster.check
+        self._keys = RemoteKeys(self._cluster)
 
     def at(self, address: str) -> Self:
         """See :meth:`ClusterClient.at <zlayer_consensus.client.ClusterClient.at>`."""
         client = super().at(address)
         client._backend = self._backend.with_primitives(client._execute, client._range, client._open_watch)
-        client._calls = Calls(client._members, self.clock, APPLICATION_NAME)
+        client._keys = RemoteKeys(client._cluster)
         return client
 
     async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:
-        if isinstance(command, KeepAlive | TimeToLive):
-            return load_result((await self._calls.propose_repeatable(encode(command), timeout, silence)).body)
-        return load_result((await self._calls.propose(encode(command), timeout)).body)
+        return await self._keys.send_command(command, timeout, silence)
 
     async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
-        response = await self._calls.query(encode_query(request), timeout, not stale)
-        results = [cast("RangeResult", load_result(each)) for each in (*response.parts, response.body)]
-        if not response.parts:
-            return results[0]
-        return attrs.evolve(results[-1], kvs=tuple(kv for each in results for kv in each.kvs))
+        return await self._keys.send_query(request, stale, timeout)
 
     async def _open_watch(self, request: Watch, timeout: float) -> OpenWatch:
         def receiver(url: str) -> HttpWatch:
             silence = request.progress_seconds + SILENCE_TIMEOUT
-            return HttpWatch(self.clock, url, silence, lambda: self._members.avoid(url))
+            return HttpWatch(self.clock, url, silence, lambda: self._cluster.connection.avoid(url))
 
         body = json.dumps(watch_request_of(request)).encode()
-        opening = Request("POST", "/v3/watch", body, _V3, waits=True, stream=receiver)
-        watch = (await self._members.send(opening, timeout, Retry.ALWAYS)).protocol
+        opening = Request("POST", "/v3/watch", body, V3_HEADERS, waits=True, stream=receiver)
+        watch = (await self._cluster.connection.send(opening, timeout, Retry.ALWAYS)).protocol
         assert isinstance(watch, HttpWatch)
         return watch
 
     async def _disconnect(self) -> None:
-        await self._caller.close()
+        await self._cluster.close()
 
-    def leases(self, *, timeout: float | None = None) -> Deferred[list[int]]:
-        """Return the ids of all leases, in ascending order. The read is linearizable."""
-        sending = self._send(Request("POST", "/v3/lease/leases", b"{}", _V3, waits=True), timeout, Retry.ALWAYS)
-        return sending.addCallback(lambda response: sorted(int(each["ID"]) for each in response.json.get("leases", ())))
+    leases = deferred_method(RemoteKeys.leases, "_keys")

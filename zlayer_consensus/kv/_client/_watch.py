@@ -13,7 +13,8 @@ from twisted.python.failure import Failure
 from ...client import Ending
 from ...errors import DomainError, RequestRefused
 from .._model import Event, Range, Watch
-from ._backend import Backend, OpenWatch, refusal
+from ._backend import Backend, OpenWatch
+from ._keys import refusal
 
 
 class WatchStream:

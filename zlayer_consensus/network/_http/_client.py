@@ -23,13 +23,13 @@ from ..._http import (
     NO_COOKIES,
     BytesProducer,
     Endpoints,
-    base_url,
+    ReadyUrl,
     cause_of,
     make_client,
     make_pool,
-    ready_url,
     reason_of,
 )
+from ..._util.addresses import base_url
 from ..._util.clock import monotonic
 from ...errors import ConsensusError, PeerUnreachable
 from .._codec import PROTOCOL_VERSION, SUPPORTED_VERSIONS, decode_response, encode_request
@@ -56,7 +56,7 @@ class _Peer:
 
     def __init__(self, address: str, scheme: str) -> None:
         base = base_url(address, scheme)
-        self.urls = {name: ready_url(base.child("raft", name)) for name in (*ENDPOINTS, STREAM)}
+        self.urls = {name: ReadyUrl(f"{base}/raft/{name}") for name in (*ENDPOINTS, STREAM)}
         self.uri = URI.fromBytes(self.urls[STREAM].to_text().encode("ascii"))
         """Where the peer accepts streams."""
         self.version = PROTOCOL_VERSION

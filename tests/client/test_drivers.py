@@ -1,0 +1,642 @@
+"""What a client promises, with each driver, over real sockets. ``test_client`` has the choice of members and errors."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from textwrap import dedent
+from typing import Any
+
+import pytest
+
+from tests import ROOT
+from tests.kits.drivers import DRIVERS, Driven, in_thread
+from zlayer_consensus import aio, blocking
+from zlayer_consensus._http._resolver import Names
+from zlayer_consensus.cli._demo._local_cluster import free_ports
+from zlayer_consensus.client import _caller, _members, _names, _sessions
+from zlayer_consensus.errors import (
+    ClientClosed,
+    ClusterUnreachable,
+    DeadlineExceeded,
+    MembershipRefused,
+    OutcomeUnknown,
+    ProposalTooLarge,
+    RequestRefused,
+    WrongCluster,
+)
+from zlayer_consensus.tls import CertificateAuthority, ClientTls
+
+Connect = Callable[..., Driven]
+CLUSTER_ID = "c" * 32
+
+
+class Relay:
+    """Passes connections on to a node, and does with them what networks and proxies do."""
+
+    def __init__(self, target: str) -> None:
+        self._target = "127.0.0.1", int(target.rpartition(":")[2])
+        self._listener = socket.create_server(("127.0.0.1", 0), backlog=512)
+        self.port = self._listener.getsockname()[1]
+        self.address = f"127.0.0.1:{self.port}"
+        self.accepted = 0
+        self.requests = bytearray()
+        self.on_request: Callable[[bytes], bytes] = lambda data: data
+        self.on_response: Callable[[bytes, socket.socket], bytes] = lambda data, _: data
+        """Gets data and the client's socket, and returns what to pass on. An ``OSError`` ends the connection."""
+        self._sockets: list[socket.socket] = []
+        self._forgotten: set[socket.socket] = set()
+        in_thread(self._accept)
+
+    def _accept(self) -> None:
+        while True:
+            near = self._listener.accept()[0]
+            far = socket.create_connection(self._target)
+            self.accepted += 1
+            self._sockets += near, far
+            in_thread(partial(self._pass, near, far, self._requested))
+            in_thread(partial(self._pass, far, near, partial(self._responded, near)))
+
+    def _requested(self, data: bytes) -> bytes:
+        self.requests += data
+        return self.on_request(data)
+
+    def _responded(self, client: socket.socket, data: bytes) -> bytes:
+        return self.on_response(data, client)
+
+    def _pass(self, source: socket.socket, target: socket.socket, change: Callable[[bytes], bytes]) -> None:
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                if source not in self._forgotten:
+                    target.sendall(change(data))
+        with suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
+
+    def hold_next_response(self, keep: int = 0) -> tuple[threading.Event, threading.Event]:
+        """Hold up the next response after some bytes. Return events for its arrival, and to pass the rest on."""
+        arrived, resume = threading.Event(), threading.Event()
+
+        def hold(data: bytes, client: socket.socket) -> bytes:
+            self.on_response = lambda data, _: data
+            client.sendall(data[:keep])
+            arrived.set()
+            resume.wait(120)
+            return data[keep:]
+
+        self.on_response = hold
+        return arrived, resume
+
+    def forget(self) -> None:
+        """Drop whatever is sent over the connections that are open now, as a NAT does. New ones work."""
+        self._forgotten.update(self._sockets)
+
+    def disconnect(self) -> None:
+        """End the connections that are open now."""
+        for each in list(self._sockets):
+            with suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self.disconnect()
+        for each in (self._listener, *self._sockets):
+            each.close()
+
+
+@pytest.fixture
+def relay(node: str) -> Iterator[Relay]:
+    relay = Relay(node)
+    yield relay
+    relay.close()
+
+
+@pytest.fixture(params=DRIVERS)
+def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
+    """Makes clients with one driver, which use only the given addresses."""
+    clients: list[Driven] = []
+
+    def make(*addresses: str, **options: Any) -> Driven:
+        clients.append(Driven(request.param, addresses, **{"discover": False, "timeout": 60, **options}))
+        return clients[-1]
+
+    yield make
+    for each in clients:
+        each.close()
+
+
+@pytest.fixture
+def silent() -> Iterator[str]:
+    """An address at which connections are made, but never read."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+@pytest.fixture
+def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, Callable[[], list[str]]]:
+    """For each host name, a function that returns its addresses."""
+    known: dict[str, Callable[[], list[str]]] = {}
+    original = socket.getaddrinfo
+
+    def getaddrinfo(host: str, *args: Any, **kwargs: Any) -> list[Any]:
+        if host not in known:
+            return original(host, *args, **kwargs)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (each, 0)) for each in known[host]()]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    defaults: Any = Names.__init__.__defaults__
+    monkeypatch.setattr(Names.__init__, "__defaults__", (getaddrinfo, *defaults[1:]))
+    return known
+
+
+def hang_up(_data: bytes, _client: socket.socket) -> bytes:
+    raise ConnectionResetError
+
+
+def results(calls: list[Future[Any]]) -> list[Any]:
+    return [each.result(120) for each in calls]
+
+
+def tls_of(directory: Path, name: str = "") -> ClientTls:
+    own = [str(directory / name / f"{kind}.pem") for kind in ("certificate", "key")] if name else []
+    return ClientTls(str(directory / "alice" / "authority.pem"), *own)
+
+
+# Exactly once
+
+
+def test_concurrent_writes_are_each_applied_once_and_get_their_own_results(connect: Connect, node: str) -> None:
+    client = connect(node)
+    written = results([client.start("put", "key", "") for _ in range(300)])
+    assert sorted(each.version for each in written) == list(range(1, 301))
+    results([client.start("put", f"k{number}", str(number)) for number in range(50)])
+    found = results([client.start("get", f"k{number}") for number in range(50)])
+    assert [int(each.value) for each in found] == list(range(50))
+
+
+@pytest.mark.parametrize("keep", [0, 20, -3])
+def test_write_is_applied_once_if_its_response_breaks_off(connect: Connect, relay: Relay, keep: int) -> None:
+    client = connect(relay.address)
+    client.put("key", "")
+    arrived, resume = relay.hold_next_response(keep)
+    writing = client.start("put", "key", "")
+    assert arrived.wait(60)
+    relay.disconnect()
+    resume.set()
+    assert (writing.result(60).version, client.get("key").version) == (2, 2)
+
+
+def test_write_without_any_response_has_an_unknown_outcome_and_is_applied_once(connect: Connect, relay: Relay) -> None:
+    client = connect(relay.address)
+    client.put("key", "")
+    passing, relay.on_response = relay.on_response, hang_up
+    with pytest.raises(OutcomeUnknown):
+        client.put("key", "", timeout=1)
+    relay.on_response = passing
+    assert client.get("key").version == 2
+
+
+def test_change_of_members_is_not_repeated_once_it_was_sent(connect: Connect, relay: Relay) -> None:
+    client = connect(relay.address)
+    assert [each.id for each in client.members().members] == [client.status().leader_id]
+    with pytest.raises(MembershipRefused):
+        client.remove_member(9)
+    relay.requests.clear()
+    relay.on_response = lambda data, near: hang_up(data, near) if b"DELETE" in relay.requests else data
+    with pytest.raises(OutcomeUnknown):
+        client.remove_member(9)
+    assert relay.requests.count(b"DELETE") == 1
+
+
+def test_large_values_arrive_whole_and_an_oversized_one_is_refused(connect: Connect, node: str) -> None:
+    client, value = connect(node), os.urandom(1 << 20)
+    results([client.start("put", key, value) for key in "abc"])
+    assert [each.value == value for each in client.range().kvs] == [True] * 3
+    with pytest.raises(ProposalTooLarge):
+        client.put("d", bytes(8 << 20))
+    assert client.get("d") is None
+
+
+# Failover and connections
+
+
+def test_call_fails_over_from_members_that_refuse_or_are_silent(
+    connect: Connect, node: str, silent: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_members, "SILENCE_TIMEOUT", 0.2)
+    assert connect(f"127.0.0.1:{free_ports(1)[0]}", silent, node).put("key", "").version == 1
+
+
+def test_client_uses_discovered_members_when_its_only_address_fails(connect: Connect, relay: Relay) -> None:
+    client = connect(relay.address, discover=True)
+    client.put("key", "")
+    client.put("key", "")
+    relay.close()
+    assert client.put("key", "").version == 3
+
+
+def test_nodes_of_another_cluster_refuse_the_client(connect: Connect, node: str) -> None:
+    with pytest.raises(WrongCluster):
+        connect(node, cluster_id=CLUSTER_ID).put("key", "")
+
+
+def test_consecutive_calls_use_one_connection(connect: Connect, relay: Relay) -> None:
+    client = connect(relay.address)
+    for _ in range(5):
+        client.put("key", "")
+    assert relay.accepted == 1
+
+
+def test_connection_that_was_closed_while_idle_causes_no_unknown_outcome(connect: Connect, relay: Relay) -> None:
+    client = connect(relay.address)
+    client.members()
+    relay.disconnect()
+    if client.driver == "twisted":
+        client.members()  # its reactor has to notice it first
+    with pytest.raises(MembershipRefused):
+        client.remove_member(9)
+
+
+def test_one_timeout_discards_all_connections_that_a_nat_has_dropped(
+    connect: Connect, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_members, "SILENCE_TIMEOUT", 1.0)
+    client, together = connect(relay.address), threading.Barrier(4)
+    client.put("key", "")
+    relay.on_response = lambda data, _: (together.wait(60), data)[1]
+    results([client.start("put", "large", bytes(1 << 16)) for _ in range(4)])
+    relay.on_response = lambda data, _: data
+    relay.forget()
+    assert client.put("key", "", timeout=12).version == 2  # not enough for a doubled timeout at each connection
+
+
+def test_calls_beyond_the_limit_wait_for_others_until_their_timeout(
+    connect: Connect, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_caller, "_CALLS", 1)
+    client = connect(relay.address)
+    client.put("key", "")
+    arrived, resume = relay.hold_next_response()
+    first = client.start("get", "key")
+    assert arrived.wait(60)
+    patient = client.start("get", "key")
+    with pytest.raises(DeadlineExceeded):
+        client.put("late", "", timeout=0.05)
+    resume.set()
+    assert all(results([first, patient])) and client.get("late") is None
+
+
+def test_close_ends_calls_in_progress_and_refuses_later_ones(connect: Connect, relay: Relay) -> None:
+    client, calls = connect(relay.address, timeout=600), []
+    client.put("key", "")
+    for call in (("put", "key", ""), ("get", "key")):
+        arrived, _ = relay.hold_next_response()
+        calls.append(client.start(*call))
+        assert arrived.wait(60)
+    client.close()
+    calls.append(client.start("put", "key", ""))
+    assert [type(each.exception(60)) for each in calls] == [OutcomeUnknown, ClientClosed, ClientClosed]
+
+
+@pytest.mark.parametrize("connect", ["twisted", "asyncio"], indirect=True)
+@pytest.mark.parametrize("keep", [0, -3])
+def test_response_to_a_cancelled_call_reaches_no_other(connect: Connect, relay: Relay, keep: int) -> None:
+    client = connect(relay.address)
+    results([client.start("put", key, key) for key in "abc"])
+    arrived, resume = relay.hold_next_response(keep)
+    first = client.start("get", "a")
+    assert arrived.wait(60)
+    cancelled, other = client.start("get", "b"), client.start("get", "c")
+    assert first.cancel()
+    cancelled.cancel()
+    resume.set()
+    assert [other.result(60).value, *(client.get(key).value for key in "bc")] == [b"c", b"b", b"c"]
+
+
+# Timeouts
+
+
+def test_timeout_covers_a_silent_node_and_a_silent_handshake(
+    connect: Connect, silent: str, secure_node: tuple[str, Path]
+) -> None:
+    for tls in (None, tls_of(secure_node[1])):
+        with pytest.raises(ClusterUnreachable, match=r"no response within 0\.[12] s"):
+            connect(silent, tls=tls).put("key", "", timeout=0.2)
+
+
+def test_upload_that_the_node_never_reads_has_certainly_changed_nothing(connect: Connect, relay: Relay) -> None:
+    client, resume = connect(relay.address), threading.Event()
+    client.put("key", "")
+    relay.on_request = lambda _: (resume.wait(120), b"")[1]
+    with pytest.raises(ClusterUnreachable):
+        client.put("key", bytes(32 << 20), timeout=1)
+    resume.set()
+
+
+def test_timeout_covers_a_response_that_trickles(connect: Connect, relay: Relay) -> None:
+    def trickle(_data: bytes, client: socket.socket) -> bytes:
+        client.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 99999\r\n\r\n\1")
+        while True:
+            client.sendall(b"\0")
+            time.sleep(0.01)
+
+    client = connect(relay.address)
+    client.get("key")
+    relay.on_response = trickle
+    with pytest.raises(ClusterUnreachable, match="not complete"):
+        client.get("key", timeout=1)
+
+
+def test_timeout_covers_a_name_lookup_of_which_only_one_runs(connect: Connect, names: dict[str, Any]) -> None:
+    resume, lookups = threading.Event(), count()
+    names["hangs.test"] = lambda: (next(lookups), resume.wait(120), ["127.0.0.1"])[2]
+    client = connect("hangs.test:1")
+    for _ in range(2):
+        with pytest.raises(ClusterUnreachable):
+            client.get("key", timeout=0.2)
+    resume.set()
+    assert next(lookups) == 1
+
+
+def test_name_is_tried_at_each_address_and_looked_up_again_after_a_failure(
+    connect: Connect, relay: Relay, names: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unknown() -> list[str]:
+        raise socket.gaierror(socket.EAI_NONAME, "no such name")
+
+    monkeypatch.setattr(_names, "_RETRY_SECONDS", 0.0)
+    relay.on_request = lambda data: data.replace(b"moves.test", b"localhost")
+    client, names["moves.test"] = connect(f"moves.test:{relay.port}"), unknown
+    with pytest.raises(ClusterUnreachable, match="no such name"):
+        client.status()
+    answers = iter([["127.0.0.2"]])
+    names["moves.test"] = lambda: next(answers, ["127.0.0.2", "192.0.2.1", "127.0.0.1"])
+    assert client.put("key", "").version == 1
+
+
+# TLS and tokens
+
+
+def test_tls_authenticates_the_node_by_its_name_and_the_client_by_its_certificate(
+    connect: Connect, secure_node: tuple[str, Path], names: dict[str, Any]
+) -> None:
+    address, directory = secure_node
+    port, value = address.rpartition(":")[2], os.urandom(1 << 20)
+    for host in ("127.0.0.1", "localhost"):
+        client = connect(f"{host}:{port}", tls=tls_of(directory, "alice"))
+        client.put("key", value)
+        assert client.get("key").value == value
+    with pytest.raises(RequestRefused):
+        connect(address, tls=tls_of(directory, "bob")).put("key", "")
+    names["other.test"] = lambda: ["127.0.0.1"]
+    for client, reason in (
+        (connect(f"other.test:{port}", tls=tls_of(directory, "alice")), "is not for other.test"),
+        (connect(address, tls=ClientTls()), "not trusted here|none of those that are trusted"),
+        (connect(address, tls=tls_of(directory)), "it requires a certificate"),
+        (connect(address), r"does the node expect TLS\?"),
+    ):
+        with pytest.raises(ClusterUnreachable, match=reason):
+            client.status()
+
+
+def test_replaced_revocation_list_applies_to_the_next_connection(
+    connect: Connect, secure_node: tuple[str, Path], tmp_path: Path
+) -> None:
+    copy = Path(shutil.copytree(secure_node[1], tmp_path / "copy", ignore=shutil.ignore_patterns("data")))
+    files = [str(copy / "alice" / f"{kind}.pem") for kind in ("authority", "certificate", "key", "crl")]
+    tls = ClientTls(*files)
+    before = connect(secure_node[0], tls=tls)
+    before.status()
+    CertificateAuthority(str(copy)).revoke(["server"])
+    shutil.copy(copy / "authority" / "crl.pem", files[3])
+    with pytest.raises(ClusterUnreachable, match="is revoked"):
+        connect(secure_node[0], tls=tls).status()
+    with pytest.raises(ClusterUnreachable):  # its open connection is not used either
+        before.status()
+
+
+def test_function_for_the_token_is_called_for_each_request(connect: Connect, relay: Relay) -> None:
+    tokens = ["old"]
+    client = connect(relay.address, token=lambda: tokens[-1])
+    relay.on_request = lambda data: re.sub(rb"Authorization: .*\r\n", b"", data)
+    client.members()
+    tokens.append("new")
+    client.get("key")
+    assert re.findall(rb"Bearer (\w+)", relay.requests) == [b"old", b"old", b"new"]
+    tokens.append("two\r\nlines")
+    assert [type(each.exception(60)) for each in [client.start("get", "key") for _ in range(3)]] == [ValueError] * 3
+
+
+# Proxies
+
+
+def test_client_works_below_a_path_at_a_proxy_that_closes_each_connection(connect: Connect, relay: Relay) -> None:
+    relay.on_request = lambda data: data.replace(b" /a%20b/v1/", b" /v1/")
+    relay.on_response = lambda data, _: data.replace(b"OK\r\n", b"OK\r\nconnection: close\r\n", 1)
+    client = connect(f"http://{relay.address}/a b/")
+    assert [client.put("key", "").version for _ in range(2)] == [1, 2]
+    assert relay.accepted == relay.requests.count(b" /a%20b/v1/") == 4
+
+
+@pytest.mark.parametrize(
+    ("response", "error"),
+    [
+        (b"HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n", ClusterUnreachable),
+        (b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 6\r\n\r\n<html>", OutcomeUnknown),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n6\r\n<html>\r\n0\r\n\r\n", OutcomeUnknown),
+        (b"SSH-2.0-OpenSSH\r\n", OutcomeUnknown),
+    ],
+    ids=["redirect", "bad gateway", "page", "not HTTP"],
+)
+def test_response_that_is_not_from_a_node_is_never_a_result(
+    connect: Connect, relay: Relay, response: bytes, error: type[Exception]
+) -> None:
+    client = connect(relay.address)
+    client.put("key", "")
+    relay.on_response = lambda *_: response
+    with pytest.raises(error):
+        client.put("key", "", timeout=0.5)
+
+
+# Threads and signals
+
+
+class Interrupt(BaseException):
+    """Stands for ``KeyboardInterrupt``, which would end the test run if it escaped."""
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_ctrl_c_at_any_point_of_a_write_leaves_the_client_usable(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python runs signal handlers when a function starts, and when one in C has returned."""
+
+    def interrupt(_frame: object, event: str, _argument: object) -> None:
+        if event in ("call", "c_return") and next(events) == point:
+            raise Interrupt
+
+    monkeypatch.setattr(_caller, "_CALLS", 1)  # so that the loss of a slot shows
+    monkeypatch.setattr(_sessions, "_WRITES", 1)
+    with blocking.Client([node], discover=False, timeout=20) as client:
+        client.put("other", "other")
+        for point in count():
+            events = count()
+            try:
+                sys.setprofile(interrupt)
+                client.put(f"key{point}", "")
+            except Interrupt:
+                pass
+            finally:
+                sys.setprofile(None)
+            found = client.get("other")
+            assert found is not None and found.value == b"other"
+            if next(events) <= point:
+                break
+        assert point > 100 and {each.version for each in client.scan("key")} == {1}
+    gc.collect()
+
+
+@pytest.mark.parametrize("keep", [0, -3])
+def test_signal_handler_can_call_the_client_and_its_exception_ends_the_interrupted_call(
+    relay: Relay, keep: int
+) -> None:
+    def handler(*_signal: object) -> None:
+        client.put("from the handler", "")
+        raise TimeoutError("from the handler")  # which is an OSError
+
+    with blocking.Client([relay.address], discover=False, timeout=60) as client:
+        client.put("key", "value")
+        arrived, resume = relay.hold_next_response(keep)
+        previous, thread = signal.signal(signal.SIGUSR1, handler), threading.get_ident()
+        try:
+            in_thread(partial(arrived.wait, 60)).add_done_callback(
+                lambda _: signal.pthread_kill(thread, signal.SIGUSR1)
+            )
+            with pytest.raises(TimeoutError, match="from the handler"):
+                client.get("key")
+        finally:
+            signal.signal(signal.SIGUSR1, previous)
+        resume.set()
+        assert [each.key for each in client.range().kvs] == [b"from the handler", b"key"]
+
+
+# Event loops
+
+
+def test_loops_that_run_one_after_the_other_share_one_connection_and_session(relay: Relay) -> None:
+    client = aio.Client([relay.address], discover=False, timeout=60)
+    assert [asyncio.run(client.put("key", "")).version for _ in range(3)] == [1, 2, 3]
+    assert (relay.accepted, relay.requests.count(b"/v1/sessions")) == (1, 1)
+
+
+def test_loops_in_several_threads_share_a_client_and_its_limits(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def write() -> list[int]:
+        return [each.version for each in await asyncio.gather(*(client.put("key", "") for _ in range(50)))]
+
+    monkeypatch.setattr(_caller, "_CALLS", 8)
+    client = aio.Client([node], timeout=60)
+    versions = results([in_thread(lambda: asyncio.run(write())) for _ in range(4)])
+    assert sorted(each for some in versions for each in some) == list(range(1, 201))
+
+
+def test_tasks_of_a_loop_share_requests(relay: Relay) -> None:
+    async def main() -> None:
+        await client.get("key")
+        await asyncio.gather(*(client.get("key") for _ in range(50)))
+
+    client = aio.Client([relay.address], discover=False, timeout=60)
+    asyncio.run(main())
+    assert relay.requests.count(b"POST /v1/calls") == 3
+
+
+@pytest.mark.parametrize("turns", range(1, 6))
+def test_client_is_usable_after_a_program_has_cancelled_all_other_tasks(node: str, turns: int) -> None:
+    async def main() -> None:
+        await client.put("key", "value")
+        reads = asyncio.gather(*(client.get("key") for _ in range(5)), return_exceptions=True)
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        assert all(await asyncio.gather(*(client.get("key") for _ in range(5))))
+        await reads
+
+    client = aio.Client([node], timeout=20)
+    asyncio.run(main())
+
+
+# Processes
+
+PREAMBLE = """
+import asyncio, atexit, os, sys, threading
+from zlayer_consensus import aio, blocking
+kind = aio if sys.argv[2] == "asyncio" else blocking
+client = kind.Client([sys.argv[1]], timeout=60)
+def put(key):
+    return (asyncio.run(client.put(key, "")) if kind is aio else client.put(key, "")).version
+"""
+without_twisted = pytest.mark.parametrize("driver", ["blocking", "asyncio"])
+
+
+def output_of(program: str, address: str, driver: str) -> list[str]:
+    """Run a program, which must end without errors or warnings, and return the words that it prints."""
+    warnings = ["-W", "error", "-W", "ignore:This process"]
+    command = [sys.executable, *warnings, "-c", PREAMBLE + dedent(program), address, driver]
+    done = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.split()
+
+
+@without_twisted
+def test_program_that_only_calls_starts_no_thread_and_loads_neither_twisted_nor_the_node(
+    node: str, driver: str
+) -> None:
+    program = """
+        kind.ApplicationClient
+        print(put("key"), threading.active_count())
+        print(*{"twisted", "treq", "klein", "OpenSSL", "zlayer_consensus.node"} & set(sys.modules))
+    """
+    assert output_of(program, node, driver) == ["1", "1"]
+
+
+@without_twisted
+def test_parent_and_forked_children_have_connections_and_sessions_of_their_own(node: str, driver: str) -> None:
+    program = """
+        put("key")
+        for _ in range(3):
+            if not os.fork():
+                for _ in range(20):
+                    put("key")
+                sys.exit(0)
+        for _ in range(20):
+            put("key")
+        print(*(os.wait()[1] for _ in range(3)), put("key"))
+    """
+    assert output_of(program, node, driver) == ["0", "0", "0", "82"]
+
+
+@without_twisted
+def test_client_works_with_descriptors_that_select_cannot_take(node: str, driver: str) -> None:
+    program = """
+        import resource
+        resource.setrlimit(resource.RLIMIT_NOFILE, (2000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+        while os.dup(1) < 1100:
+            pass
+        print(put("key"))
+    """
+    assert output_of(program, node, driver) == ["1"]

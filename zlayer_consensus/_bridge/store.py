@@ -1,0 +1,51 @@
+"""The base of the store's clients without Twisted. A client of another application does not load this."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+import attrs
+
+from ..client import complete_settings
+from ..kv import RemoteKeys
+from .client import PerProcess
+from .process import Process, this_process
+
+if TYPE_CHECKING:
+    from ..kv import ConsensusClient
+    from ..tls import ClientTls
+    from .reactor import PrivateReactor
+
+
+class BaseClient(PerProcess[RemoteKeys]):
+    """Has a second client on the private reactor, once a watch, a lease or a lock needs it."""
+
+    def __init__(
+        self,
+        addresses: Iterable[str] | None = None,
+        *,
+        discover: bool = True,
+        cluster_id: str = "",
+        tls: ClientTls | None = None,
+        token: str | Callable[[], str] = "",
+        timeout: float = 10.0,
+        max_watches: int = 256,
+    ) -> None:
+        super().__init__(RemoteKeys, complete_settings(addresses, discover, cluster_id, tls, token), timeout)
+        self._max_watches = max_watches
+        self._in_background: dict[Process, tuple[PrivateReactor, ConsensusClient]] = {}
+
+    def _background(self) -> tuple[PrivateReactor, ConsensusClient]:
+        if (process := this_process()) not in self._in_background:
+            from ..kv import ConsensusClient
+            from .reactor import check_threads, private_reactor
+
+            check_threads()
+            reactor, settings = private_reactor(), attrs.asdict(self._known.settings, recurse=False)
+            client = ConsensusClient(reactor, **settings, timeout=self._timeout, max_watches=self._max_watches)
+            client._cluster.connection.use(self._known)  # a lock must be in the cluster whose keys it guards
+            self._in_background.setdefault(process, (reactor, client))
+            if self._cluster.connection.caller.driver.closed.is_set:
+                reactor.post(client.close)
+        return self._in_background[process]

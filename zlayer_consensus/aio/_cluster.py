@@ -1,0 +1,61 @@
+"""What the clients for asyncio programs have in common."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+
+from .._bridge.client import PerProcess
+from .._util.functions import named_like
+from ..client import AsyncioDriver, ClusterCalls
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+def async_call(
+    original: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]], part: str
+) -> Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]]:
+    """Return a method for a client, which awaits a method of the client's attribute ``part``."""
+
+    async def method(self: Any, /, *args: Any, **kwargs: Any) -> _T:
+        return await original(getattr(self, part), *args, **kwargs)
+
+    return named_like(original, method, "{}")
+
+
+def async_generator(
+    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]], part: str
+) -> Callable[Concatenate[Any, _P], AsyncIterator[_T]]:
+    """Like :func:`async_call`, for an asynchronous generator."""
+
+    async def method(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[_T]:
+        async for item in original(getattr(self, part), *args, **kwargs):
+            yield item
+
+    return named_like(original, method, "{}")
+
+
+class ClusterMethods(PerProcess[Any]):
+    """The driver, the calls for members, and closing."""
+
+    _driver = AsyncioDriver
+
+    status = async_call(ClusterCalls.status, "_cluster")
+    members = async_call(ClusterCalls.members, "_cluster")
+    add_member = async_call(ClusterCalls.add_member, "_cluster")
+    promote_member = async_call(ClusterCalls.promote_member, "_cluster")
+    move_member = async_call(ClusterCalls.move_member, "_cluster")
+    replace_member = async_call(ClusterCalls.replace_member, "_cluster")
+    remove_member = async_call(ClusterCalls.remove_member, "_cluster")
+    transfer = async_call(ClusterCalls.transfer, "_cluster")
+
+    async def close(self) -> None:
+        """End all calls, and close all connections; see :meth:`zlayer_consensus.client.ClusterClient.close`."""
+        await self._cluster.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self.close()

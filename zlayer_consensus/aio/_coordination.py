@@ -1,0 +1,154 @@
+"""Watches, leases, locks and elections for asyncio programs. They run on the private reactor."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Self, TypeVar
+
+from .. import kv
+from .._bridge.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
+from .._bridge.methods import async_iterator, async_method, bind
+from ..errors import ConsensusError, LockLost
+
+_T = TypeVar("_T")
+
+
+class WatchStream(BaseWatchStream):
+    """A :class:`~zlayer_consensus.kv.WatchStream` for ``async with`` and ``async for``.
+
+    A read that is cancelled loses no event. A watch that nothing refers to any more is closed.
+    """
+
+    async def start(self) -> Self:
+        """Start the watch; see :meth:`zlayer_consensus.kv.WatchStream.start`."""
+        await self._reactor.acall(self._start)
+        return self
+
+    async def read(self) -> tuple[kv.Event, ...]:
+        """Wait for the next events: all those of one or more revisions. After :meth:`close`, there are none."""
+        if self._must_fetch():
+            await self._reactor.acall(self._fetch)
+        return self._take()
+
+    async def close(self) -> None:
+        """End the watch, and with it an iteration in another task. Idempotent."""
+        await self._reactor.acall(self._close)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> kv.Event:
+        if self._must_fetch():
+            await self._reactor.acall(self._fetch)
+        if events := self._take(1):
+            return events[0]
+        raise StopAsyncIteration
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    async def __aexit__(self, *_error: object) -> None:
+        if not self._reactor.is_inherited:
+            await self.close()
+
+
+class Lease(BaseLease):
+    """A :class:`~zlayer_consensus.kv.Lease` for ``async with``. It is renewed in the background."""
+
+    revoke = async_method(kv.Lease.revoke)
+
+    async def grant(self, *, timeout: float | None = None) -> Self:
+        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.kv.Lease.grant`."""
+        await self._reactor.acall(lambda: self._target.grant(timeout=timeout), undo=kv.Lease.revoke)
+        return self
+
+    async def abandon(self, reason: str = "it was abandoned") -> None:
+        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live."""
+        await self._reactor.acall(lambda: self._target.abandon(reason))
+
+    async def when_ended(self) -> ConsensusError | None:
+        """Wait until the lease ends. Return a :exc:`~zlayer_consensus.errors.LeaseLost`, or None if it was revoked."""
+        return await self._reactor.acall(self._target.when_ended)
+
+    async def __aenter__(self) -> Self:
+        return await self.grant()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
+            await self._reactor.acall(lambda: self._target.__aexit__(kind))
+
+
+class Lock(BaseLock):
+    """A :class:`~zlayer_consensus.kv.Lock` for ``async with``.
+
+    The block is not interrupted if the lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`.
+    """
+
+    release = async_method(kv.Lock.release)
+
+    @property
+    def lease(self) -> Lease:
+        """The lease of this acquisition. Keys that are attached to it are deleted when the lock is released."""
+        return Lease(self._reactor, self._target.lease)
+
+    async def acquire(self) -> Self:
+        """Wait for the lock; see :meth:`zlayer_consensus.kv.Lock.acquire`."""
+        await self._reactor.acall(self._target.acquire, undo=kv.Lock.release)
+        return self
+
+    async def run(self, work: Callable[[Self], Awaitable[_T]]) -> _T:
+        """Acquire the lock unless that is done, await ``work(lock)``, and release the lock; return the work's result.
+
+        :param work: is cancelled as soon as the lock is lost, or this call is cancelled. The lock is released when it
+            has ended. Cancellation does not stop a thread that it has started, so it has to wait for that itself.
+        :raises LockLost: if the lock was lost before the work had ended.
+        """
+        if not self._was_acquired():
+            await self.acquire()
+        async with AsyncExitStack() as stack:
+            stack.push_async_exit(self)
+            if self.held:
+                working = asyncio.ensure_future(work(self))
+                ended = asyncio.create_task(self.when_ended())
+                ended.add_done_callback(lambda _: working.cancel())
+                stack.callback(ended.cancel)
+                try:
+                    return await working  # a cancellation is passed on, and this goes on waiting
+                except asyncio.CancelledError:
+                    caller = asyncio.current_task()
+                    if not ended.done() or (caller is not None and caller.cancelling()):
+                        raise
+        raise LockLost(self.name.decode(errors="backslashreplace"), "it is no longer held")
+
+    def _was_acquired(self) -> bool:
+        try:
+            return self.token > 0
+        except RuntimeError:
+            return False
+
+    async def when_ended(self) -> ConsensusError | None:
+        """Wait until the lock ends. Return a :exc:`~zlayer_consensus.errors.LockLost`, or None if it was released."""
+        return await self._reactor.acall(self._target.when_ended)
+
+    async def __aenter__(self) -> Self:
+        return await self.acquire()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
+            await self._reactor.acall(lambda: self._target.__aexit__(kind))
+
+
+class Election(BaseElection):
+    """An :class:`~zlayer_consensus.kv.Election` for asyncio."""
+
+    proclaim = async_method(kv.Election.proclaim)
+    resign = async_method(kv.Election.resign)
+    leader = async_method(kv.Election.leader)
+    observe = async_iterator(kv.Election.observe)
+
+    async def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:
+        """Wait until this candidate leads; see :meth:`zlayer_consensus.kv.Election.campaign`."""
+        campaign = bind(self._target.campaign, value, timeout=timeout)
+        return Lock(self._reactor, await self._reactor.acall(campaign, undo=kv.Lock.release))

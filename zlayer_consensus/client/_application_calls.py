@@ -1,0 +1,55 @@
+"""The commands and queries of an application of one's own, with its types, for any driver."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Any, TypeVar, cast
+
+from .._encoding.raft_types import Description, Query, RaftTypes, description_of
+from ..errors import DomainError, RequestRefused, ResultUnavailable, for_python
+from ._calls import Calls
+from ._cluster_calls import ClusterCalls
+
+_T = TypeVar("_T")
+
+
+class ApplicationCalls:
+    """Converts calls, results and refusals. :class:`ApplicationClient` describes the methods."""
+
+    def __init__(self, cluster: ClusterCalls, application: Description) -> None:
+        self._cluster = cluster
+        self._types = application.types
+        self._calls = Calls(cluster.connection, application.name)
+
+    async def propose(self, command: Any, timeout: float | None) -> Any:
+        """Have a command applied, at most once."""
+        seconds, data = self._cluster.limit(timeout), self._types.client_command_codec.encode(command)
+        response = await self._with_own_refusals(self._calls.propose(data, seconds))
+        try:
+            return self._types.response_codec(command).decode(response.body)
+        except Exception as error:  # the application's classes may raise anything
+            raise ResultUnavailable(response.log_index, str(error)) from error
+
+    async def query(self, query: Query[_T, Any], timeout: float | None, linearizable: bool) -> _T:
+        """Return the result of a query."""
+        seconds, data = self._cluster.limit(timeout), self._types.client_query_codec.encode(query)
+        response = await self._with_own_refusals(self._calls.query(data, seconds, linearizable))
+        return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
+
+    async def _with_own_refusals(self, call: Awaitable[_T]) -> _T:
+        try:
+            return await call
+        except (DomainError, RequestRefused) as error:
+            own = for_python(self._types.own_refusal(error) if isinstance(error, DomainError) else error)
+            raise own from own.__cause__
+
+
+def described(application: Any) -> Description:
+    """Return the name and the types of a class or an ``Application``, without importing the node for a class.
+
+    :raises TypeError: if it is neither.
+    """
+    found = description_of(application) or application
+    if not isinstance(getattr(found, "types", None), RaftTypes):
+        raise TypeError(f"a client needs a subclass of Replicated, or an Application, not {application!r}")
+    return cast("Description", found)

@@ -1,0 +1,240 @@
+"""The calls for keys, for any driver, and how they reach a cluster over HTTP. Nothing here imports Twisted."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, Final, cast
+
+import attrs
+
+from ...client import JSON, Calls, ClusterCalls, Request, Retry
+from ...errors import DomainError, RequestRefused
+from .._commands import APPLICATION_NAME, encode, encode_query, load_result
+from .._model import (
+    MAX_RANGE_KEYS,
+    MAX_RESULT_BYTES,
+    TO_THE_END,
+    Command,
+    Compact,
+    CompactResult,
+    Compare,
+    Delete,
+    DeleteResult,
+    KeepAlive,
+    KeyValue,
+    Operation,
+    Put,
+    PutResult,
+    Range,
+    RangeResult,
+    Result,
+    TimeToLive,
+    Txn,
+    TxnResult,
+    prefix_end,
+    to_bytes,
+)
+from .._validation import validate
+
+V3_HEADERS: Final = {**JSON, "X-ZLayer-Errors": "native"}
+_FIRST_KEY: Final = b"\0"
+_FIRST_PAGE: Final = 32
+"""The number of keys in the first page of a scan, while the size of the values is not known."""
+
+Execute = Callable[[Command, float, float | None], Awaitable[Result]]
+Read = Callable[[Range, bool, float], Awaitable[RangeResult]]
+
+
+def refusal(error: DomainError) -> RequestRefused:
+    """Return a refusal of the store in the form in which it arrives over HTTP."""
+    return RequestRefused(error.reason, str(error), error.details)
+
+
+class Keys:
+    """Validates requests, and passes them to two primitives. The public clients have its calls under the same names.
+
+    :param timeout: the default timeout of each call, in seconds.
+    :param execute, read: see ``_execute`` and ``_range`` of :class:`KeyValueClient`.
+    :param check: raises an exception if the client cannot be used now.
+    """
+
+    def __init__(self, timeout: float, execute: Execute, read: Read, check: Callable[[], object]) -> None:
+        self.timeout = timeout
+        self._execute = execute
+        self._read = read
+        self._check = check
+
+    def seconds(self, timeout: float | None) -> float:
+        """Return the timeout of a call, or else the default."""
+        return self.timeout if timeout is None else timeout
+
+    async def execute(self, command: Command, timeout: float | None = None, silence: float | None = None) -> Any:
+        """Execute a command once, and return its result. A range is read linearizably."""
+        if isinstance(command, Range):
+            return await self.read(command, timeout=timeout)
+        self._check()
+        try:
+            validate(command)
+            return await self._execute(command, self.seconds(timeout), silence)
+        except DomainError as error:
+            raise refusal(error) from None
+
+    async def read(self, request: Range, stale: bool = False, timeout: float | None = None) -> RangeResult:
+        """Read a range."""
+        self._check()
+        try:
+            validate(request)
+            return await self._read(request, stale, self.seconds(timeout))
+        except DomainError as error:
+            raise refusal(error) from None
+
+    async def get(
+        self, key: bytes | str, *, revision: int = 0, stale: bool = False, timeout: float | None = None
+    ) -> KeyValue | None:
+        """Read a key.
+
+        :param revision: read the key as of this revision; 0 for the newest.
+        :param stale: read a member's local state, which may be out of date but needs no leader. Otherwise the read
+            reflects every write that was acknowledged before it.
+        :return: None if there is no such key.
+        """
+        result = await self.read(Range(key, revision=revision), stale, timeout)
+        return result.kvs[0] if result.kvs else None
+
+    async def put(
+        self, key: bytes | str, value: bytes | str, *, lease: int = 0, timeout: float | None = None
+    ) -> PutResult:
+        """Set a key.
+
+        :param lease: the :attr:`~Lease.id` of a lease with which the key is deleted. With 0, the key has none.
+        """
+        return cast("PutResult", await self.execute(Put(key, value, lease), timeout))
+
+    async def delete(self, key: bytes | str, *, timeout: float | None = None) -> DeleteResult:
+        """Delete a key."""
+        return cast("DeleteResult", await self.execute(Delete(key), timeout))
+
+    async def delete_prefix(self, prefix: bytes | str, *, timeout: float | None = None) -> DeleteResult:
+        """Delete all keys that start with a prefix. An empty prefix deletes every key.
+
+        Up to 10,000 keys are deleted atomically. More are deleted in parts, in the order of the keys, which also needs
+        the right to read them. The timeout then applies to each part, and after an error some parts may be deleted.
+
+        :return: the number of all deleted keys, and the revision after the last part.
+        """
+        rest = range_of(prefix)
+        start, end, deleted = rest.key, rest.range_end, 0
+        stop = end
+        while True:
+            try:
+                result = await self.execute(Delete(start, stop), timeout=timeout)
+            except RequestRefused as error:
+                if error.reason != "too_many_keys":
+                    raise
+            else:
+                deleted += result.deleted
+                if stop == end:
+                    return DeleteResult(result.revision, deleted)
+                start = stop
+            page = await self.read(Range(start, end, MAX_RANGE_KEYS, keys_only=True), timeout=timeout)
+            stop = page.kvs[-1].key + b"\0" if page.more else end
+
+    async def range(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str = b"",
+        end: bytes | str = b"",
+        limit: int = 0,
+        revision: int = 0,
+        keys_only: bool = False,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> RangeResult:
+        """Read any number of keys at one revision, in byte order. :meth:`scan` needs less memory for many.
+
+        :param prefix: only keys that start with this prefix.
+        :param start, end: only keys from ``start`` up to, but not including, ``end``.
+        :param limit: the maximum number of keys; 0 for all.
+        :param keys_only: leave out the values.
+        :param revision, stale: as for :meth:`get`.
+        """
+        request = attrs.evolve(range_of(prefix, start, end), limit=limit, revision=revision, keys_only=keys_only)
+        return await self.read(request, stale, timeout)
+
+    async def scan(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str = b"",
+        end: bytes | str = b"",
+        revision: int = 0,
+        stale: bool = False,
+    ) -> AsyncIterator[KeyValue]:
+        """Iterate over a range as of one revision, and read it in pages. The parameters are those of :meth:`range`."""
+        limit = _FIRST_PAGE
+        while True:
+            page = await self.range(prefix, start=start, end=end, limit=limit, revision=revision, stale=stale)
+            for each in page.kvs:
+                yield each
+            if not page.more:
+                return
+            start, revision = page.kvs[-1].key + b"\0", revision or page.revision
+            size = sum(len(each.key) + len(each.value) for each in page.kvs)
+            limit = max(1, min(MAX_RANGE_KEYS, limit * MAX_RESULT_BYTES // size))
+
+    async def txn(
+        self,
+        compare: Sequence[Compare] = (),
+        success: Sequence[Operation] = (),
+        failure: Sequence[Operation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> TxnResult:
+        """Atomically execute the operations of ``success`` in order if all comparisons hold, else of ``failure``."""
+        return cast("TxnResult", await self.execute(Txn(compare, success, failure), timeout))
+
+    async def compact(self, revision: int, *, timeout: float | None = None) -> int:
+        """Remove the history before a revision; return the oldest revision that can still be read."""
+        result: CompactResult = await self.execute(Compact(revision), timeout)
+        return result.compacted
+
+
+class RemoteKeys(Keys):
+    """The keys of a cluster that is reached over HTTP."""
+
+    def __init__(self, cluster: ClusterCalls) -> None:
+        super().__init__(cluster.timeout, self.send_command, self.send_query, cluster.check)
+        self._cluster = cluster
+        self._calls = Calls(cluster.connection, APPLICATION_NAME)
+
+    async def send_command(self, command: Command, timeout: float, silence: float | None) -> Result:
+        """Send a valid command."""
+        if isinstance(command, KeepAlive | TimeToLive):
+            return load_result((await self._calls.propose_repeatable(encode(command), timeout, silence)).body)
+        return load_result((await self._calls.propose(encode(command), timeout)).body)
+
+    async def send_query(self, request: Range, stale: bool, timeout: float) -> RangeResult:
+        """Read a valid range."""
+        response = await self._calls.query(encode_query(request), timeout, not stale)
+        results = [cast("RangeResult", load_result(each)) for each in (*response.parts, response.body)]
+        if not response.parts:
+            return results[0]
+        return attrs.evolve(results[-1], kvs=tuple(kv for each in results for kv in each.kvs))
+
+    async def leases(self, *, timeout: float | None = None) -> list[int]:
+        """Return the ids of all leases, in ascending order. The read is linearizable."""
+        request = Request("POST", "/v3/lease/leases", b"{}", V3_HEADERS, waits=True)
+        response = await self._cluster.send(request, timeout, Retry.ALWAYS)
+        return sorted(int(each["ID"]) for each in response.json.get("leases", ()))
+
+
+def range_of(prefix: bytes | str, start: bytes | str = b"", end: bytes | str = b"") -> Range:
+    """Return the keys that have a prefix, and are between two optional bounds."""
+    prefix, start, end = to_bytes(prefix), to_bytes(start), to_bytes(end)
+    if not all(isinstance(each, bytes) for each in (prefix, start, end)):
+        raise TypeError("the key must be bytes or str")
+    first, bound = max(prefix, start, _FIRST_KEY), prefix_end(prefix)
+    if end == TO_THE_END:  # as a bound given here, it is before every key
+        return Range(first + b"\0", first + b"\0")
+    return Range(first, end if end and (bound == TO_THE_END or end < bound) else bound)
