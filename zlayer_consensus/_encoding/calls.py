@@ -16,6 +16,8 @@ from .validation import validate
 CONTENT_TYPE: Final = "application/cbor"
 ANY_IN_JSON: Final = "*+json"
 """In place of an application's name: whichever the cluster runs, with calls and results in JSON."""
+WAIT_HEADER: Final = "X-ZLayer-Wait-Ms"
+"""How long the queries of a request may wait before they start. The rest of their timeouts is for their work."""
 MAX_CALLS: Final = 64
 """The most calls in one request."""
 RESULT, PART = 200, 206

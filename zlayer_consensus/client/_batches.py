@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
-from .._encoding.calls import MAX_CALLS, PART, Call, Reply, encode_calls, take_frames
+from .._encoding.calls import MAX_CALLS, PART, WAIT_HEADER, Call, CallKind, Reply, encode_calls, take_frames
 from ..errors import DeadlineExceeded, PeerUnreachable
 from ._caller import Caller
 from ._driver import Loop, Request, node_timeout
@@ -200,11 +200,14 @@ class _Batch:
         for each in attempts:
             assert each.request.call is not None
             kind, session, sequence = each.request.call
-            timeout_ms = round(1000 * node_timeout(min(self._silence, each.deadline - now)))
+            # A command only waits for the cluster, which another member may reach sooner. A query also works.
+            seconds = min(self._silence if kind is CallKind.COMMAND else math.inf, each.deadline - now)
+            timeout_ms = round(1000 * node_timeout(seconds))
             calls.append(Call(kind, each.request.body, timeout_ms, session, sequence))
             each.request_deadline = deadline
         self._unanswered = dict(enumerate(attempts))
-        request = Request("POST", "/v1/calls", encode_calls(calls), attempts[0].request.headers)
+        headers = {**attempts[0].request.headers, WAIT_HEADER: str(round(1000 * node_timeout(self._silence)))}
+        request = Request("POST", "/v1/calls", encode_calls(calls), headers)
         rest: Response | PeerUnreachable
         try:
             rest = await self._caller.call(self._url, request, self._silence, max(0.0, deadline - now), self._received)

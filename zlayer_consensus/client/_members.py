@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import attrs
 
+from .._encoding.calls import CallKind
 from ..errors import (
     ClientClosed,
     ClusterUnreachable,
@@ -121,6 +122,7 @@ class Members:
             if not url or started >= last_start:
                 raise attempts.error()
             tried.add(url)
+            silence = attempts.silence
             if retry is Retry.NEVER and not others:
                 attempts.silence = timeout  # no later attempt needs the time
             try:
@@ -147,7 +149,9 @@ class Members:
                     await self._follow(end - now, now - started)
             if response.status < 300:
                 if request.waits and not request.is_long and not request.silence:
-                    self._silence = allowed
+                    # The time of a query is also that of its work, during which its node is not silent.
+                    is_query = request.call is not None and request.call[0] is not CallKind.COMMAND
+                    self._silence = min(allowed, silence) if is_query else allowed
                 return response
             self._redirect(url, attempts.refused(url, response))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import Final
 
 from twisted.internet.defer import Deferred
 
@@ -12,6 +13,9 @@ from ..node import Applied
 from ._commands import APPLICATION_NAME, AsClient, decode, decode_query, dump_result
 from ._model import KeyValue, RangeResult
 from ._service import KeyValueService
+
+_CATCH_UP_SECONDS: Final = 2.5
+"""How long a query waits for a node that has just started. Then its client tries another."""
 
 
 class KeyValueCalls:
@@ -48,7 +52,7 @@ class KeyValueCalls:
             )
             return reading.addCallback(lambda applied: dump_result(applied.result))
 
-        return service.catch_up(timeout).addCallback(read)
+        return service.catch_up(min(timeout, _CATCH_UP_SECONDS)).addCallback(read)
 
 
 def _dump_key(found: tuple[KeyValue | None, int, int]) -> bytes:

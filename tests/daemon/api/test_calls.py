@@ -45,6 +45,7 @@ class CallsTests(EtcdCase):
             self.assertEqual((wire.status, wire.json["code"]), (400, "invalid_calls"), calls)
         for headers, code in (
             ({"X-ZLayer-Application": "seats"}, "other_application"),
+            ({"X-ZLayer-Wait-Ms": "0"}, "invalid_calls"),
             ({"Content-Type": "text/plain"}, "unsupported_media_type"),
         ):
             self.assertEqual(self.request("/v1/calls", cbor2.dumps([put]), HEADERS | headers).json["code"], code)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,6 +17,7 @@ from ..._encoding.calls import (
     CONTENT_TYPE,
     PART,
     RESULT,
+    WAIT_HEADER,
     Call,
     CallKind,
     Reply,
@@ -35,6 +37,9 @@ _FRAME_BYTES: Final = 256 << 10
 """Replies of this size together are sent at once. No further call of the batch starts until that is possible."""
 _FRAME_SECONDS: Final = 0.01
 """How long a reply waits for the others of its batch."""
+_ALIVE_SECONDS: Final = 1.0
+"""Seconds between the empty frames that tell a client that its queries are still running."""
+_WAIT_HEADER: Final = WAIT_HEADER.lower().encode()
 
 CALLS: Final = Policy(
     tuple(Right), RequestKind.DATA, BATCH_LABEL, 256 << 10, some_keys=True, proposes_body=True, in_base64=True
@@ -104,13 +109,15 @@ class CallsApi:
             raise ApiError(409, "other_application", message, application=name)
         try:
             calls = decode_calls(request.body)
+            longest_wait_ms = _longest_wait_ms(head.header(_WAIT_HEADER))
         except ValueError as error:
             raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
         stream = self._streams.create(request, content_type=CONTENT_TYPE.encode())
         replies = _Replies(len(calls), self._clock, self._site)
         groups: dict[tuple[CallKind, int], deque[tuple[int, Call]]] = defaultdict(deque)
         for position, call in enumerate(calls):
-            groups[call.kind, call.timeout_ms if call.kind is CallKind.QUERY else 0].append((position, call))
+            wait_ms = 0 if call.kind is CallKind.COMMAND else min(call.timeout_ms, longest_wait_ms)
+            groups[call.kind, wait_ms].append((position, call))
         for (_, wait_ms), group in groups.items():
             replies.calls.append(Deferred.fromCoroutine(self._start(handler, request, replies, group, wait_ms / 1000)))
 
@@ -126,7 +133,7 @@ class CallsApi:
     ) -> None:
         """Start calls of one kind, one after the other. That is much cheaper than a coroutine for each.
 
-        :param wait: the seconds for which linearizable queries wait for the leader, which they do together.
+        :param wait: the seconds for which queries wait, together, for the leader or for a state that can be read.
         """
         seconds, site, client, kind = self._clock.seconds, self._site, request.principal, calls[0][1].kind
         started, label = seconds(), "propose" if kind is CallKind.COMMAND else "query"
@@ -156,6 +163,8 @@ class CallsApi:
         try:
             if calls and kind is CallKind.QUERY:
                 await self._node.ensure_linearizable(wait)
+            elif calls and kind is CallKind.STALE_QUERY:
+                await self._node.read_state(lambda _: None, wait, linearizable=False)
             while calls:
                 # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
                 if (calls[0][0] or kind is not CallKind.COMMAND) and (replies.is_full or self._budget.over):
@@ -164,6 +173,8 @@ class CallsApi:
                 timeout = max(0.001, started + call.timeout_ms / 1000 - seconds())
                 running = maybeDeferred(self._execute, handler, client, replies, position, call, timeout)
                 replies.calls.append(running.addBoth(ended, position))
+            if kind is not CallKind.COMMAND:
+                replies.keep_alive(seconds() - started)
         except Exception:  # of a wait
             failure = Failure()
             for position, _ in calls:
@@ -202,6 +213,14 @@ class CallsApi:
             return InternalError.http_status, encode_error(InternalError.code, str(InternalError()), {})
 
 
+def _longest_wait_ms(header: bytes | None) -> int:
+    if header is None:
+        return sys.maxsize
+    if not header.isdigit() or len(header) > 9 or not int(header):
+        raise ValueError(f"{WAIT_HEADER} must be a positive number")
+    return int(header)
+
+
 class _Replies:
     """The replies to one batch that have not been written yet.
 
@@ -217,6 +236,7 @@ class _Replies:
         self._site = site
         self._replies: list[Reply] = []
         self._size = 0
+        self._keeps_alive = False
         self._timer: IDelayedCall | None = None
         self._sending: Deferred[bytes] | None = None
         self._due: Deferred[None] | None = None
@@ -245,6 +265,14 @@ class _Replies:
                 self._site.admission.keep(self, self._size)
         elif self._timer is None:
             self._timer = self._clock.callLater(_FRAME_SECONDS, self._wake)
+        elif len(self._replies) == 1 and self._timer.active():  # it was for an empty frame
+            self._timer.reset(_FRAME_SECONDS)
+
+    def keep_alive(self, silent_for: float = 0.0) -> None:
+        """From now on, send a frame at intervals even if it is empty, so that the client does not give up."""
+        self._keeps_alive = True
+        if self._timer is None and self.unfinished and not self.has_ended:
+            self._timer = self._clock.callLater(max(0.0, _ALIVE_SECONDS - silent_for), self._wake)
 
     def forfeit(self) -> None:
         """End the response, because others need the memory."""
@@ -282,6 +310,8 @@ class _Replies:
             self._site.admission.keep(self, 0)
         replies, waiting = self._replies, self._waiting
         self._replies, self._size, self._timer, self._waiting = [], 0, None, []
+        if self._keeps_alive:
+            self.keep_alive()
         for each in waiting:
             if not each.called:
                 each.callback(None)
