@@ -5,17 +5,22 @@
 
 from __future__ import annotations
 
+import copy
 import importlib
 import inspect
+import multiprocessing
+import pickle
 import pkgutil
 import re
 from collections.abc import Iterator
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus
 from zlayer_consensus.errors import (
     ConsensusError,
+    DomainError,
     ExitCode,
     PeerRefused,
     SessionExpired,
@@ -65,6 +70,36 @@ def subclasses(kind: type[ConsensusError]) -> Iterator[type[ConsensusError]]:
         yield from subclasses(each)
 
 
+def one_of_each() -> Iterator[ConsensusError]:
+    """Yields an error of each class."""
+    samples = {
+        "bool": True,
+        "bytes": b"x",
+        "float": 1.5,
+        "int": 1,
+        "str": "x",
+        "Sequence[int]": (1,),
+        "dict[str, str]": {},
+    }
+    for kind in error_classes():
+        parameters = inspect.signature(kind).parameters.values() if attributes_of(kind) else ()
+        yield kind(*(samples.get(each.annotation) for each in parameters))
+
+
+class SeatTaken(DomainError):
+    pass
+
+
+class TooFew(DomainError):
+    def __init__(self, *, missing: int) -> None:
+        super().__init__("too_few", f"{missing} are missing")
+        self.missing = missing
+
+
+def refuse(missing: int) -> None:
+    raise TooFew(missing=missing)
+
+
 class ErrorTests(SynchronousTestCase):
     def test_error_class_must_declare_all_required_attributes(self) -> None:
         def define() -> None:
@@ -91,19 +126,21 @@ class ErrorTests(SynchronousTestCase):
 
     def test_every_error_exposes_its_constructor_arguments_as_attributes(self) -> None:
         """An error that is sent to another node is reconstructed there from its attributes."""
-        samples = {
-            "bool": True,
-            "bytes": b"x",
-            "float": 1.5,
-            "int": 1,
-            "str": "x",
-            "Sequence[int]": (1,),
-            "dict[str, str]": {},
-        }
-        for kind in filter(attributes_of, error_classes()):
-            parameters = inspect.signature(kind).parameters.values()
-            error = kind(*(samples.get(each.annotation) for each in parameters))
-            self.assertLessEqual({each.name for each in parameters}, error.attributes().keys(), kind)
+        for error in one_of_each():
+            self.assertLessEqual(set(attributes_of(type(error))), error.attributes().keys(), error)
+
+    def test_every_error_and_subclass_of_domain_error_survives_pickle_and_copy(self) -> None:
+        for error in (*one_of_each(), SeatTaken("A1 is taken"), TooFew(missing=3)):
+            error.add_note("a note")
+            for other in (pickle.loads(pickle.dumps(error)), copy.deepcopy(error)):
+                self.assertEqual((type(other), str(other), vars(other)), (type(error), str(error), vars(error)))
+
+    @pytest.mark.slow
+    def test_error_in_a_worker_of_multiprocessing_reaches_the_parent(self) -> None:
+        """If the parent cannot load an error, it waits for the result for ever."""
+        with multiprocessing.get_context("spawn").Pool(1) as pool:
+            error = self.assertRaises(TooFew, pool.map_async(refuse, [3]).get, 120)
+        self.assertEqual((error.reason, error.missing, str(error)), ("too_few", 3, "3 are missing"))
 
     def test_outcome_unknown_is_the_only_error_with_http_status_504(self) -> None:
         self.assertEqual(["outcome_unknown"], [kind.code for kind in error_classes() if kind.http_status == 504])
