@@ -1,7 +1,9 @@
 """The client for asyncio, with a real node. mypy checks the types that are asserted here."""
 
 import asyncio
+import gc
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import assert_type
 
 import pytest
@@ -110,3 +112,38 @@ async def test_cancelled_lock_run_holds_the_lock_until_its_coroutine_has_ended(c
     await asyncio.wait([running])
     assert running.cancelled() and seen == [True]
     assert not (await client.range()).kvs
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("way", ["destroyed", "kept", "run", "waiting"])
+def test_lock_is_released_if_its_loop_is_closed_with_the_task_still_pending(
+    address: str, client: blocking.Client, way: str
+) -> None:
+    async def work(_lock: object) -> None:
+        entered.set()
+        await asyncio.Event().wait()
+
+    async def hold() -> None:
+        if way == "waiting":
+            entered.set()
+            await lock.acquire()
+        elif way == "run":
+            await lock.run(work)
+        else:
+            async with lock:
+                await work(lock)
+
+    loop, entered, lock = asyncio.new_event_loop(), asyncio.Event(), aio.Client([address]).lock("lock", ttl=600)
+    tasks = [loop.create_task(hold())]
+    with client.lock("lock") if way == "waiting" else nullcontext():
+        loop.run_until_complete(entered.wait())
+        loop.close()
+        block_until(lambda: lock.key)
+    if way == "destroyed":
+        tasks.clear()
+        gc.collect()
+    assert asyncio.run(asyncio.wait_for(lock.when_ended(), 60)) is None
+    client.lock("lock", timeout=60).acquire().release()
+    tasks.clear()
+    gc.collect()

@@ -99,6 +99,15 @@ def test_watch_delivers_each_event_once_and_ends_when_another_thread_closes_it(c
         assert rest.result() == []
 
 
+def test_read_of_a_watch_that_times_out_loses_no_event(client: blocking.Client) -> None:
+    with client.watch("key") as watch:
+        for timeout in (0, 0.01):
+            with pytest.raises(DeadlineExceeded):
+                watch.read(timeout=timeout)
+        client.put("key", "value")
+        assert [each.kv.value for each in watch.read(timeout=60)] == [b"value"]
+
+
 def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blocking.Client) -> None:
     revision = client.put("key", "").revision
     with blocking.Client([address], max_watches=1) as limited:

@@ -60,3 +60,11 @@ def test_propose_of_a_node_declares_the_options_of_the_twisted_node(module: Any)
     assert get_type_hints(module.Node.propose)["options"] == Unpack[ProposeOptions]
     _self, _request, *options = inspect.signature(ConsensusNode.propose).parameters
     assert options == list(ProposeOptions.__annotations__)
+
+
+@pytest.mark.parametrize("name", [*CLASSES, "Node"])
+def test_every_method_of_aio_that_has_to_be_awaited_is_a_coroutine_function(name: str) -> None:
+    """Mocks and decorators for retries decide by this whether to await a method."""
+    methods = dict(inspect.getmembers(getattr(aio, name), inspect.isfunction))
+    plain = {each for each in methods if each[0] != "_" and not inspect.iscoroutinefunction(methods[each])}
+    assert plain <= {"changes", "election", "lease", "lock", "observe", "scan", "watch", "while_leader"}

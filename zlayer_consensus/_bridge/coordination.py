@@ -46,10 +46,10 @@ class BaseWatchStream(Proxy[WatchStream]):
         await self._target.start()
         self._fetched = self._target.revision
 
-    async def _fetch(self) -> None:
+    async def _fetch(self, timeout: float | None = None) -> None:
         try:
             if not self._events:  # an interrupted read may have added some since the caller looked
-                self._events.extend(await self._target.read())
+                self._events.extend(await self._target.read(timeout=timeout))
         finally:
             self._fetched = self._target.revision
 

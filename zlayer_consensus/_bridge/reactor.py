@@ -12,7 +12,6 @@ import socket
 import sys
 import threading
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, overload
 from weakref import WeakSet
@@ -107,8 +106,10 @@ class PrivateReactor(_Reactor):
                 future.set_result(outcome)
 
         def send(outcome: object) -> None:
-            with suppress(RuntimeError):  # the loop is closed
+            try:
                 loop.call_soon_threadsafe(receive, outcome)
+            except RuntimeError:  # the loop is closed
+                self.post(call.cancel)
 
         call = _Call(function, send, undo)
         self._prepare()
@@ -222,10 +223,11 @@ class _Call:
         return [] if isinstance(outcome, Failure) else [outcome]
 
     def cancel(self) -> None:
-        if self._running is not None:
-            self._running.cancel()
+        running, self._running = self._running, None
+        if running is not None:
+            running.cancel()
             if (undo := self._undo) is not None:
-                _ = self._running.addCallback(lambda results: [undo(each) for each in results])
+                _ = running.addCallback(lambda results: [undo(each) for each in results])
 
 
 def _result_of(outcome: Any) -> Any:

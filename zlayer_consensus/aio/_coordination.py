@@ -5,14 +5,55 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from typing import Self, TypeVar
+from typing import Any, Final, Self, TypeVar
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall
 
 from .. import kv
 from .._bridge.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
-from .._bridge.methods import async_iterator, async_method, bind
+from .._bridge.methods import Proxy, async_iterator, async_method, bind
 from ..errors import ConsensusError, LockLost
 
 _T = TypeVar("_T")
+_LOOP_CHECK_SECONDS: Final = 1.0
+
+
+class _Block(Proxy[Any]):
+    """The ``async with`` block of a lease or a lock. It ends with its event loop at the latest."""
+
+    _loop: asyncio.AbstractEventLoop | None = None
+
+    def _enter(self) -> None:
+        """Watch the running loop. If a program closes it with the task still in the block, no code of that runs."""
+        loop = self._loop = asyncio.get_running_loop()
+
+        def check() -> None:
+            if loop.is_closed():
+                self._end()
+
+        def start() -> None:
+            checks = LoopingCall(check)
+            checks.clock = self._reactor
+            _ = checks.start(_LOOP_CHECK_SECONDS)
+            _ = self._target.when_ended().addCallback(lambda _: checks.stop())
+
+        self._reactor.post(start)
+
+    def _end(self) -> None:
+        _ = Deferred.fromCoroutine(self._target.__aexit__(GeneratorExit))
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is not None and not self._is_on_its_loop():  # the garbage collector destroys the task
+            self._reactor.post(self._end)
+        elif kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
+            await self._reactor.acall(lambda: self._target.__aexit__(kind))
+
+    def _is_on_its_loop(self) -> bool:
+        try:
+            return self._loop is asyncio.get_running_loop()
+        except RuntimeError:
+            return False
 
 
 class WatchStream(BaseWatchStream):
@@ -26,10 +67,10 @@ class WatchStream(BaseWatchStream):
         await self._reactor.acall(self._start)
         return self
 
-    async def read(self) -> tuple[kv.Event, ...]:
-        """Wait for the next events: all those of one or more revisions. After :meth:`close`, there are none."""
+    async def read(self, *, timeout: float | None = None) -> tuple[kv.Event, ...]:
+        """Wait for the next events; see :meth:`zlayer_consensus.kv.WatchStream.read`."""
         if self._must_fetch():
-            await self._reactor.acall(self._fetch)
+            await self._reactor.acall(lambda: self._fetch(timeout))
         return self._take()
 
     async def close(self) -> None:
@@ -54,7 +95,7 @@ class WatchStream(BaseWatchStream):
             await self.close()
 
 
-class Lease(BaseLease):
+class Lease(BaseLease, _Block):
     """A :class:`~zlayer_consensus.kv.Lease` for ``async with``. It is renewed in the background."""
 
     revoke = async_method(kv.Lease.revoke)
@@ -73,14 +114,11 @@ class Lease(BaseLease):
         return await self._reactor.acall(self._target.when_ended)
 
     async def __aenter__(self) -> Self:
+        self._enter()
         return await self.grant()
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
-            await self._reactor.acall(lambda: self._target.__aexit__(kind))
 
-
-class Lock(BaseLock):
+class Lock(BaseLock, _Block):
     """A :class:`~zlayer_consensus.kv.Lock` for ``async with``.
 
     The block is not interrupted if the lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`.
@@ -105,6 +143,7 @@ class Lock(BaseLock):
             has ended. Cancellation does not stop a thread that it has started, so it has to wait for that itself.
         :raises LockLost: if the lock was lost before the work had ended.
         """
+        self._enter()
         if not self._was_acquired():
             await self.acquire()
         async with AsyncExitStack() as stack:
@@ -133,11 +172,8 @@ class Lock(BaseLock):
         return await self._reactor.acall(self._target.when_ended)
 
     async def __aenter__(self) -> Self:
+        self._enter()
         return await self.acquire()
-
-    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
-            await self._reactor.acall(lambda: self._target.__aexit__(kind))
 
 
 class Election(BaseElection):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Generic, Self, TypeVar, Unpack, overload
 
 from .. import node as twisted
@@ -23,19 +23,17 @@ class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, 
     """The term, which is a fencing token."""
 
     @overload
-    def propose(
+    async def propose(
         self, request: Command[_T, Request], *, timeout: float | None = None, frees_space: bool = False
-    ) -> Coroutine[Any, Any, _T]: ...
+    ) -> _T: ...
     @overload
-    def propose(
+    async def propose(
         self, request: Request, *, timeout: float | None = None, frees_space: bool = False
-    ) -> Coroutine[Any, Any, Response]: ...
+    ) -> Response: ...
 
-    def propose(
-        self, request: Any, *, timeout: float | None = None, frees_space: bool = False
-    ) -> Coroutine[Any, Any, Any]:
+    async def propose(self, request: Any, *, timeout: float | None = None, frees_space: bool = False) -> Any:
         """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
-        return self._reactor.acall(bind(self._target.propose, request, timeout=timeout, frees_space=frees_space))
+        return await self._reactor.acall(bind(self._target.propose, request, timeout=timeout, frees_space=frees_space))
 
 
 class _Changes(BaseChanges[Request, Response]):
@@ -73,25 +71,27 @@ class Node(BaseNode[Request, Response, State]):
         return await self._reactor.acall(self._service.when_stopped)
 
     @overload
-    def propose(self, request: Command[_T, Request], **options: Unpack[ProposeOptions]) -> Coroutine[Any, Any, _T]: ...
+    async def propose(self, request: Command[_T, Request], **options: Unpack[ProposeOptions]) -> _T: ...
     @overload
-    def propose(self, request: Request, **options: Unpack[ProposeOptions]) -> Coroutine[Any, Any, Response]: ...
+    async def propose(self, request: Request, **options: Unpack[ProposeOptions]) -> Response: ...
 
-    def propose(self, request: Any, **options: Unpack[ProposeOptions]) -> Coroutine[Any, Any, Any]:
+    async def propose(self, request: Any, **options: Unpack[ProposeOptions]) -> Any:
         """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
         propose: Callable[..., Any] = self._target.propose
-        return self._reactor.acall(bind(propose, request, **options))
+        return await self._reactor.acall(bind(propose, request, **options))
 
-    def query(
+    async def query(
         self,
         query: Query[_T, Request],
         timeout: float | None = None,
         *,
         linearizable: bool = True,
         forward: bool | None = None,
-    ) -> Coroutine[Any, Any, _T]:
+    ) -> _T:
         """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
-        return self._reactor.acall(bind(self._target.query, query, timeout, linearizable=linearizable, forward=forward))
+        return await self._reactor.acall(
+            bind(self._target.query, query, timeout, linearizable=linearizable, forward=forward)
+        )
 
     async def read_state(
         self,

@@ -21,10 +21,10 @@ class WatchStream(BaseWatchStream):
         self._reactor.call(self._start)
         return self
 
-    def read(self) -> tuple[kv.Event, ...]:
-        """Wait for the next events: all those of one or more revisions. After :meth:`close`, there are none."""
+    def read(self, *, timeout: float | None = None) -> tuple[kv.Event, ...]:
+        """Wait for the next events; see :meth:`zlayer_consensus.kv.WatchStream.read`."""
         if self._must_fetch():
-            self._reactor.call(self._fetch)
+            self._reactor.call(lambda: self._fetch(timeout))
         return self._take()
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from ...client import Ending
-from ...errors import DomainError, RequestRefused
+from ...errors import DeadlineExceeded, DomainError, RequestRefused
 from .._model import Event, Range, Watch
 from ._backend import Backend, OpenWatch
 from ._keys import refusal
@@ -72,11 +72,13 @@ class WatchStream:
 
         return Deferred.fromCoroutine(self._closed.interrupt(run()))
 
-    def read(self) -> Deferred[tuple[Event, ...]]:
+    def read(self, *, timeout: float | None = None) -> Deferred[tuple[Event, ...]]:
         """Wait for the next events: all those of one or more revisions. After :meth:`close`, there are none.
 
         Cancelling the Deferred loses no event, and the watch can be read again.
 
+        :param timeout: seconds; by default there is no limit.
+        :raises DeadlineExceeded: if there was no event in time. The watch can be read again.
         :raises RuntimeError: if another read is in progress.
         """
 
@@ -85,7 +87,15 @@ class WatchStream:
             self._events.clear()
             return events
 
-        return Deferred.fromCoroutine(self._wait()).addCallback(take)
+        def timed_out(result: Failure | None, seconds: float) -> Failure | None:
+            if isinstance(result, Failure) and result.check(CancelledError):
+                raise DeadlineExceeded("the wait for an event", seconds)
+            return result
+
+        waiting = Deferred.fromCoroutine(self._wait())
+        if timeout is not None and not waiting.called:
+            _ = waiting.addTimeout(max(0.0, timeout), self._backend.clock, timed_out)
+        return waiting.addCallback(take)
 
     def close(self) -> None:
         """End the watch, and with it an iteration that is in progress. Idempotent."""
