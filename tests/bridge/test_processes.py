@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
@@ -80,6 +81,7 @@ def test_program_can_exit_without_closing_its_client_and_leaves_its_lock_to_expi
 
         print(threading.active_count())
         atexit.register(client.put, "at exit", "")
+        atexit.register(lambda: client.lock("other").acquire().release())
         client.lock("lock", ttl=600).acquire()
         watch = client.watch("lock/", prefix=True).start()
         threading.Thread(target=wait, daemon=True).start()
@@ -104,16 +106,24 @@ def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client
         assert [each.key for each in client.scan()] == [lock.key]
 
 
-def test_locks_are_refused_under_gevent(address: str) -> None:
-    program = """
-        import types
-        sys.modules["gevent.monkey"] = types.SimpleNamespace(is_module_patched=lambda name: name == "threading")
+def test_lock_works_after_all_descriptors_were_closed_and_a_later_one_writes_to_no_file(
+    address: str, client: blocking.Client, tmp_path: Path
+) -> None:
+    program = f"""
+        lock = client.lock("lock")
+        os.closerange(3, 100)
+        with lock:
+            print(lock.held)
+        os.closerange(3, 100)
+        files = [open("{tmp_path}/%d" % number, "w") for number in range(10)]
         try:
-            client.lock("lock")
+            client.lock("lock").acquire()
         except RuntimeError as error:
-            print(str(error).split(",")[0])
+            print(str(error).split(";")[0], flush=True)
+        os._exit(0)
     """
-    assert output_of(program, address) == ["gevent has replaced threads by greenlets"]
+    assert output_of(program, address) == ["True", "the program has closed the library's descriptors"]
+    assert [each.read_text() for each in tmp_path.iterdir()] == [""] * 10
 
 
 def test_forked_child_keeps_client_settings_read_from_the_environment(address: str) -> None:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 from textwrap import dedent
@@ -640,3 +641,66 @@ def test_client_works_with_descriptors_that_select_cannot_take(node: str, driver
         print(put("key"))
     """
     assert output_of(program, node, driver) == ["1"]
+
+
+@without_twisted
+def test_client_leaves_the_files_alone_that_a_daemon_opens_after_closing_all_descriptors(
+    node: str, driver: str, tmp_path: Path
+) -> None:
+    program = f"""
+        put("key")
+        os.closerange(3, 100)
+        files = [open("{tmp_path}/%d" % number, "w") for number in range(10)]
+        print(put("key"))
+        for each in files:
+            with each:
+                each.write("own")
+    """
+    assert output_of(program, node, driver) == ["2"]
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["own"] * 10
+
+
+@without_twisted
+def test_first_call_works_in_an_atexit_function_even_with_a_host_name(node: str, driver: str) -> None:
+    """From Python 3.12 on, no thread can be started there."""
+    program = "atexit.register(lambda: print(put('key')))"
+    assert output_of(program, node.replace("127.0.0.1", "localhost"), driver) == ["1"]
+
+
+# Greenlets
+
+PATCHES = {
+    "gevent": "from gevent import monkey; monkey.patch_all()",
+    "eventlet": "import eventlet; eventlet.monkey_patch()",
+}
+
+
+def run_patched(library: str, program: str) -> str:
+    if find_spec(library) is None:
+        pytest.skip(f"needs {library}")
+    command = [sys.executable, "-c", f"{PATCHES[library]}\n{dedent(program)}"]
+    done = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, timeout=600, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", PATCHES)
+def test_calls_keep_these_promises_with_greenlets(library: str) -> None:
+    run_patched(library, f"import pytest; raise SystemExit(pytest.main(['-q', '-k', 'blocking', {__file__!r}]))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", PATCHES)
+def test_watches_leases_locks_and_nodes_are_refused_with_greenlets(library: str) -> None:
+    program = """
+        from zlayer_consensus import blocking, kv
+        with blocking.Client(["127.0.0.1:1"]) as client:
+            node = blocking.Node(1, [], "unused", kv.APPLICATION)
+            for use in (lambda: client.watch("a"), client.lease, lambda: client.lock("a"), node.start):
+                try:
+                    use()
+                except RuntimeError as error:
+                    print(str(error).split(",")[0])
+    """
+    assert run_patched(library, program) == f"{library} has replaced threads by greenlets\n" * 4

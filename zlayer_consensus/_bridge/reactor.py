@@ -23,6 +23,7 @@ from twisted.python import threadable
 from twisted.python.failure import Failure
 
 from .._util.clock import install_monotonic_clock
+from .._util.descriptors import identity_of
 from .process import this_process
 
 if TYPE_CHECKING or hasattr(select, "poll"):
@@ -46,6 +47,7 @@ class PrivateReactor(_Reactor):
     def __init__(self) -> None:
         self._transports: WeakSet[object] = WeakSet()
         """Unlike ``getReaders``, this includes the connections that are paused."""
+        self._waker_identity: object = None
         super().__init__()
         install_monotonic_clock(self)
         self._process_id = os.getpid()
@@ -145,6 +147,17 @@ class PrivateReactor(_Reactor):
         self._transports.add(reader)
         super().addReader(reader)
 
+    def installWaker(self) -> None:
+        """Wait for the start of the thread. Until then, the program may close all descriptors, as a daemon does."""
+
+    def wakeUp(self) -> None:
+        """Wake the thread, but never write to a descriptor that has become one of the program's files."""
+        if self._has_its_descriptors():
+            super().wakeUp()
+
+    def _has_its_descriptors(self) -> bool:
+        return self._waker_identity is None or identity_of(self.waker.fileno()) == self._waker_identity
+
     def timeout(self) -> float | None:
         """Round the time until the next timer up. ``PollReactor`` rounds down, and spins for the last millisecond."""
         seconds = super().timeout()
@@ -155,6 +168,10 @@ class PrivateReactor(_Reactor):
         self.check_process()
         if self._has_exited:
             raise RuntimeError("the program is ending, and its clients and nodes have stopped")
+        if not self._has_its_descriptors():
+            raise RuntimeError(
+                "the program has closed the library's descriptors; become a daemon before the first watch, lock or node"
+            )
         check_threads()
         if self._loop_thread is None:
             self._start_thread()
@@ -162,6 +179,8 @@ class PrivateReactor(_Reactor):
     def _start_thread(self) -> None:
         with self._start_lock:
             if self._loop_thread is None:
+                super().installWaker()
+                self._waker_identity = identity_of(self.waker.fileno())
                 self._loop_thread = threading.Thread(target=self._run_loop, name="zlayer-consensus", daemon=True)
                 this_process().reactor_thread = self._loop_thread
                 try:
@@ -190,14 +209,17 @@ class PrivateReactor(_Reactor):
 
     def exit(self) -> None:
         """Stop, so that the thread is not in a library or in the log while the interpreter is taken down."""
-        if self._loop_thread is not None and not self.is_inherited:
+        if self._loop_thread is not None and not self.is_inherited and self._has_its_descriptors():
             self.callFromThread(self.stop)
             self._loop_thread.join(_EXIT_SECONDS)
         self._has_exited = True
 
     def close_in_child(self) -> None:
         """Close this process's copies of the descriptors. That sends nothing while the parent has them open."""
-        self.waker.connectionLost(Failure(ConnectionDone()))
+        if not self._has_its_descriptors():
+            return
+        if self.waker is not None:
+            self.waker.connectionLost(Failure(ConnectionDone()))
         for transport in self._transports:
             handle = getattr(transport, "socket", None)
             if isinstance(handle, socket.socket):
@@ -248,9 +270,10 @@ def private_reactor() -> PrivateReactor:
 
 def check_threads() -> None:
     """Raise ``RuntimeError`` if the private reactor would not get a real thread."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    by_gevent = gevent is not None and gevent.is_module_patched("threading")
+    if by_gevent or (eventlet is not None and eventlet.is_monkey_patched("thread")):
         raise RuntimeError(
-            "gevent has replaced threads by greenlets, so a busy greenlet would stop the renewal of locks; "
-            "use real threads, such as gunicorn's sync or gthread workers"
+            f"{'gevent' if by_gevent else 'eventlet'} has replaced threads by greenlets, so a busy greenlet would stop "
+            "watches, leases, locks and nodes; use real threads, such as gunicorn's sync or gthread workers"
         )

@@ -16,10 +16,10 @@ from functools import lru_cache
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
-from weakref import WeakSet
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
+from .._util.descriptors import identity_of
 from .._util.monotonic import monotonic_source
 from ..errors import ClientClosed
 from ._driver import CLOSED_BY_PEER, IDLE_CONNECTIONS, IDLE_TIMEOUT, Exchange
@@ -53,49 +53,24 @@ def _split(url: str) -> tuple[str, int, str, str]:
     return parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80), parts.netloc, parts.path
 
 
-class _Socket(socket.socket):
-    """A socket that closes itself. It leaves its descriptor alone if that has become somebody else's.
-
-    A program that becomes a daemon closes all descriptors, and then reuses their numbers.
-    """
-
-    _inode: tuple[int, int] | None = None
-
-    def __init__(self, family: int) -> None:
-        super().__init__(family, socket.SOCK_STREAM)
-        self._inode = self._find_inode()
-        _sockets.add(self)
-
-    @property
-    def is_intact(self) -> bool:
-        """Whether the descriptor is still that of this socket."""
-        return self._inode is not None and self._find_inode() == self._inode
-
-    def close(self) -> None:
-        """Close the descriptor. That sends nothing while another process has a copy."""
-        if self.is_intact:
-            super().close()
-        elif self._inode is not None:
-            self.detach()
-        self._inode = None
-
-    __del__ = close
-
-    def _find_inode(self) -> tuple[int, int] | None:
-        try:
-            found = os.fstat(self.fileno())
-        except OSError as error:
-            _reason_of(error)
-            return None
-        return found.st_dev, found.st_ino
+_sockets: dict[socket.socket, object] = {}
+"""The open sockets with their identities. Only :func:`_close` may close them, and not the garbage collector."""
 
 
-_sockets: WeakSet[_Socket] = WeakSet()
+def _is_intact(handle: socket.socket) -> bool:
+    return handle in _sockets and identity_of(handle.fileno()) == _sockets[handle]
+
+
+def _close(handle: socket.socket) -> None:
+    """Close a socket, unless its descriptor is no longer its own. That sends nothing if another process has a copy."""
+    if handle in _sockets:
+        handle.close() if _is_intact(handle) else handle.detach()
+        del _sockets[handle]
 
 
 def _close_in_child() -> None:
     for each in list(_sockets):
-        each.close()
+        _close(each)
 
 
 os.register_at_fork(after_in_child=_close_in_child)
@@ -104,8 +79,9 @@ os.register_at_fork(after_in_child=_close_in_child)
 class Connection:
     """A socket, with TLS or without. No method blocks. It is closed when nothing refers to it."""
 
-    def __init__(self, family: int) -> None:
-        self._socket = _Socket(family)
+    def __init__(self, handle: socket.socket) -> None:
+        self._socket = handle
+        _sockets[handle] = identity_of(handle.fileno())
         self.tls: TlsLayer | None = None
         self.unsent = memoryview(b"")
         self.idle_since = 0.0
@@ -134,7 +110,7 @@ class Connection:
 
     def is_usable(self) -> bool:
         """Return whether an idle connection can take a request, because the other side has not closed it."""
-        if not self._socket.is_intact or (self.tls is not None and self.tls.is_revoked):
+        if not _is_intact(self._socket) or (self.tls is not None and self.tls.is_revoked):
             return False
         try:
             self._socket.recv(1)
@@ -180,7 +156,9 @@ class Connection:
 
     def close(self) -> None:
         """Close the socket."""
-        self._socket.close()
+        _close(self._socket)
+
+    __del__ = close
 
 
 class _Parser:
@@ -317,7 +295,7 @@ class SocketDriver(ABC):
                 if untried:
                     family, address = untried.popleft()
                     try:
-                        connection = Connection(family)
+                        connection = Connection(socket.socket(family))
                         connection.connect((address[0], port, *address[2:]))
                     except OSError as error:
                         reason = _reason_of(error)
