@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from ._clients import measure_clients
+from ._clients import measure_callers, measure_clients
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._coordination import measure_coordination
 from ._idle import measure_idle
@@ -81,6 +81,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
     """Measure one part, at full size or quickly."""
     quick, seconds = options.quick, options.seconds
     match part:
+        case "callers":
+            yield from measure_callers(home, options.rounds, seconds / 5 if quick else seconds)
         case "clients":
             yield from measure_clients(home, options.rounds, seconds / 5 if quick else seconds)
         case "requests":

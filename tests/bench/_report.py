@@ -58,6 +58,16 @@ _COSTS: Final = (
 )
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
+    "callers": (
+        Column("callers", "callers", 20),
+        Column("put", "put_share", 4),
+        Column("get", "get_share", 4),
+        Column("puts per second", "put_per_second"),
+        Column("gets per second", "get_per_second"),
+        Column("client CPU per get (µs)", "get_client_us"),
+        Column("steal (%)", "put_steal_percent"),
+        Column("compared with", "peer"),
+    ),
     "clients": (
         Column("call", "kind", 4),
         Column("client", "client", 15),
