@@ -1,4 +1,4 @@
-"""Explore every order of events, within small bounds, in elections and membership changes of the real core.
+"""Explore every order of events, within small bounds, in elections, reads and membership changes of the real core.
 
 ``python -m tests.raft.exhaustive --wide`` explores the same scenarios within wider bounds.
 """
@@ -62,6 +62,22 @@ class ExplorationTests(unittest.TestCase):
         """As figure 8 of the Raft paper shows, a later leader could still overwrite such an entry (H-20, J-20)."""
         self.explore("figure8")
 
+    def test_no_read_is_stale_while_the_leader_changes(self) -> None:
+        """Neither the old nor the new leader may serve a read before it is sure of the commit index (H-70, H-71)."""
+        self.explore("reads")
+
+    def test_no_read_is_served_with_the_reply_to_an_earlier_one(self) -> None:
+        """An entry may be committed between the two (H-72, J-51)."""
+        self.explore("reads-in-flight")
+
+    def test_no_read_is_stale_at_the_follower_of_a_deposed_leader(self) -> None:
+        """Its request counts as an acknowledgement, but five voters need one more (H-75)."""
+        self.explore("reads-of-five")
+
+    def test_commit_index_in_a_forwarded_reply_commits_no_other_entry(self) -> None:
+        """The follower may have an entry of an earlier leader at that index (H-24)."""
+        self.explore("reports")
+
     def test_concurrent_voter_removals_by_two_leaders_violate_no_invariant(self) -> None:
         """Each leader removes a different one of the four voters (H-40)."""
         self.explore("remove-remove")
@@ -98,6 +114,11 @@ _FOUND_BY = {
     "an acknowledgement that leaves before the entries are durable": ("durability", "leader completeness"),
     "entries that count at the leader before they are durable": ("durability", "leader completeness"),
     "commit of an old term by counting": ("figure8", "leader completeness"),
+    "a read that no quorum confirms": ("reads", "stale read"),
+    "a read before a commit of the own term": ("reads", "stale read"),
+    "a read that joins an earlier request": ("reads-in-flight", "stale read"),
+    "a follower's read that needs no quorum": ("reads-of-five", "stale read"),
+    "a reported commit index over unverified entries": ("reports", "was committed"),
     "several changes at once": ("queue", "leader completeness"),
     "a majority of the new voters only": ("replace", "leader completeness"),
     "a joint configuration left before it is committed": ("replace", "leader completeness"),

@@ -238,6 +238,21 @@ class StartupCheckTests(DeployCase):
         node = self.start(2, seats.first)
         self.assertEqual(self.cluster.result(node.read_state(list, linearizable=False)), ["A1"])
 
+    def test_start_takes_the_entry_of_the_recorded_digest_as_committed_and_no_later_one(self) -> None:
+        """The record says nothing about later entries, including itself. Another leader may replace them."""
+        self.start_cluster(1)
+        self.compare()
+        leader, new = self.cluster.leader(), self.cluster.make(2)
+        self.cluster.result(leader.add_learner(2, new.address))
+        self.cluster.settle()
+        [record] = filter(None, self.records(new))
+        self.kill(1, 2)
+        node = self.start(2, seats.first)
+        self.cluster.run(1)
+        status = node.metrics()
+        self.assertGreater(status.last.index, record.entry)
+        self.assertEqual((status.commit_index, status.last_applied), (record.entry, record.entry))
+
     def test_killed_member_can_be_rolled_back_to_old_code(self) -> None:
         """A killed member saves no snapshot of its wrong state, so the old code rebuilds the state from the log."""
         self.start_cluster(1, 2, 3)

@@ -43,6 +43,10 @@ def _node_actions(world: World, state: State, facts: Facts) -> Iterator[Action]:
             yield ("beat", node_id)
     elif may_campaign and not scenario.whole_elections:
         yield ("time out", node_id)
+    if budget.reads and node_id in (scenario.readers or world.ids):
+        yield ("read", node_id)
+    if budget.reports and facts.led:  # it may have stepped down before it replies
+        yield from (("report", node_id, target) for target in world.ids if target != node_id)
     if facts.pending:
         yield ("write", node_id)
     if facts.early:

@@ -42,6 +42,10 @@ class History:
 
     # -- commit
 
+    def length(self, committed: int) -> int:
+        """Return how many entries a committed log has."""
+        return len(self._committed[committed][0])
+
     def commit(self, known: int, node_id: int, new: Committed, disks: dict[int, int]) -> tuple[int, list[str]]:
         """Return the committed log after a commit index moved, and what was seen of it.
 

@@ -34,7 +34,7 @@ from zlayer_consensus.raft import (
 
 from ._fork import NOW, core_key, fork
 
-__all__ = ["NO_REQUESTER", "Committed", "Disk", "Envelope", "Member", "Violation", "latest_config"]
+__all__ = ["NO_REQUESTER", "Committed", "Disk", "Envelope", "Member", "Report", "Violation", "latest_config"]
 
 NO_REQUESTER = -1
 """The epoch of a request whose sender no longer waits for the reply."""
@@ -43,6 +43,13 @@ _LONG_AGO = float("-inf")
 
 class Violation(AssertionError):
     """An invariant does not hold."""
+
+
+class Report(NamedTuple):
+    """What the core learns from the reply to a forwarded proposal: the term and the commit index of its sender."""
+
+    term: int
+    commit: int
 
 
 class Envelope(NamedTuple):
@@ -54,7 +61,7 @@ class Envelope(NamedTuple):
     source: int
     target: int
     epoch: int
-    request: Request
+    request: Request | Report
     reply: Reply | None = None
 
     def __str__(self) -> str:
@@ -219,6 +226,11 @@ class Member:
         :param awaited: whether the requester still waits for the reply.
         :param late: whether an election timeout has passed here since the leader was last heard.
         """
+        if isinstance(envelope.request, Report):
+            before = self.core.commit_index
+            self._call("reported_commit", envelope.source, *envelope.request, NOW)
+            self.seen += ["commit index taken from a report"] * (self.core.commit_index > before)
+            return
         if late:
             self.core._s.leader_contact = _LONG_AGO
         token = envelope if awaited else envelope._replace(epoch=NO_REQUESTER)
@@ -254,6 +266,14 @@ class Member:
         """Propose a command, another in each term."""
         self._call("propose", [NewEntry(b"%d" % self.core.term)], 0, NOW)
 
+    def read(self, committed: int) -> None:
+        """Start a read. Its token is how many entries any member has committed by now, all of which it has to see."""
+        self._call("read", committed, NOW)
+
+    def report(self, target: int) -> None:
+        """Reply to a proposal that another member has forwarded."""
+        self.sent.append(Envelope(self.node_id, target, NO_REQUESTER, Report(self.core.term, self.core.commit_index)))
+
     def change(self, change: MembershipChange) -> None:
         """Ask for a membership change."""
         self._call("change_membership", "change", change, 0, NOW)
@@ -277,6 +297,13 @@ class Member:
             if isinstance(reply.message, VoteReply) and reply.message.granted and not reply.message.pre_vote:
                 self._vote(reply.message.term, request.source)
             self.sent.append(request._replace(reply=reply.message))
+        for read in effects.reads:
+            assert isinstance(read.token, int)
+            if read.index < read.token:
+                raise Violation(
+                    f"stale read: node {self.node_id} serves entry {read.index} after {read.token} was committed"
+                )
+            self.seen.append(f"read served at a {self.core.role.value}")
         if self.core.commit_index < before:
             raise Violation(f"node {self.node_id} took its commit index back from {before} to {self.core.commit_index}")
         if self.core.commit_index > before:

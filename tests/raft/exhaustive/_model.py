@@ -24,6 +24,9 @@ class Budget(NamedTuple):
     repeats: int = 0
     losses: int = 0
     beats: int = 0
+    reads: int = 0
+    reports: int = 0
+    """Replies to forwarded proposals, which carry a commit index."""
     campaigns: int = -1
     """If negative, only ``max_term`` limits campaigns, which it does not do with pre-vote."""
 
@@ -57,6 +60,7 @@ class Scenario:
     :param late: messages of a leader may also arrive after it stepped down.
     :param links: which members hear the leader that a node is, after the prologue; everybody, for nodes that are not
         there.
+    :param readers: who may start a read; anybody, if it is empty.
     :param sticky: a vote request may also arrive where the leader was heard just now.
     :param heartbeats: heartbeats are delivered; else they all get lost, after the prologue.
     :param resign: a leader may find that it has lost its quorum.
@@ -79,6 +83,7 @@ class Scenario:
     lost_replies: bool = True
     late: bool = True
     links: dict[int, set[int]] = field(default_factory=dict)
+    readers: tuple[int, ...] = ()
     sticky: bool = False
     heartbeats: bool = False
     resign: bool = True

@@ -18,9 +18,11 @@ from zlayer_consensus.raft import (
     Role,
     VoteRequest,
     _election,
+    _follower,
     _leader,
     _log,
     _quorum,
+    _reads,
     _reconfiguration,
 )
 from zlayer_consensus.raft._state import State
@@ -109,6 +111,34 @@ def _count_own_entries(s: State) -> None:
     s.log.durable = min(durable, s.log.last.index)
 
 
+def _confirm_alone(s: State, leader: Any) -> None:
+    with mock.patch.object(_reads, "agreed_index", lambda *_: leader.round):
+        _CONFIRM(s, leader)
+
+
+def _read_before_own_commit(s: State, leader: Any, pending: Any, lazy: bool) -> None:
+    was, leader.ready = leader.ready, True
+    _ADD_READ(s, leader, pending, lazy)
+    leader.ready = was
+
+
+def _join_earlier_request(s: State, token: Any, lazy: bool) -> None:
+    if s.reads.awaited in s.reads.asked:
+        s.reads.asked[s.reads.awaited].append(token)
+    else:
+        _READ(s, token, lazy)
+
+
+def _trust_report(s: State, peer: int, term: int, index: int) -> None:
+    if (peer, term) == (s.leader_id, s.term):
+        s.verified = max(s.verified, min(index, s.log.last.index))
+    _ON_REPORTED_COMMIT(s, peer, term, index)
+
+
+_CONFIRM = _reads.confirm
+_ADD_READ = _reads.add
+_READ = _reads.read
+_ON_REPORTED_COMMIT = _follower.on_reported_commit
 _CHECKED = _reconfiguration._checked
 _ON_VOTE_REQUEST = _election.on_vote_request
 _SET_TERM = State.set_term
@@ -145,6 +175,11 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "a joint configuration left before it is committed": ((_reconfiguration, "change_membership", _leave_at_once),),
     "a configuration that takes effect at commit": (_AT_COMMIT,),
     "a configuration that takes effect when it is applied": (_AT_APPLY,),
+    "a read that no quorum confirms": ((_reads, "confirm", _confirm_alone),),
+    "a read before a commit of the own term": ((_reads, "add", _read_before_own_commit),),
+    "a read that joins an earlier request": ((_reads, "read", _join_earlier_request),),
+    "a follower's read that needs no quorum": ((_reads, "has_quorum", lambda *_: True),),
+    "a reported commit index over unverified entries": ((_follower, "on_reported_commit", _trust_report),),
     "a configuration that outlives its entry": (
         _SINGLE,
         (_log.LogView, "truncate", _keep_configs),

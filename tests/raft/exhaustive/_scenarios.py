@@ -79,6 +79,16 @@ def _one_change(name: str, intent: str, **more: Any) -> Scenario:
     )
 
 
+def _after_election(name: str, intent: str, voters: tuple[int, ...] = (1, 2, 3), **more: Any) -> Scenario:
+    """Node 1 leads in term 1, and node 2 may take over in term 2. Heartbeats are delivered."""
+    usual = {"max_term": 2, "campaigners": {2: {2}}, "calls": True, "lost_replies": False, **more}
+    prologue = _led_by_1(voters[1:])
+    return Scenario(
+        name, intent, _disks(_membership(voters)), whole_elections=True, heartbeats=True, prologue=prologue, **usual
+    )
+
+
+_SERVED = ("read served at a leader", "read served at a follower")
 _CHANGED = ("leader elected", "joint configuration committed", "final configuration committed")
 _INHERITED = (
     *_CHANGED,
@@ -166,6 +176,37 @@ _SMALL = (
         lost_replies=False,
         wanted=("leader elected", "entry overwritten", "command committed"),
     ),
+    _after_election(
+        "reads",
+        "A read at any node, while a command is committed and another leader is elected (H-70, H-71, H-75).",
+        budget=Budget(proposals=1, reads=1),
+        wanted=(*_SERVED, "leader elected", "command committed"),
+    ),
+    _after_election(
+        "reads-in-flight",
+        "Two reads, message by message, with a commit between them (H-72, J-51).",
+        max_term=1,
+        budget=Budget(proposals=1, reads=2),
+        links={1: {2}},
+        calls=False,
+        wanted=(*_SERVED, "command committed"),
+    ),
+    _after_election(
+        "reads-of-five",
+        "A read at a follower of a deposed leader. Among five voters, these two are no quorum (H-71, H-75).",
+        (1, 2, 3, 4, 5),
+        budget=Budget(reads=1),
+        readers=(5,),
+        links={1: {3, 5}, 2: {3, 4}},
+        wanted=("read served at a follower", "leader elected", "entry committed"),
+    ),
+    _after_election(
+        "reports",
+        "The reply to a forwarded proposal carries a commit index, while an entry may be overwritten (H-24).",
+        budget=Budget(proposals=1, beats=1, reports=1),
+        links={1: {3}, 2: {1, 3}},
+        wanted=("commit index taken from a report", "entry overwritten"),
+    ),
     _crossed("remove-remove", _to(1, 2, 3), _to(2, 3, 4), (), links={1: {2, 3}, 2: {1, 3, 4}}),
     _crossed("add-remove", _to(1, 2, 3, 4, 5), _to(2, 3, 4), (5,), links={1: {2, 5}, 2: {1, 3, 4}}),
     _crossed("add-add", _to(1, 2, 3, 4, 5), _to(1, 2, 3, 4, 6), (5, 6), links={1: {2, 5}, 2: {1, 3, 6}}),
@@ -207,6 +248,10 @@ _WIDER: dict[str, dict[str, Any]] = {
     "retries": {"links": {}, "lost_replies": True},
     "durability": {"links": {}, "budget": Budget(crashes=1, proposals=1)},
     "figure8": {"campaigners": {}, "lost_replies": True},
+    "reads": {"budget": Budget(proposals=1, reads=2), "lost_replies": True},
+    "reads-in-flight": {"links": {}},
+    "reads-of-five": {"readers": (), "links": {}},
+    "reports": {"budget": Budget(proposals=1, beats=1, reports=1, reads=1), "links": {}},
     "remove-remove": {"links": {}, "lost_replies": True},
     "add-remove": {"links": {}},
     "add-add": {"links": {}},

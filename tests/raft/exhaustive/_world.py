@@ -18,6 +18,7 @@ from zlayer_consensus.raft import (
     HeartbeatReply,
     HeartbeatRequest,
     Membership,
+    ReadIndexRequest,
     Role,
     TimeoutNowRequest,
     VoteReply,
@@ -26,7 +27,7 @@ from zlayer_consensus.raft import (
 
 from ._fork import NOW
 from ._history import History
-from ._member import NO_REQUESTER, Envelope, Member
+from ._member import NO_REQUESTER, Envelope, Member, Report
 from ._model import Action, Facts, Outcome, Scenario, State, Work
 
 __all__ = ["World"]
@@ -190,6 +191,10 @@ class World:
             envelope.request,
             envelope.reply,
         )
+        if isinstance(request, Report):
+            return False
+        if isinstance(request, ReadIndexRequest) and envelope.epoch == source.epoch:
+            return False  # the reads still wait for it
         if reply is None:
             if isinstance(request, TimeoutNowRequest) and target.term >= self.scenario.max_term:
                 return True
@@ -247,6 +252,14 @@ class World:
     def _propose(self, work: Work, node_id: int) -> None:
         work.budget = work.budget.less("proposals")
         self._input(work, node_id, "propose")
+
+    def _read(self, work: Work, node_id: int) -> None:
+        work.budget = work.budget.less("reads")
+        self._input(work, node_id, "read", self.history.length(work.committed))
+
+    def _report(self, work: Work, node_id: int, target: int) -> None:
+        work.budget = work.budget.less("reports")
+        self._input(work, node_id, "report", target)
 
     def _change(self, work: Work, node_id: int, at: int) -> None:
         before = list(work.members)
@@ -322,6 +335,8 @@ _ACTIONS: dict[str, Callable[..., Any]] = {
     "release": World._release,
     "crash": World._crash,
     "propose": World._propose,
+    "read": World._read,
+    "report": World._report,
     "change": World._change,
     "beat": World._beat,
     "deliver": World._deliver,
@@ -338,6 +353,8 @@ _INPUTS: dict[str, Callable[..., None]] = {
     "crash": lambda world, member, torn: member.crash(torn=torn),
     "propose": lambda world, member: member.propose(),
     "change": lambda world, member, at: member.change(world.scenario.changes[member.node_id][at]),
+    "read": lambda world, member, committed: member.read(committed),
+    "report": lambda world, member, target: member.report(target),
     "beat": lambda world, member: member.beat(),
     "reply": lambda world, member, number: member.take_reply(world.envelopes[number]),
     "request": lambda world, member, number, awaited, late: member.take_request(
