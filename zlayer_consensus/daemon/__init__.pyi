@@ -1,6 +1,10 @@
 """What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
+from ._api._components import Components as Components
 from ._api._host import Host as Host
+from ._api._host import Listener as Listener
+from ._api._host import make_host as make_host
+from ._api._resource import client_resource as client_resource
 from ._application import application_named as application_named
 from ._config._advertised import bound_to as bound_to
 from ._config._effective import effective_config as effective_config

@@ -41,7 +41,7 @@ class Medium:
     occupy: Callable[[str, str, int], float]
     delay: Callable[[str, str, int], float]
     carries: Callable[[str, str, int], bool]
-    travel: Callable[[str, str, Callable[[], object]], None]
+    travel: Callable[[str, str, Callable[[], object]], object]
     sent: Callable[[str], object]
     sockets: dict[Socket, None] = field(default_factory=dict)
 

@@ -109,7 +109,7 @@ class Ledger:
         self._checker = checker
         self._replicas = ExitStack()
         """Closes the machines outside the cluster at the end of :meth:`check`."""
-        self._allowed: dict[bytes, int] = {}
+        self._allowed: dict[bytes, float] = {}
         """How often each command may be applied: once for each proposal that was not refused."""
         self._done: dict[bytes, list[int]] = {}
         """The indexes at which each command was applied."""
@@ -293,9 +293,9 @@ class Ledger:
 
     # The clients
 
-    def proposed(self, raw: bytes) -> None:
-        """Record that a client proposes a command."""
-        self._allowed[raw] = self._allowed.get(raw, 0) + 1
+    def proposed(self, raw: bytes, times: float = 1) -> None:
+        """Record that a client proposes a command, which may then be applied so many times."""
+        self._allowed[raw] = self._allowed.get(raw, 0) + times
 
     def refused(self, raw: bytes) -> None:
         """Record that a proposal was rejected with a definite failure."""

@@ -1,99 +1,72 @@
-"""The real client library, with primitives that reach simulated nodes."""
+"""The real client library, whose commands the ledger knows, and a program that checks its results."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeVar
+import math
+import sys
+from contextlib import suppress
+from itertools import count
+from random import Random
 
-from twisted.internet.defer import Deferred, fail
-from twisted.python.failure import Failure
+from twisted.internet.task import deferLater
 
-from ...._util.rights import ANYBODY
-from ....client import is_temporary, pauses
-from ....errors import ConsensusError
-from ....kv import (
-    Changes,
-    Command,
-    KeepAlive,
-    KeyValueClient,
-    KeyValueService,
-    OpenWatch,
-    Range,
-    RangeResult,
-    Result,
-    Watch,
-    Watcher,
-)
-from .._host import Process
-from ._gateway import Connection
-
-_T = TypeVar("_T")
+from ....errors import ConsensusError, DomainError
+from ....kv import TYPES, Command, ConsensusClient, Grant, KeepAlive, LeaseResult, Result, encode
+from .._checker import Checker
+from .._context import Context
+from .._time import ProcessClock
+from ._gateway import Gateway
+from ._http import Link, Sites
+from ._reference import Reference
 
 
-class SimulatedClient(KeyValueClient):
-    """A client in a process of its own. It has no session, so it repeats no write whose outcome is unknown."""
+class SimulatedClient(ConsensusClient):
+    """A client in a process of its own. It is killed, and never closed."""
 
-    def __init__(self, connection: Connection) -> None:
-        super().__init__(connection.clock, 3 * connection.timeout)
-        self._connection = connection
+    def __init__(
+        self, gateway: Gateway, sites: Sites, reference: Reference, clock: ProcessClock, random: Random
+    ) -> None:
+        addresses = sites.addresses()
+        random.shuffle(addresses)
+        timeout = gateway.context.config.election_timeout_min * random.choice((4.5, 12.0))
+        super().__init__(clock, addresses, timeout=timeout, agent=Link(gateway, sites, clock, random).agent())
+        self._gateway = gateway
+        self._reference = reference
+        gateway.working.registrations = sys.maxsize  # the client does not tell
 
     async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:
-        def attempt(seconds: float) -> Deferred[Result]:
-            return self._connection.execute(command, min(seconds, silence or seconds))
-
-        return await self._retry(attempt, timeout, once=not isinstance(command, KeepAlive))
-
-    async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
-        def attempt(seconds: float) -> Deferred[RangeResult]:
-            connection = self._connection
-            read = connection.call(connection.choose(), lambda at: at.range(ANYBODY, request, stale=stale), seconds)
-            return read.addCallback(lambda applied: applied.result)
-
-        return await self._retry(attempt, timeout)
-
-    async def _open_watch(self, request: Watch, timeout: float) -> OpenWatch:
-        connection, process = self._connection, self._connection.choose()
-        watcher = await connection.call(process, lambda at: at.watch(ANYBODY, request), connection.timeout)
-        assert process is not None
-        return _RemoteWatch(connection, process, watcher, request.progress_seconds + connection.timeout)
-
-    async def _disconnect(self) -> None:
-        """Do nothing: these clients are killed, and never closed."""
-
-    async def _retry(self, attempt: Callable[[float], Deferred[_T]], timeout: float, *, once: bool = False) -> _T:
-        end, delays = self.clock.seconds() + timeout, pauses()
-        while True:
-            try:
-                return await attempt(max(0.001, min(self._connection.timeout, end - self.clock.seconds())))
-            except ConsensusError as error:
-                pause = next(delays)
-                if not is_temporary(error) or (once and error.may_have_happened) or self.clock.seconds() + pause >= end:
-                    raise
-            await self._backend.pause(pause)
+        """Tell the ledger how often the command may be applied: once, however often the client sends it."""
+        context, ledger, raw = self._gateway.context, self._gateway.ledger, TYPES.encode_request(encode(command))
+        sent = self._gateway.real_time.seconds()
+        ledger.proposed(raw, math.inf if isinstance(command, KeepAlive) else 1)
+        context.trace("client library", "asks", command)
+        try:
+            result = await super()._execute(command, timeout, silence)
+        except ConsensusError as error:
+            context.count(f"client library: {error.code}")
+            context.trace("client library", "failed", command, error.code)
+            if not error.may_have_happened and not isinstance(error, DomainError):
+                ledger.refused(raw)
+            raise
+        context.count("client library: command")
+        context.trace("client library", "ok", command, result)
+        if isinstance(command, Grant | KeepAlive) and isinstance(result, LeaseResult) and result.ttl > 0:
+            self._reference.renewed(result.lease, result.ttl, sent)
+        return result
 
 
-class _RemoteWatch:
-    """A watch at a node, as its client sees it.
-
-    :param silence: the seconds after which a read fails.
-    """
-
-    def __init__(self, connection: Connection, process: Process, watcher: Watcher, silence: float) -> None:
-        self._connection = connection
-        self._process = process
-        self._watcher = watcher
-        self._silence = silence
-        self._is_closed = False
-
-    def read(self) -> Deferred[Changes]:
-        def request(_service: KeyValueService) -> Deferred[Changes]:
-            return Deferred() if self._is_closed else self._watcher.read().addErrback(failed)
-
-        def failed(failure: Failure) -> Deferred[Changes]:
-            return Deferred() if self._is_closed else fail(failure)
-
-        return self._connection.call(self._process, request, self._silence)
-
-    def close(self) -> None:
-        self._is_closed = True
-        self._connection.send(self._process.clock, self._watcher.close)
+async def write_and_read(
+    context: Context, reference: Reference, checker: Checker, client: ConsensusClient, key: bytes, random: Random
+) -> None:
+    """Give a key new values, and check that each call gets its own result. Several of these share batches."""
+    unit = context.config.election_timeout_min
+    for number in count():
+        await deferLater(client.clock, unit * (1 - client.clock.seconds() / unit % 1) + unit * random.choice((0.01, 1)))
+        with suppress(ConsensusError):
+            value = b"%d" % number
+            revision = (await client.put(key, value)).revision
+            if [(each.kv.key, each.kv.value) for each in reference.events.get(revision, ())] != [(key, value)]:
+                raise checker.violated("responses", f"a client was told that it had set {key!r} at revision {revision}")
+            found = await client.get(key)
+            if found is None or found.key != key or found.mod_revision < revision:
+                raise checker.violated("responses", f"a client has set {key!r} at {revision}, and then read {found}")

@@ -19,8 +19,9 @@ from .._context import Context
 from .._ledger import Ledger
 from .._time import ProcessClock
 from .._working_time import WorkingTime
-from ._client import SimulatedClient
+from ._client import SimulatedClient, write_and_read
 from ._gateway import Connection, Gateway
+from ._http import Sites
 from ._locks import Locks
 from ._reference import Reference
 from ._watches import NodeWatch, follow
@@ -49,6 +50,7 @@ class Coordination:
         self._random = Random(f"{context.plan.seed} coordination")
         self._unit = context.config.election_timeout_min
         self._gateway = gateway = Gateway(context, cluster, ledger, working)
+        self._sites = Sites(gateway)
         self._reference = Reference(checker, gateway.real_time.seconds)
         self._connection = Connection(gateway, self._reference, gateway.new_clock(), self._random)
         self._locks = Locks(context, self._reference, checker)
@@ -69,6 +71,9 @@ class Coordination:
             self._add_contender()
         client, clock, random = self._new_client()
         clock.enter(self._run, follow(self._context, self._reference, self._checker, client, random))
+        client, clock, random = self._new_client()
+        for key in (b"own/0", b"own/1", b"own/2"):
+            clock.enter(self._run, write_and_read(self._context, self._reference, self._checker, client, key, random))
 
     def _every(self, timeouts: float, call: Callable[[], object]) -> None:
         def tick() -> None:
@@ -132,7 +137,7 @@ class Coordination:
     def _new_client(self) -> tuple[SimulatedClient, ProcessClock, Random]:
         random = Random(self._random.getrandbits(64))
         clock = self._gateway.new_clock(random.uniform(0.0, 1e6))
-        return SimulatedClient(Connection(self._gateway, self._reference, clock, random)), clock, random
+        return SimulatedClient(self._gateway, self._sites, self._reference, clock, random), clock, random
 
     def _add_contender(self) -> None:
         client, clock, random = self._new_client()
@@ -176,6 +181,7 @@ class Coordination:
         """Kill the clients, which abandon their leases. The watches at the nodes stay open."""
         for clock in self._gateway.clocks:
             clock.dead = True
+        self._sites.disconnect()
 
     def finish(self, await_timer: Callable[[], bool], members: set[int], limit: float) -> None:
         """Check that all leases end, and that the watches report all events. The cluster must have converged.
