@@ -40,11 +40,13 @@ def test_blocking_and_aio_clients_send_typed_commands_and_queries() -> None:
             command.items.append("too late")
             assert assert_type(await proposing, int) == 2
             assert assert_type(await client.query(Items()), list[str]) == ["a", "b"]
+            assert assert_type(await client.wait_until(Items()), list[str]) == ["a", "b"]
 
     application = function_application(list[str](), add, types=TYPES, name="list", query=lambda state, _: state)
     with served(application) as address, blocking.ApplicationClient(application, [address], timeout=60) as client:
         assert assert_type(client.propose(Add(["a"])), int) == 1
         asyncio.run(main())
         assert assert_type(client.query(Items()), list[str]) == ["a", "b"]
+        assert assert_type(client.wait_until(Items()), list[str]) == ["a", "b"]
         with pytest.raises(DomainError, match="empty"):
             client.propose(Add([]))

@@ -17,6 +17,8 @@ from .node_cluster import DiskCluster, log_lines
 class ClassTestCase(SynchronousTestCase):
     """Nodes on simulated disks, each of which can run another class."""
 
+    cluster: DiskCluster
+
     def start(self, kind: Any, *ids: int, **settings: Any) -> zc.ConsensusNode:
         """Create a cluster, and return its leader."""
         self.cluster = DiskCluster(self, application=lambda: (self.cluster.application.make_machine(),), **settings)

@@ -91,44 +91,28 @@ class End(StringTransport):
                 self.protocol.dataReceived(data)
 
 
-class StoreTestCase(SynchronousTestCase):
-    """Makes HTTP or local clients, depending on ``over_http``. They first contact the follower ``self.home``."""
+class ConnectionsTestCase(SynchronousTestCase):
+    """Connects clients to the nodes of ``self.cluster``, whose client addresses are ``clientID:8000``."""
 
-    over_http = False
+    cluster: Any
 
     def setUp(self) -> None:
-        self.cluster = cluster = NodeCluster(self, election_timeout_min_ms=600, election_timeout_max_ms=900)
-        cluster.make_machine = lambda: MemStateMachine(kv.KeyValueMachine())
-        cluster.types = kv.TYPES
-        cluster.step = 0.01
-        self.clock = cluster.clock
-        self.leader = cluster.bootstrap(1, 2, 3)
-        cluster.run(0.5)
-        self.home, self.away = cluster.followers()
+        self.clock = self.cluster.clock
         self.frozen: set[int] = set()
         """The nodes whose connections to clients deliver nothing."""
         self.connections: list[End] = []
         """The clients' ends."""
         self._sites: dict[int, Site] = {}
         self.addCleanup(self.cut)
-        self.client = self.make()
-        self.other = self.make(self.away)
 
-    def make(self, node: ConsensusNode | None = None, *, alone: bool = False) -> KeyValueClient:
-        """Return a client that first contacts ``node``. With ``alone``, it knows no other node."""
-        node = node or self.home
-        client: KeyValueClient
-        if self.over_http:
-            ids = [node.node_id, *(() if alone else self.cluster.nodes)]
-            pool = HTTPConnectionPool(self.clock)
-            pool.retryAutomatically = False
-            agent = Agent.usingEndpointFactory(self.clock, self, pool)
-            client = ConsensusClient(self.clock, [f"client{each}:8000" for each in ids], discover=False, agent=agent)
-            self.addCleanup(pool.closeCachedConnections)
-        else:
-            client = LocalClient(node)
-        self.addCleanup(lambda: self.result(client.close()))
-        return client
+    def make_site(self, node: ConsensusNode) -> Site:
+        raise NotImplementedError
+
+    def make_agent(self) -> Any:
+        pool = HTTPConnectionPool(self.clock)
+        pool.retryAutomatically = False
+        self.addCleanup(pool.closeCachedConnections)
+        return Agent.usingEndpointFactory(self.clock, self, pool)
 
     def endpointForURI(self, uri: Any) -> Any:
         """See ``IAgentEndpointFactory``."""
@@ -145,9 +129,7 @@ class StoreTestCase(SynchronousTestCase):
         if node is None:
             return fail(ConnectionRefusedError())
         if node_id not in self._sites:
-            self._sites[node_id] = Site(
-                client_resource(node, node.machine, self.clock), timeout=None, reactor=self.clock
-            )
+            self._sites[node_id] = self.make_site(node)
         client, server = (End(self.clock, lambda: node_id in self.frozen) for _ in range(2))
         client.peer, server.peer = server, client
         for end, its_factory in ((server, self._sites[node_id]), (client, factory)):
@@ -162,6 +144,41 @@ class StoreTestCase(SynchronousTestCase):
         for each in connections:
             each.peer.close()
             each.close()
+
+
+class StoreTestCase(ConnectionsTestCase):
+    """Makes HTTP or local clients, depending on ``over_http``. They first contact the follower ``self.home``."""
+
+    cluster: NodeCluster
+    over_http = False
+
+    def setUp(self) -> None:
+        self.cluster = cluster = NodeCluster(self, election_timeout_min_ms=600, election_timeout_max_ms=900)
+        cluster.make_machine = lambda: MemStateMachine(kv.KeyValueMachine())
+        cluster.types = kv.TYPES
+        cluster.step = 0.01
+        super().setUp()
+        self.leader = cluster.bootstrap(1, 2, 3)
+        cluster.run(0.5)
+        self.home, self.away = cluster.followers()
+        self.client = self.make()
+        self.other = self.make(self.away)
+
+    def make(self, node: ConsensusNode | None = None, *, alone: bool = False) -> KeyValueClient:
+        """Return a client that first contacts ``node``. With ``alone``, it knows no other node."""
+        node = node or self.home
+        client: KeyValueClient
+        if self.over_http:
+            ids = [node.node_id, *(() if alone else self.cluster.nodes)]
+            agent = self.make_agent()
+            client = ConsensusClient(self.clock, [f"client{each}:8000" for each in ids], discover=False, agent=agent)
+        else:
+            client = LocalClient(node)
+        self.addCleanup(lambda: self.result(client.close()))
+        return client
+
+    def make_site(self, node: ConsensusNode) -> Site:
+        return Site(client_resource(node, node.machine, self.clock), timeout=None, reactor=self.clock)
 
     def delay_results(self, kind: type, seconds: float | None, count: int = 1_000_000) -> None:
         """Apply the next commands of a kind, but return their results late; with None, lose them."""

@@ -81,4 +81,6 @@ async def call_with_await(reactor: Any) -> None:
     application = zc.Application(Seats, main=main, while_leader=lead, check_client=check)
     assert_type(await aio.ApplicationClient(application).propose(Seats.hold("A1")), int)
     assert_type(await client.ApplicationClient(reactor, Seats).query(Seats.customer("A1")), str | None)
+    assert_type(await aio.ApplicationClient(Seats).wait_until(Seats.customer("A1")), str)
+    assert_type(blocking.ApplicationClient(Seats).wait_until(Seats.customer("A1")), str)
     assert_type(await aio.Node(1, [], "data", application).propose(Seats.hold("A1")), int)

@@ -20,8 +20,11 @@ WAIT_HEADER: Final = "X-ZLayer-Wait-Ms"
 """How long the queries of a request may wait before they start. The rest of their timeouts is for their work."""
 MAX_CALLS: Final = 64
 """The most calls in one request."""
-RESULT, PART = 200, 206
-"""The statuses of a result, and of a part that comes before it. Errors have their HTTP status."""
+RESULT, NOT_YET, PART = 200, 204, 206
+"""The statuses of a result, of a wait that has ended without one, and of a part that comes before a result. Errors have
+their HTTP status."""
+WAIT_SECONDS: Final = 5.0
+"""How long a node holds a wait. Each repetition shows that the node is alive, and still has a leader."""
 
 _LENGTH: Final = struct.Struct(">I")
 _ERRORS: Final = PlainCodec("error", keep_order=True, max_items=cbor.MANY_ITEMS)
@@ -34,6 +37,7 @@ class CallKind(IntEnum):
     COMMAND = 0
     QUERY = 1
     STALE_QUERY = 2
+    WAIT = 3
 
 
 class Call(NamedTuple):

@@ -29,3 +29,7 @@ class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods
     async def query(self, query: Query[_T, Request], timeout: float | None = None, *, linearizable: bool = True) -> _T:
         """Return the result of a query; see :meth:`zlayer_consensus.client.ApplicationClient.query`."""
         return await self._calls.query(query, timeout, linearizable)
+
+    async def wait_until(self, query: Query[_T | None, Request], timeout: float | None = None) -> _T:
+        """Return the first true result; see :meth:`zlayer_consensus.client.ApplicationClient.wait_until`."""
+        return await self._calls.wait_until(query, timeout)

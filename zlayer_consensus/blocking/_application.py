@@ -30,3 +30,7 @@ class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods
     def query(self, query: Query[_T, Request], timeout: float | None = None, *, linearizable: bool = True) -> _T:
         """Return the result of a query; see :meth:`zlayer_consensus.client.ApplicationClient.query`."""
         return run_blocking(self._calls.query(query, timeout, linearizable))
+
+    def wait_until(self, query: Query[_T | None, Request], timeout: float | None = None) -> _T:
+        """Return the first true result; see :meth:`zlayer_consensus.client.ApplicationClient.wait_until`."""
+        return run_blocking(self._calls.wait_until(query, timeout))

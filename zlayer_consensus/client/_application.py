@@ -97,3 +97,15 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         :raises ConversionError: if the query or its result does not fit the client's or the node's types.
         """
         return Deferred.fromCoroutine(self._calls.query(query, timeout, linearizable))
+
+    def wait_until(self, query: Query[_T | None, Request], timeout: float | None = None) -> Deferred[_T]:
+        """Wait until a query has a true result; fires with that result. See :ref:`waiting`.
+
+        It is linearizable, and has a connection of its own. While the cluster is unavailable or overloaded, it goes on,
+        and logs a warning after half a minute. The other errors are those of :meth:`query`.
+
+        :param timeout: seconds; by default there is no limit, whatever the client's ``timeout`` is.
+        :raises DeadlineExceeded: if the result was not true in time. If the cluster was unavailable at the end, the
+            error says that instead.
+        """
+        return Deferred.fromCoroutine(self._calls.wait_until(query, timeout))

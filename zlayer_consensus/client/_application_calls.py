@@ -36,6 +36,14 @@ class ApplicationCalls:
         response = await self._with_own_refusals(self._calls.query(data, seconds, linearizable))
         return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
 
+    async def wait_until(self, query: Query[_T | None, Any], timeout: float | None) -> _T:
+        """Return the first true result of a query."""
+        self._cluster.check()
+        response = await self._with_own_refusals(
+            self._calls.wait(self._types.client_query_codec.encode(query), timeout)
+        )
+        return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
+
     async def _with_own_refusals(self, call: Awaitable[_T]) -> _T:
         try:
             return await call

@@ -9,7 +9,17 @@ from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
-from .._encoding.calls import MAX_CALLS, PART, WAIT_HEADER, Call, CallKind, Reply, encode_calls, take_frames
+from .._encoding.calls import (
+    MAX_CALLS,
+    PART,
+    WAIT_HEADER,
+    WAIT_SECONDS,
+    Call,
+    CallKind,
+    Reply,
+    encode_calls,
+    take_frames,
+)
 from ..errors import DeadlineExceeded, PeerUnreachable
 from ._caller import Caller
 from ._driver import Loop, Request, node_timeout
@@ -39,7 +49,7 @@ class Batches:
         """
         caller = self._caller
         attempt = _Attempt(request, caller.driver.seconds() + timeout)
-        if request.silence or (loop := caller.driver.loop()) is None:
+        if request.silence or request.is_wait or (loop := caller.driver.loop()) is None:
             await _Batch(caller, url, silence).send([attempt])
         elif len(request.body) >= BATCH_BYTES:
             await caller.request_slots.run(lambda _: _Batch(caller, url, silence).send([attempt]), timeout)
@@ -208,9 +218,10 @@ class _Batch:
         self._unanswered = dict(enumerate(attempts))
         headers = {**attempts[0].request.headers, WAIT_HEADER: str(round(1000 * node_timeout(self._silence)))}
         request = Request("POST", "/v1/calls", encode_calls(calls), headers)
+        silence = self._silence + (WAIT_SECONDS if attempts[0].request.is_wait else 0)
         rest: Response | PeerUnreachable
         try:
-            rest = await self._caller.call(self._url, request, self._silence, max(0.0, deadline - now), self._received)
+            rest = await self._caller.call(self._url, request, silence, max(0.0, deadline - now), self._received)
         except PeerUnreachable as error:
             # For the calls that have no reply, a truncated response is an ordinary failure.
             rest = PeerUnreachable(self._url, error.reason, error.sent)

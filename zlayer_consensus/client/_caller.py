@@ -40,8 +40,8 @@ class Caller:
         self._authorization()
 
     def slots_for(self, request: Request) -> Slots | None:
-        """Return the slots of which a request needs one. Watches have limits of their own."""
-        if request.stream is not None:
+        """Return the slots of which a request needs one. Watches and waits must hold up no other call."""
+        if request.stream is not None or request.is_wait:
             return None
         if not request.silence:
             return self.request_slots if request.call is None else self._call_slots

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Final
 
-from .._encoding.calls import CONTENT_TYPE, CallKind
-from ..errors import ProposalTooLarge, RequestRefused
+from .._encoding.calls import CONTENT_TYPE, NOT_YET, CallKind
+from ..errors import ConsensusError, DeadlineExceeded, ProposalTooLarge, RequestRefused
 from ._driver import JSON, Request
 from ._members import Members, Retry
 from ._responses import CallResponse
+from ._retries import is_temporary
 from ._sessions import Sessions
+from ._waiting import reply_margin, wait
 
 _REGISTER: Final = Request("POST", "/v1/sessions", b"{}", JSON, waits=True)
+_ROUND_SECONDS: Final = 30.0
+"""The timeout of each repetition of a wait. It leaves time to try several silent members."""
+_PAUSE_SECONDS: Final = 0.5
 
 
 class Calls:
@@ -43,6 +49,32 @@ class Calls:
         """Send a query."""
         kind = CallKind.QUERY if linearizable else CallKind.STALE_QUERY
         return await self._send(data, (kind, 0, 0), timeout, Retry.ALWAYS)
+
+    async def wait(self, data: bytes, timeout: float | None) -> CallResponse:
+        """Repeat a query until it is true, however long the cluster is unavailable. None is no time limit."""
+        driver, limit = self._members.caller.driver, math.inf if timeout is None else timeout
+        end, is_logged = driver.seconds() + limit, False
+
+        def seconds() -> float:
+            return min(end - driver.seconds(), _ROUND_SECONDS)
+
+        while True:
+            try:
+                await self._members.discover(seconds())
+                response = await self._send(data, (CallKind.WAIT, 0, 0), seconds(), Retry.ALWAYS)
+            except ConsensusError as error:
+                if not is_temporary(error) or seconds() <= _PAUSE_SECONDS + reply_margin(limit):
+                    raise
+                if not is_logged:
+                    driver.warn(f"wait_until keeps failing, and is retried: {error}")
+                is_logged = True
+                await wait(driver, _PAUSE_SECONDS, driver.closed)
+                continue
+            if response.status != NOT_YET:
+                return response
+            if seconds() <= 2 * reply_margin(limit):  # the node has used all that it was given
+                raise DeadlineExceeded("waiting for a condition on the state", limit)
+            is_logged = False
 
     async def _send_command(self, data: bytes, session: int, sequence: int, timeout: float) -> CallResponse:
         retry = Retry.IN_SESSION if session else Retry.UNLESS_DONE

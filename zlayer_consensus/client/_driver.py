@@ -48,6 +48,11 @@ class Request(NamedTuple):
     stream: Callable[[str], Any] | None = None
     call: tuple[CallKind, int, int] | None = None
 
+    @property
+    def is_wait(self) -> bool:
+        """Whether this is a query that the node holds until it is true."""
+        return self.call is not None and self.call[0] is CallKind.WAIT
+
     def limited(self, seconds: float) -> Request:
         """Return the request with a timeout that makes the node respond within ``seconds``."""
         if not self.waits:
@@ -146,6 +151,9 @@ class Driver(Timing, Protocol):
 
         :raises PeerUnreachable: that of :meth:`Exchange.failure`.
         """
+
+    def warn(self, text: str) -> None:
+        """Log a warning, in the way of the programs that use this driver."""
 
     async def close(self) -> None:
         """End all exchanges at once, and close all connections."""

@@ -37,6 +37,8 @@ _AVOID_SECONDS: Final = 5.0
 """Seconds for which an unresponsive member is used only as a last resort."""
 _DISCOVERY_INTERVAL: Final = 10.0
 """Seconds after which the next request triggers leader discovery again."""
+_IDLE_DISCOVERY_INTERVAL: Final = 120.0
+"""The same for a client that only waits, as thousands may."""
 STATUS: Final = Request("GET", "/v1/status")
 
 
@@ -73,7 +75,7 @@ class Members:
         self._probes: dict[tuple[str, float], Event[Response | PeerUnreachable]] = {}
         """Concurrent status requests with the same member and silence timeout share one HTTP request."""
         self._discover = cluster.settings.discover
-        self._next_discovery = 0.0
+        self._discovered_at = -math.inf
 
     def only(self, address: str) -> Members:
         """Return a choice of just one member, with the same connections."""
@@ -83,6 +85,11 @@ class Members:
     def use(self, cluster: KnownCluster) -> None:
         """Share the knowledge of another client with the same settings. Call this before the first request."""
         self._cluster = self.caller.cluster = cluster
+
+    async def discover(self, timeout: float) -> None:
+        """Learn about the other members now, unless that is done. Otherwise it happens after the first response."""
+        if self._discover and not self._cluster.learned:
+            await self.send(STATUS, timeout, Retry.ALWAYS)
 
     async def send(
         self, request: Request, timeout: float, retry: Retry, on_chunk: Callable[[bytes], object] | None = None
@@ -145,10 +152,11 @@ class Members:
                 # Another request may have found the leader meanwhile.
                 if self._cluster.current in tried or self._cluster.current in self._silent:
                     self._cluster.current = url
-                if self._discover and self.caller.cluster.id and now >= self._next_discovery:
+                interval = _IDLE_DISCOVERY_INTERVAL if request.is_wait else _DISCOVERY_INTERVAL
+                if self._discover and self.caller.cluster.id and now >= self._discovered_at + interval:
                     await self._follow(end - now, now - started)
             if response.status < 300:
-                if request.waits and not request.is_long and not request.silence:
+                if request.waits and not (request.is_long or request.silence or request.is_wait):
                     # The time of a query is also that of its work, during which its node is not silent.
                     is_query = request.call is not None and request.call[0] is not CallKind.COMMAND
                     self._silence = min(allowed, silence) if is_query else allowed
@@ -218,7 +226,7 @@ class Members:
         """Use a member only as a last resort for a while."""
         self._silent[url] = self._driver.seconds() + _AVOID_SECONDS
         if url == self._cluster.current:
-            self._next_discovery = 0.0  # it may have been the leader
+            self._discovered_at = -math.inf  # it may have been the leader
 
     def _order(self) -> list[str]:
         """Return the members to ask, the best one first."""
@@ -242,7 +250,7 @@ class Members:
         :param left: the seconds until the timeout of the call that has just got a response.
         :param took: the seconds for which it has waited for that.
         """
-        self._next_discovery = self._driver.seconds() + _DISCOVERY_INTERVAL
+        self._discovered_at = self._driver.seconds()
         if self._driver.background is not None:
             self._driver.background.spawn(self._discover_leader(SILENCE_TIMEOUT, SILENCE_TIMEOUT), lambda: None)
         else:  # a new connection with TLS needs four round trips

@@ -6,6 +6,7 @@ The drivers differ only in how they wait. An idle socket belongs to no thread an
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import socket
 from abc import ABC, abstractmethod
@@ -252,6 +253,10 @@ class SocketDriver(ABC):
             if connection is not None:
                 self._in_use.discard(connection)
                 connection.close()
+
+    def warn(self, text: str) -> None:
+        """See :meth:`Driver.warn`."""
+        logging.getLogger("zlayer_consensus.client").warning("%s", text)
 
     async def close(self) -> None:
         """See :meth:`Driver.close`."""

@@ -12,6 +12,7 @@ from twisted.internet.error import ConnectingCancelledError, ConnectionDone
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.client import Agent, ResponseDone
 from twisted.web.http_headers import Headers
@@ -80,6 +81,10 @@ class TreqDriver(ClockTiming):
             agent = self._agent or Agent.usingEndpointFactory(self._reactor, self._endpoints.towards(host), self._pool)
             self._clients[host] = make_client(agent)
         return self._clients[host]
+
+    def warn(self, text: str) -> None:
+        """See :meth:`Driver.warn`."""
+        Logger("zlayer_consensus.client").warn("{text}", text=text)
 
     async def close(self) -> None:
         """See :meth:`Driver.close`."""

@@ -65,18 +65,23 @@ class ApplicationCalls:
 
     def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
-        try:
-            need(client, Right.READ, "send queries")
-            query = _decode(self._types.client_query_codec.decode, data, "query")
-        except ConsensusError as error:
-            return fail(error)
+        return self._ask(client, data, lambda query: self._node.query_encoded(query, timeout))
 
+    def wait(self, client: Principal, data: bytes) -> Deferred[bytes]:
+        """Wait until an encoded query is true in this node's state; fires with its encoded result."""
+        return self._ask(client, data, self._node.wait_encoded)
+
+    def _ask(self, client: Principal, data: bytes, ask: Callable[[Any], Deferred[bytes]]) -> Deferred[bytes]:
         def failed(failure: Failure) -> Failure:
             if not isinstance(error := failure.value, CallFailed):
                 return failure
             raise RequestRefused("query_failed", str(error), error.attributes())  # as clients of 0.1.0 know it
 
-        return self._node.query_encoded(query, timeout).addErrback(failed)
+        try:
+            need(client, Right.READ, "send queries")
+            return ask(_decode(self._types.client_query_codec.decode, data, "query")).addErrback(failed)
+        except ConsensusError as error:
+            return fail(error)
 
     def _check_failed(self, client: Principal, call: Any, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""

@@ -15,9 +15,11 @@ from twisted.python.failure import Failure
 from ..._encoding.calls import (
     ANY_IN_JSON,
     CONTENT_TYPE,
+    NOT_YET,
     PART,
     RESULT,
     WAIT_HEADER,
+    WAIT_SECONDS,
     Call,
     CallKind,
     Reply,
@@ -30,6 +32,7 @@ from ..._util.admission import Admission, RequestKind, in_turns
 from ..._util.rights import Principal, Right
 from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused
 from ...node import Applied, ConsensusNode
+from ._application import ApplicationCalls
 from ._errors import ErrorResponses
 from ._streams import Streams
 
@@ -40,6 +43,7 @@ _FRAME_SECONDS: Final = 0.01
 _ALIVE_SECONDS: Final = 1.0
 """Seconds between the empty frames that tell a client that its queries are still running."""
 _WAIT_HEADER: Final = WAIT_HEADER.lower().encode()
+_LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WAIT: "wait"}
 
 CALLS: Final = Policy(
     tuple(Right), RequestKind.DATA, BATCH_LABEL, 256 << 10, some_keys=True, proposes_body=True, in_base64=True
@@ -136,15 +140,14 @@ class CallsApi:
         :param wait: the seconds for which queries wait, together, for the leader or for a state that can be read.
         """
         seconds, site, client, kind = self._clock.seconds, self._site, request.principal, calls[0][1].kind
-        started, label = seconds(), "propose" if kind is CallKind.COMMAND else "query"
-        holder = request.client
+        started, label, holder = seconds(), _LABELS.get(kind, "query"), request.client
 
         def ended(outcome: Any, position: int, has_slot: bool = True) -> None:
             if position and has_slot:
                 self._admission.leave(RequestKind.DATA, holder)
             if not isinstance(outcome, Failure):
                 log_index, data = outcome if kind is CallKind.COMMAND else (0, outcome)
-                reply = Reply(position, RESULT, data, log_index)
+                reply = Reply(position, NOT_YET, b"", 0) if data is None else Reply(position, RESULT, data, log_index)
             elif replies.has_ended and outcome.check(CancelledError):
                 return
             else:  # a defect, too, fails only this call
@@ -161,7 +164,7 @@ class CallsApi:
                 calls.remove((position, call))
                 ended(Failure(error), position, has_slot=False)
         try:
-            if calls and kind is CallKind.QUERY:
+            if calls and kind in (CallKind.QUERY, CallKind.WAIT):
                 await self._node.ensure_linearizable(wait)
             elif calls and kind is CallKind.STALE_QUERY:
                 await self._node.read_state(lambda _: None, wait, linearizable=False)
@@ -171,9 +174,9 @@ class CallsApi:
                     await self._wait(client, replies)
                 position, call = calls.popleft()
                 timeout = max(0.001, started + call.timeout_ms / 1000 - seconds())
-                running = maybeDeferred(self._execute, handler, client, replies, position, call, timeout)
+                running = maybeDeferred(self._execute, handler, request, replies, position, call, timeout)
                 replies.calls.append(running.addBoth(ended, position))
-            if kind is not CallKind.COMMAND:
+            if kind in (CallKind.QUERY, CallKind.STALE_QUERY):
                 replies.keep_alive(seconds() - started)
         except Exception:  # of a wait
             failure = Failure()
@@ -181,12 +184,24 @@ class CallsApi:
                 ended(failure, position)
 
     def _execute(
-        self, handler: CallHandler, client: Principal, replies: _Replies, position: int, call: Call, timeout: float
+        self, handler: CallHandler, request: HttpRequest, replies: _Replies, position: int, call: Call, timeout: float
     ) -> Any:
+        client = request.principal
+        if call.kind is CallKind.WAIT:
+            return self._wait_until_true(handler, request, call.data, min(timeout, WAIT_SECONDS))
         if call.kind is CallKind.COMMAND:
             return handler.propose(client, call.data, session=call.session, sequence=call.sequence, timeout=timeout)
         on_part = partial(self._send_part, client, replies, position)
         return handler.query(client, call.data, timeout=timeout, on_part=on_part)
+
+    async def _wait_until_true(
+        self, handler: CallHandler, request: HttpRequest, data: bytes, seconds: float
+    ) -> bytes | None:
+        """Return the first true result of a query, or None if there is none in time."""
+        if not isinstance(handler, ApplicationCalls):
+            raise RequestRefused("invalid_calls", "only a query in the application's own encoding can be waited for")
+        with self._admission.slot(RequestKind.WATCH, request.client):
+            return await handler.wait(request.principal, data).addTimeout(seconds, self._clock, _not_yet)
 
     async def _send_part(self, client: Principal, replies: _Replies, position: int, data: bytes) -> None:
         replies.add(Reply(position, PART, data, 0))
@@ -211,6 +226,10 @@ class CallsApi:
             return described.status, encode_error(code, described.message, attributes)
         except ConversionError:
             return InternalError.http_status, encode_error(InternalError.code, str(InternalError()), {})
+
+
+def _not_yet(result: Any, _seconds: float) -> Any:
+    return None if isinstance(result, Failure) and result.check(CancelledError) else result
 
 
 def _longest_wait_ms(header: bytes | None) -> int:

@@ -403,8 +403,8 @@ def _requests(site: LimitedSite) -> Iterator[Metric]:
         "zconsensus_request_duration_seconds",
         "How long responses to clients took, by what the request does (get, put, delete, range, txn, "
         "session, app, ui, administration, probe or other), and outcome: ok, refused "
-        "(4xx; a missing key is ok) or failed (5xx). Each call of the Python clients counts by itself, as propose or "
-        "query; a batch counts only if it is refused as a whole.",
+        "(4xx; a missing key is ok) or failed (5xx). Each call of the Python clients counts by itself, as propose, "
+        "query or wait; a batch counts only if it is refused as a whole.",
         ("operation", "outcome"),
         site.requests,
     )
