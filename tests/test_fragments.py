@@ -7,12 +7,13 @@ import builtins
 import importlib
 import inspect
 import re
+import sys
 import textwrap
 from collections import defaultdict
 from collections.abc import AsyncIterator, Generator, Iterator
 from types import CodeType
 from typing import Any
-from unittest.mock import create_autospec, mock_open
+from unittest.mock import create_autospec, mock_open, patch
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
@@ -131,6 +132,9 @@ def fragments() -> Iterator[tuple[str, int, CodeType]]:
                 tree = ast.parse(code)
                 modules = [f"zlayer_consensus{package}" for package in PACKAGES]
                 tree.body = [each for each in tree.body if getattr(each, "module", None) not in modules]
+                for loop in ast.walk(tree):
+                    if isinstance(loop, ast.While):  # a mock never ends it
+                        loop.body.append(ast.copy_location(ast.Break(), loop))
                 line = text.count("\n", 0, block.start()) + 1
                 yield page.name, line, compile(tree, page.name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, True)
 
@@ -149,7 +153,7 @@ class FragmentsTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
         """The fragments of each page run in order, against mocks that check the signature of every call."""
-        example("seats")  # a fragment imports it
+        self.enterContext(patch.dict(sys.modules, seats_1=example("seats")))  # fragments import both
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))
         for page, line, code in fragments():
             with self.subTest(page, line=line):

@@ -29,8 +29,9 @@ from tests import ROOT
 from tests.kits.drivers import DRIVERS, Driven, in_thread
 from zlayer_consensus import aio, blocking
 from zlayer_consensus._http._resolver import Names
+from zlayer_consensus._util import sessions as _sessions
 from zlayer_consensus.cli._demo._local_cluster import free_ports
-from zlayer_consensus.client import _caller, _members, _names, _sessions
+from zlayer_consensus.client import _caller, _members, _names
 from zlayer_consensus.errors import (
     ClientClosed,
     ClusterUnreachable,

@@ -20,11 +20,11 @@ from .._encoding.calls import (
     encode_calls,
     take_frames,
 )
+from .._util.waiting import Event, Waiter, wait
 from ..errors import DeadlineExceeded, PeerUnreachable
 from ._caller import Caller
 from ._driver import Loop, Request, node_timeout
 from ._responses import CallResponse, Response
-from ._waiting import Event, Waiter, wait
 
 BATCH_BYTES: Final = 64 << 10
 """The size at which a batch is complete. A call that is as large needs a request of its own."""

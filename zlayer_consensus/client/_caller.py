@@ -7,11 +7,11 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from .._util.waiting import Slots
 from ..errors import ClientClosed, PeerUnreachable
 from ._driver import Driver, Exchange, Request
 from ._responses import Response
 from ._settings import KnownCluster
-from ._waiting import Slots
 
 _REQUESTS: Final = 64
 """How many requests are in progress at a time, apart from keepalives, watches, and the calls of threads."""

@@ -7,13 +7,13 @@ from functools import partial
 from typing import Final
 
 from .._encoding.calls import CONTENT_TYPE, NOT_YET, CallKind
+from .._util.retries import is_temporary
+from .._util.sessions import Sessions
+from .._util.waiting import reply_margin, wait
 from ..errors import ConsensusError, DeadlineExceeded, ProposalTooLarge, RequestRefused
 from ._driver import JSON, Request
 from ._members import Members, Retry
 from ._responses import CallResponse
-from ._retries import is_temporary
-from ._sessions import Sessions
-from ._waiting import reply_margin, wait
 
 _REGISTER: Final = Request("POST", "/v1/sessions", b"{}", JSON, waits=True)
 _ROUND_SECONDS: Final = 30.0

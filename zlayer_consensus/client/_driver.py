@@ -7,9 +7,9 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
 
 from .._encoding.calls import CallKind
+from .._util.waiting import Event, Timing, reply_margin
 from ..errors import PeerUnreachable
 from ._responses import Response
-from ._waiting import Event, Timing, reply_margin
 
 IDLE_CONNECTIONS: Final = 64
 """How many unused connections a driver keeps for each member."""

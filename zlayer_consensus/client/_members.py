@@ -11,6 +11,8 @@ from typing import Any, Final
 import attrs
 
 from .._encoding.calls import CallKind
+from .._util.retries import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
+from .._util.waiting import Event, reply_margin, wait
 from ..errors import (
     ClientClosed,
     ClusterUnreachable,
@@ -29,9 +31,7 @@ from ._batches import Batches
 from ._caller import Caller
 from ._driver import CLOSED_BY_PEER, Request, ResponseTruncated
 from ._responses import Response
-from ._retries import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
 from ._settings import KnownCluster
-from ._waiting import Event, reply_margin, wait
 
 _AVOID_SECONDS: Final = 5.0
 """Seconds for which an unresponsive member is used only as a last resort."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
-from ._waiting import Event
+from .._util.waiting import Event
 
 Address: TypeAlias = tuple[int, tuple[Any, ...]]
 """A family, and a socket address without a port."""

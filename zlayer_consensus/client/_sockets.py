@@ -22,11 +22,11 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from .._util.descriptors import identity_of
 from .._util.monotonic import monotonic_source
+from .._util.waiting import Event, Waiter, wait
 from ..errors import ClientClosed
 from ._driver import CLOSED_BY_PEER, IDLE_CONNECTIONS, IDLE_TIMEOUT, Exchange
 from ._names import Address, Names
 from ._responses import Response
-from ._waiting import Event, Waiter, wait
 
 if TYPE_CHECKING:
     from ..tls import ClientTls, TlsLayer

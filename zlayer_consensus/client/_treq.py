@@ -19,12 +19,12 @@ from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IResponse
 
 from .._http import NO_COOKIES, BytesProducer, Endpoints, ReadyUrl, cause_of, make_client, make_pool, reason_of
+from .._util.retrying import ClockTiming
+from .._util.waiting import Event
 from ..errors import ClientClosed
 from ..tls import refuses_certificate
-from ._deferreds import ClockTiming
 from ._driver import CLOSED_BY_PEER, IDLE_CONNECTIONS, IDLE_TIMEOUT, Exchange
 from ._responses import Response
-from ._waiting import Event
 
 if TYPE_CHECKING:
     from ..tls import ClientTls

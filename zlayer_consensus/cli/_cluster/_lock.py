@@ -20,7 +20,7 @@ from twisted.internet.task import LoopingCall, deferLater
 from twisted.protocols.basic import LineOnlyReceiver
 from twisted.python.failure import Failure
 
-from ...client import is_temporary
+from ..._util.retries import is_temporary
 from ...errors import ConsensusError, DeadlineExceeded, ExitCode, LockLost
 from ...kv import MAX_TTL, MIN_TTL, ConsensusClient, Lock
 from .._exit import CommandFailed

@@ -13,7 +13,10 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ...client import ClockTiming, Ending, Slots, is_temporary, pauses
+from ..._util.retries import is_temporary, pauses
+from ..._util.retrying import ClockTiming
+from ..._util.waiting import Slots
+from ...client import Ending
 from ...errors import ClientClosed, ConsensusError, DomainError, RequestRefused
 from .._model import Changes, DeleteResult, Revoke, Watch
 from .._validation import validate

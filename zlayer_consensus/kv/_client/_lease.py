@@ -10,7 +10,8 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from ...client import SILENCE_TIMEOUT, Ending, pauses
+from ..._util.retries import SILENCE_TIMEOUT, pauses
+from ...client import Ending
 from ...errors import ConsensusError, DeadlineExceeded, LeaseLost
 from .._model import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult
 from ._backend import Backend

@@ -7,16 +7,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 from twisted.internet.defer import Deferred
 
+from ..._util.retrying import ClockTiming, retry
 from ..._util.rights import ANYBODY
-from ...client import SILENCE_TIMEOUT, ClockTiming, Ending, Sessions, is_temporary, pauses
+from ..._util.sessions import Sessions
+from ...client import Ending
 from ...errors import (
     ClientClosed,
-    CommandRefused,
-    ConsensusError,
-    DomainError,
-    NodeStopped,
-    OutcomeUnknown,
-    ResultUnavailable,
 )
 from .._model import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
 from ._backend import OpenWatch
@@ -85,42 +81,16 @@ class LocalClient(KeyValueClient):
         return await self._retry(lambda limit: self._node.register_session(timeout=limit), seconds)
 
     async def _retry(
-        self,
-        attempt: Callable[[float], Deferred[_T]],
-        timeout: float,
-        silence: float | None = None,
-        *,
-        is_write: bool = False,
-        in_session: bool = False,
+        self, attempt: Callable[[float], Deferred[_T]], timeout: float, silence: float | None = None, **kind: bool
     ) -> _T:
-        """Repeat an attempt, which takes a timeout, until it succeeds, is refused, or the time is over.
-
-        :param is_write: once a write may have been applied, any error is an unknown outcome.
-        :param in_session: whether such a write can be repeated.
-        """
-        end = self.clock.seconds() + timeout
-        limit, delays, unknown = silence or SILENCE_TIMEOUT, pauses(), ""
-        try:
-            while True:
-                self._disconnected.check()
-                started = self.clock.seconds()
-                try:
-                    return await self._disconnected.interrupt(attempt(max(0.001, min(limit, end - started))))
-                except ConsensusError as error:
-                    if isinstance(error, DomainError | ResultUnavailable) and not isinstance(error, CommandRefused):
-                        unknown = ""  # this is the command's result, whichever attempt has applied it
-                        raise
-                    if is_write and (error.may_have_happened or isinstance(error, ClientClosed)):
-                        unknown = error.reason if isinstance(error, OutcomeUnknown) else str(error)
-                        if not in_session:
-                            raise
-                    pause = next(delays)
-                    if not is_temporary(error) or isinstance(error, NodeStopped) or self.clock.seconds() + pause >= end:
-                        raise
-                limit = max(limit, 2 * (self.clock.seconds() - started))  # the cluster may only be slow
-                await self._disconnected.interrupt(self._backend.pause(pause))
-        except ConsensusError as error:
-            if unknown and not isinstance(error, OutcomeUnknown):
-                ending = "" if unknown == str(error) else f"; a repetition ended with: {error}"
-                raise OutcomeUnknown(unknown + ending) from None
-            raise
+        """Repeat an attempt until the client is closed; see :func:`retry`."""
+        closed = self._disconnected
+        closed.check()
+        return await retry(
+            self.clock,
+            lambda seconds: closed.interrupt(self._backend.pause(seconds)),
+            lambda limit: closed.interrupt(attempt(limit)),
+            timeout,
+            silence,
+            **kind,
+        )

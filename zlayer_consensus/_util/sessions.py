@@ -10,7 +10,7 @@ from itertools import count
 from typing import Final, TypeVar
 
 from ..errors import DeadlineExceeded, OutOfSpace, SessionExpired, SessionSequenceStale
-from ._waiting import Event, Slots, Timing, wait
+from .waiting import Event, Slots, Timing, wait
 
 _T = TypeVar("_T")
 _WINDOW: Final = 64

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from .._util.backoff import backoff
 from ..errors import ClientClosed, ConsensusError, RequestRefused, WrongCluster
+from .backoff import backoff
 
 RETRY_STATUSES: Final = frozenset({421, 429, 502, 503, 504})
 """The HTTP statuses of the errors after which another attempt may succeed."""

@@ -1,0 +1,118 @@
+"""Repeating a call to a node in the same process, on a clock of Twisted."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+
+from ..errors import (
+    CallFailed,
+    ClientClosed,
+    CommandRefused,
+    ConsensusError,
+    DomainError,
+    NodeStopped,
+    OutcomeUnknown,
+    ResultUnavailable,
+)
+from .retries import SILENCE_TIMEOUT, is_temporary, pauses
+
+_T = TypeVar("_T")
+
+
+async def retry(
+    clock: IReactorTime,
+    sleep: Callable[[float], Awaitable[object]],
+    attempt: Callable[[float], Awaitable[_T]],
+    timeout: float,
+    silence: float | None = None,
+    *,
+    is_write: bool = False,
+    in_session: bool = False,
+) -> _T:
+    """Repeat an attempt, which takes a timeout, until it succeeds, is refused, or the time is over.
+
+    :param sleep: pauses between attempts, and fails if there must be no further one.
+    :param silence: the timeout of the first attempt, if it is not the usual one.
+    :param is_write: once a write may have been applied, any error is an unknown outcome.
+    :param in_session: whether such a write can be repeated.
+    """
+    end = clock.seconds() + timeout
+    limit, delays, unknown = silence or SILENCE_TIMEOUT, pauses(), ""
+    try:
+        while True:
+            started = clock.seconds()
+            try:
+                return await attempt(max(0.001, min(limit, end - started)))
+            except ConsensusError as error:
+                is_result = isinstance(error, DomainError | CallFailed | ResultUnavailable)
+                if is_result and not isinstance(error, CommandRefused):
+                    unknown = ""  # whichever attempt has applied the command
+                    raise
+                if is_write and (error.may_have_happened or isinstance(error, ClientClosed)):
+                    unknown = error.reason if isinstance(error, OutcomeUnknown) else str(error)
+                    if not in_session:
+                        raise
+                pause = next(delays)
+                if not is_temporary(error) or isinstance(error, NodeStopped) or clock.seconds() + pause >= end:
+                    raise
+            limit = max(limit, 2 * (clock.seconds() - started))  # the cluster may only be slow
+            await sleep(pause)
+    except ConsensusError as error:
+        if unknown and not isinstance(error, OutcomeUnknown):
+            ending = "" if unknown == str(error) else f"; a repetition ended with: {error}"
+            raise OutcomeUnknown(unknown + ending) from None
+        raise
+
+
+class ClockTiming:
+    """Time and waiters on a clock of Twisted; see :class:`~.waiting.Timing`."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self.clock = clock
+        self._woken: deque[Callable[[], object]] = deque()
+
+    def seconds(self) -> float:
+        """Return the time of the clock."""
+        return self.clock.seconds()
+
+    def waiter(self) -> _Waiter:
+        """Return a waiter."""
+        return _Waiter(self.clock, self._resume)
+
+    def _resume(self, resume: Callable[[], object]) -> None:
+        """Resume a coroutine: now, or after those that are being resumed. Each of thousands may wake the next."""
+        self._woken.append(resume)
+        if len(self._woken) == 1:
+            while self._woken:
+                try:
+                    self._woken[0]()
+                finally:
+                    self._woken.popleft()
+
+
+class _Waiter:
+    def __init__(self, clock: IReactorTime, resume: Callable[[Callable[[], None]], None]) -> None:
+        self._clock = clock
+        self._resume = resume
+        self._woken: Deferred[None] = Deferred()
+
+    async def wait(self, seconds: float) -> None:
+        timer = None if seconds == math.inf else self._clock.callLater(max(0.0, seconds), self._fire)
+        try:
+            await self._woken
+        finally:
+            if timer is not None and timer.active():
+                timer.cancel()
+
+    def wake(self) -> None:
+        self._resume(self._fire)
+
+    def _fire(self) -> None:
+        if not self._woken.called:
+            self._woken.callback(None)
