@@ -29,7 +29,7 @@ from tests import ROOT
 from tests.kits.drivers import DRIVERS, Driven, in_thread
 from zlayer_consensus import aio, blocking
 from zlayer_consensus._http._resolver import Names
-from zlayer_consensus._util import sessions as _sessions
+from zlayer_consensus._util import sessions
 from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.client import _caller, _members, _names
 from zlayer_consensus.errors import (
@@ -493,7 +493,7 @@ def test_ctrl_c_at_any_point_of_a_write_leaves_the_client_usable(node: str, monk
             raise Interrupt
 
     monkeypatch.setattr(_caller, "_CALLS", 1)  # so that the loss of a slot shows
-    monkeypatch.setattr(_sessions, "_WRITES", 1)
+    monkeypatch.setattr(sessions, "_WRITES", 1)
     with blocking.Client([node], discover=False, timeout=20) as client:
         client.put("other", "other")
         for point in count():

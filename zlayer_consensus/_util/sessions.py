@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count
 from typing import Final, TypeVar
 
-from ..errors import DeadlineExceeded, OutOfSpace, SessionExpired, SessionSequenceStale
+from ..errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, SessionSequenceStale
 from .waiting import Event, Slots, Timing, wait
 
 _T = TypeVar("_T")
@@ -101,5 +101,7 @@ class Sessions:
         try:
             self._registration = ended, now + _REGISTRATION_SECONDS
             self._sessions.append(_Session(await self._register(timeout)))
+        except OutcomeUnknown:  # only that of the registration: the write was not sent
+            raise DeadlineExceeded("the registration of a session", timeout) from None
         finally:
             ended.set()

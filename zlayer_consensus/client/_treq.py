@@ -19,7 +19,7 @@ from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IResponse
 
 from .._http import NO_COOKIES, BytesProducer, Endpoints, ReadyUrl, cause_of, make_client, make_pool, reason_of
-from .._util.retrying import ClockTiming
+from .._util.local_retries import ClockTiming
 from .._util.waiting import Event
 from ..errors import ClientClosed
 from ..tls import refuses_certificate

@@ -13,8 +13,8 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from ..._util.local_retries import ClockTiming
 from ..._util.retries import is_temporary, pauses
-from ..._util.retrying import ClockTiming
 from ..._util.waiting import Slots
 from ...client import Ending
 from ...errors import ClientClosed, ConsensusError, DomainError, RequestRefused

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from twisted.internet.defer import Deferred
 
-from ..._util.retrying import ClockTiming, retry
+from ..._util.local_retries import ClockTiming, retry
 from ..._util.rights import ANYBODY
 from ..._util.sessions import Sessions
 from ...client import Ending

@@ -9,7 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from ..._util.retrying import ClockTiming, retry
+from ..._util.local_retries import ClockTiming, retry
 from ..._util.sessions import Sessions
 
 
