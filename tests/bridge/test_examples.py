@@ -7,12 +7,15 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from http.client import HTTPException
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 
 from tests.kits.deployment import TIMEOUT, Deployment, request, wait_for
+from tests.kits.drivers import in_thread
 
 pytestmark = pytest.mark.slow
 
@@ -98,3 +101,39 @@ def test_flask_under_gunicorn_applies_each_request_once_despite_leader_failure(
     assert request(port, "POST", "/0/hold/other")[0] == 409
     server.terminate()
     assert server.wait(TIMEOUT) == 0
+
+
+def test_waiting_workers_do_each_job_from_gunicorn_once_despite_leader_failure(deployment: Deployment) -> None:
+    deployment.nodes, port = [deployment.run("node.py", n, "jobs") for n in (1, 2, 3)], deployment.web_ports[0]
+    server = deployment.run("-m", "gunicorn", "--workers", 2, "--bind", f"127.0.0.1:{port}", "flask_jobs:app")
+    done, numbers = SimpleQueue[str](), itertools.count()
+    for _ in range(3):
+        output = deployment.run("worker.py", stdout=subprocess.PIPE).stdout
+        in_thread(partial(list, map(done.put, output or ())))
+    deployment.wait_until_ready()
+    wait_for(lambda: request(port, "POST", "/first")[0] == 200)
+
+    def add(_thread: int) -> str:
+        body = str(next(numbers))
+        assert request(port, "POST", f"/{body}")[0] == 200
+        return body
+
+    added = ["first", *deployment.kill_leader_under_load(add, 2)]
+    assert sorted(done.get(timeout=TIMEOUT).split()[-1] for _ in added) == sorted(added)
+    ports = [at for at, node in zip(deployment.client_ports, deployment.nodes, strict=True) if node.poll() is None]
+    wait_for(lambda: sum(request(at, path="/v1/status")[1]["waiting_queries"] for at in ports) == 3)
+    assert done.empty()
+    server.terminate()
+    assert server.wait(TIMEOUT) == 0
+
+
+def test_processes_without_an_application_get_a_new_leader_when_theirs_is_killed(deployment: Deployment) -> None:
+    processes = {n: deployment.run("leader.py", n, stdout=subprocess.PIPE) for n in (1, 2, 3)}
+
+    def agreed_leader() -> int:
+        named = {n: each.stdout.readline().split()[0] for n, each in processes.items() if each.stdout}
+        leader, *others = {n if word == "I" else int(word) for n, word in named.items()}
+        return leader if not others and leader in processes else 0
+
+    for _ in range(2):
+        processes.pop(next(filter(None, (agreed_leader() for _ in range(round(TIMEOUT)))))).kill()

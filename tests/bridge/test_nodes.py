@@ -7,8 +7,10 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, assert_type
@@ -17,8 +19,9 @@ import pytest
 from zope.interface import implementer
 
 import zlayer_consensus as zc
+from tests.kits.drivers import in_thread
 from tests.kits.functions import function_application
-from zlayer_consensus import aio, blocking
+from zlayer_consensus import aio, blocking, errors, kv
 from zlayer_consensus._bridge import node as bridge
 from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
@@ -195,13 +198,112 @@ def test_while_leader_function_that_raises_is_reported_and_restarted(node: block
     assert "faulty as the leader: KeyError" in str(node.metrics().problems)
 
 
+def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_path: Path) -> None:
+    addresses = {each.node_id: each.peer_address for each in members(5)}
+    first = {n: addresses[n] for n in (1, 2, 3)}
+    with ExitStack() as stack:
+
+        def start(n: int, known: dict[int, str], join: Sequence[str] = ()) -> blocking.Node:
+            node: blocking.Node = blocking.Node(
+                n, known, tmp_path / str(n), ITEMS, config=CONFIG, join=join, wait=False
+            )
+            stack.enter_context(suppress(zc.NodeRemoved))
+            stack.callback(node.shutdown)
+            return node.start()
+
+        nodes = {n: start(n, first) for n in first}
+        assert nodes[1].wait_for_leader(TIMEOUT) in first
+        nodes[1].propose("a", timeout=TIMEOUT)
+        for n in (4, 5):
+            nodes[n] = start(n, {n: addresses[n]}, join=[addresses[1]])
+            assert nodes[n - 2].add_voter(n, addresses[n], timeout=TIMEOUT).all_voters == set(range(1, n + 1))
+        assert nodes[1].transfer_leadership(5, timeout=TIMEOUT) == 5
+        assert nodes[4].propose("b", timeout=TIMEOUT) == ["a", "b"]
+        nodes[1].remove_voter(4, timeout=TIMEOUT)
+        assert nodes[1].change_membership(first.keys(), timeout=TIMEOUT).all_voters == set(first)
+        assert nodes[2].propose("c", timeout=TIMEOUT) == ["a", "b", "c"]  # through the election that follows
+        assert all(isinstance(nodes[n].when_stopped(), zc.NodeRemoved) for n in (4, 5))
+
+
+def test_node_without_an_application_elects_a_leader_and_refuses_commands(tmp_path: Path) -> None:
+    async def main() -> None:
+        node: aio.Node
+        async with aio.Node(1, {1: members()[0].peer_address}, tmp_path, wait=False) as node:
+            assert (await node.wait_for_leader(TIMEOUT), node.is_leader, node.leader_id) == (1, True, 1)
+            with pytest.raises(zc.DomainError, match="no application"):
+                await node.propose("a")
+
+    asyncio.run(main())
+
+
+def test_wait_for_a_leader_ends_at_its_timeout(tmp_path: Path) -> None:
+    with blocking.Node(1, members(3), tmp_path, ITEMS, wait=False) as node, pytest.raises(zc.DeadlineExceeded):
+        node.wait_for_leader(0.01)
+
+
+def test_wait_until_takes_a_query_or_a_function_whose_result_is_copied(node: blocking.Node) -> None:
+    with pytest.raises(zc.DeadlineExceeded):
+        node.wait_until(Length(), 0.01)
+    waiting = in_thread(lambda: node.wait_until(Length()))
+    node.propose("a")
+    assert waiting.result(TIMEOUT) == 1
+    node.wait_until(lambda state: state).append("from the wait")
+    assert node.query(Length()) == 1
+
+
+def test_changes_and_work_that_are_subscribed_before_the_start_miss_nothing(tmp_path: Path) -> None:
+    cluster, config = members(), zc.ConsensusConfig(snapshot_policy="never")
+    with blocking.Node(1, cluster, tmp_path, ITEMS, config=config) as node:
+        node.propose("replayed")
+    node, led = blocking.Node(1, cluster, tmp_path, ITEMS, config=config), SimpleQueue[str]()
+    changes: Iterator[Any] = node.changes()
+    node.while_leader(lambda *_: led.put("ended before the start"))()
+    node.while_leader(lambda *_: led.put("led"))
+    with node:
+        assert (next(changes).command, led.get(timeout=TIMEOUT)) == ("replayed", "led")
+    assert led.empty()
+
+
+def test_reader_of_changes_learns_that_the_start_has_failed(tmp_path: Path) -> None:
+    node = blocking.Node(2, members(), tmp_path, ITEMS)
+    reading = in_thread(partial(next, node.changes()))
+    with pytest.raises(zc.ConfigError):
+        node.start()
+    assert isinstance(reading.exception(TIMEOUT), zc.NodeStopped)
+
+
+def test_local_clients_use_keys_watches_and_locks_of_the_store_without_a_listener(tmp_path: Path) -> None:
+    async def main(node: blocking.Node) -> None:
+        async with aio.LocalClient(node) as other, other.lock("report") as lock:
+            assert (await other.txn([lock.guard], [kv.Put("key", "second")])).succeeded
+            assert [each.value async for each in other.scan("key")] == [b"second"]
+
+    with blocking.Node(1, members(), tmp_path, kv.APPLICATION) as node, blocking.LocalClient(node) as client:
+        with client.watch("key") as watch:
+            with client.lock("report") as lock:
+                assert client.txn([lock.guard], [kv.Put("key", "first")]).succeeded
+            asyncio.run(main(node))
+            assert [next(watch).kv.value for _ in range(2)] == [b"first", b"second"]
+        with pytest.raises(errors.RequestRefused, match="lease"):
+            client.put("key", "value", lease=7)
+        node.shutdown()
+        with pytest.raises(errors.ClientClosed):
+            client.get("key")
+
+
+def test_local_client_refuses_a_node_of_another_application(node: blocking.Node) -> None:
+    with pytest.raises(TypeError, match="key-value store"):
+        blocking.LocalClient(node)
+
+
 def test_aio_node_copies_commands_and_loses_no_change_on_cancelled_read(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.Node(1, members(), tmp_path, ITEMS) as node:
             changes, command = node.changes(), [1]
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(anext(changes), 0.01)
-            proposing = node.propose(command)
+            proposing = asyncio.create_task(node.propose(command))
+            await asyncio.sleep(0)
             command.append(2)
             assert await proposing == [[1]]
             change: Any = await anext(changes)

@@ -12,6 +12,7 @@ ADMINISTRATION = {"at", "backup", "check_writes", "cluster", "snapshot"}
 CLASSES: dict[str, tuple[type, set[str]]] = {
     "ApplicationClient": (client.ApplicationClient, ADMINISTRATION),
     "Client": (kv.ConsensusClient, ADMINISTRATION),
+    "LocalClient": (kv.LocalClient, set()),
     "WatchStream": (kv.WatchStream, set()),
     "Lease": (kv.Lease, set()),
     "Lock": (kv.Lock, set()),
@@ -49,7 +50,11 @@ def test_client_takes_the_same_arguments_as_the_twisted_client(module: Any, name
 @pytest.mark.parametrize("module", [blocking, aio])
 def test_node_takes_the_same_arguments_as_the_twisted_node(module: Any) -> None:
     assert parameters(module.Node, without=("wait",)) == parameters(node_service, without=("reactor",))
-    for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - {"changes", "propose"}:
+    for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - {
+        "changes",
+        "propose",
+        "wait_for_leader",
+    }:
         ours, original = getattr(module.Node, name), getattr(ConsensusNode, name)
         if inspect.isfunction(original):
             assert parameters(ours) == parameters(original), name

@@ -24,9 +24,11 @@ NODE = """
 import sys
 import zlayer_consensus as zc
 from zlayer_consensus import kv
+from jobs import Jobs
 from seats import Seats
 members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", {"kv": kv.APPLICATION, "seats": Seats}[sys.argv[2]])
+application = {"kv": kv.APPLICATION, "jobs": Jobs, "seats": Seats}[sys.argv[2]]
+zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", application)
 """
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, KeysView
 from copy import deepcopy
 from functools import partial
 from typing import Any, Concatenate, Generic, Never, ParamSpec, Self, TypeVar
@@ -45,7 +45,11 @@ class Attribute(Generic[_T]):
 
 def bind(method: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Callable[[], _T]:
     """Return a call with copies of its arguments: the caller may change them before the reactor gets to it."""
-    return partial(method, *deepcopy(args), **deepcopy(kwargs))
+    return partial(method, *map(_copy, args), **{name: _copy(value) for name, value in kwargs.items()})
+
+
+def _copy(value: Any) -> Any:
+    return list(value) if isinstance(value, Iterator | KeysView) else deepcopy(value)  # these cannot be copied
 
 
 def blocking_method(original: Callable[Concatenate[Any, _P], Awaitable[_T]]) -> Callable[Concatenate[Any, _P], _T]:

@@ -21,8 +21,8 @@ from ..errors import NodeNotStarted, NodeStopped
 from ..network import ITransport
 from ..node import Application, Change, ConsensusNode, InitialMember, Leadership, SnapshotRestored
 from ..storage import ILogStore, IPlainState, IStateMachineStore
-from .methods import Attribute
-from .reactor import private_reactor
+from .methods import Attribute, bind
+from .reactor import PrivateReactor, private_reactor
 
 _T = TypeVar("_T")
 _WORK_SECONDS: Final = 5.0
@@ -47,9 +47,9 @@ class BaseNode(Generic[Request, Response, State]):
     def __init__(
         self,
         node_id: int,
-        members: Sequence[InitialMember],
+        members: Sequence[InitialMember] | Mapping[int, str],
         directory: str | os.PathLike[str],
-        application: Application[Request, Response, State] | type[Request],
+        application: Application[Request, Response, State] | type[Request] | None = None,
         *,
         config: ConsensusConfig | None = None,
         join: Sequence[str] = (),
@@ -82,6 +82,8 @@ class BaseNode(Generic[Request, Response, State]):
         self._stopped = Ending()
         self._working: set[Ending] = set()
         self._exit_trigger: Any = None
+        self._subscriptions: deque[Callable[[], None]] = deque()
+        """Those that the reactor's thread has yet to make."""
 
     @property
     def _service(self) -> NodeService[Request, Response, State]:
@@ -99,9 +101,14 @@ class BaseNode(Generic[Request, Response, State]):
             self._reactor = private_reactor()
 
     async def _start(self) -> None:
-        if self._started is not None:
+        if self._started is not None or self._stopped.has_happened:
             raise RuntimeError("a node starts only once: create a new one")
-        self._started = service = self._make_service(reactor=self._reactor)
+        try:
+            self._started = service = self._make_service(reactor=self._reactor)
+        except Exception as error:
+            self._has_stopped(error)  # a reader of changes may be waiting
+            raise
+        self._make_subscriptions()
         self._exit_trigger = self._reactor.addSystemEventTrigger("before", "shutdown", self._at_exit)
         _ = service.when_stopped().addCallback(self._has_stopped)
         service.startService()
@@ -136,19 +143,38 @@ class BaseNode(Generic[Request, Response, State]):
         reading = self._target.read_state(read, timeout, **options)
         return reading if IPlainState.providedBy(self._target.machine) else reading.addCallback(deepcopy)
 
-    def _subscribe(self, subscribe: Callable[[], Callable[[], None]]) -> Callable[[], None]:
-        """Subscribe without waiting, but before all later calls; return a function that unsubscribes likewise."""
-        self._reactor.check_process()
-        if not self._service.running:
-            raise NodeStopped(self._service.error)
+    def _wait_until(self, condition: Any, timeout: float | None) -> Callable[[], Deferred[Any]]:
+        """Return the call for the reactor's thread. The result of a function is copied, as by :meth:`_read_state`."""
+        node = self._target
+        if not callable(condition):
+            return bind(node.wait_until, condition, timeout)
+        return lambda: node.wait_until(condition, timeout).addCallback(deepcopy)
+
+    async def _wait_for_leader(self, timeout: float | None) -> int:
+        leader = (await self._target.wait.current_leader(timeout=timeout)).leader_id
+        assert leader is not None
+        return leader
+
+    def _subscribe(self, subscribe: Callable[[ConsensusNode], Callable[[], None]]) -> Callable[[], None]:
+        """Subscribe without waiting, but before the start and all later calls; return a function that unsubscribes."""
+        if self._started is not None:
+            self._reactor.check_process()
+            if self._stopped.has_happened:
+                raise NodeStopped(self._started.error)
         ended = Ending()
 
         def start() -> None:
             with suppress(NodeStopped):
-                ended.subscribe(subscribe())
+                ended.subscribe(subscribe(self._target))
 
-        self._reactor.post(start)
-        return partial(self._reactor.post, ended.happen)
+        self._subscriptions.append(start)
+        if self._started is not None:  # checked second, because another thread may start the node at any time
+            self._reactor.post(self._make_subscriptions)
+        return lambda: self._reactor.post(ended.happen) if self._started is not None else ended.happen()
+
+    def _make_subscriptions(self) -> None:
+        while self._subscriptions:
+            self._subscriptions.popleft()()
 
     def _while_leader(
         self,
@@ -173,17 +199,21 @@ class BaseNode(Generic[Request, Response, State]):
             if error is not None:
                 raise error
 
-        return self._subscribe(lambda: self._target.while_leader(run))
+        return self._subscribe(lambda node: node.while_leader(run))
 
 
 class BaseChanges(Generic[Request, Response]):
     """Copies of a node's changes. The reactor's thread appends them, and one reader takes them."""
 
     def __init__(self, node: BaseNode[Request, Response, Any]) -> None:
-        self._reactor = node._reactor
+        self._node = node
         self._buffer = buffer = _Buffer(node._stopped)
         # The subscription refers only to the buffer, so it can end with this object.
-        weakref.finalize(self, node._subscribe(partial(node._target.on_state_change, buffer.append)))
+        weakref.finalize(self, node._subscribe(lambda target: target.on_state_change(buffer.append)))
+
+    @property
+    def _reactor(self) -> PrivateReactor:
+        return self._node._reactor
 
     def _must_wait(self) -> bool:
         self._reactor.check_process()

@@ -2,20 +2,48 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
 from ..client import complete_settings
-from ..kv import RemoteKeys
+from ..kv import Keys, RemoteKeys
 from .client import PerProcess
 from .process import Process, this_process
 
 if TYPE_CHECKING:
-    from ..kv import ConsensusClient
+    from ..kv import ConsensusClient, KeyValueClient
     from ..tls import ClientTls
+    from .node import BaseNode
     from .reactor import PrivateReactor
+
+
+class BaseLocalClient(ABC):
+    """Passes every call on to a :class:`~zlayer_consensus.kv.LocalClient` on the node's reactor."""
+
+    def __init__(self, node: BaseNode[Any, Any, Any], *, timeout: float = 10.0) -> None:
+        from ..kv import LocalClient
+
+        reactor, target = node._reactor, node._target
+        self._reactor = reactor
+        client = self._client = reactor.call(lambda: LocalClient(target, timeout=timeout))
+        self._calls = Keys(
+            timeout,
+            lambda *arguments: self._in_reactor(partial(client._backend.execute, *arguments)),
+            lambda *arguments: self._in_reactor(partial(client._backend.read, *arguments)),
+            reactor.check_process,
+        )
+
+    @abstractmethod
+    async def _in_reactor(self, function: Callable[[], Any]) -> Any:
+        """Return the result of a function that runs in the reactor's thread."""
+
+    def _background(self) -> tuple[PrivateReactor, KeyValueClient]:
+        self._reactor.check_process()
+        return self._reactor, self._client
 
 
 class BaseClient(PerProcess[RemoteKeys]):

@@ -2,6 +2,7 @@
 
 from ._application import ApplicationClient as ApplicationClient
 from ._client import Client as Client
+from ._client import LocalClient as LocalClient
 from ._coordination import Election as Election
 from ._coordination import Lease as Lease
 from ._coordination import Lock as Lock

@@ -55,6 +55,14 @@ class Node(BaseNode[Request, Response, State]):
     """
 
     register_session = async_method(ConsensusNode.register_session)
+    add_learner = async_method(ConsensusNode.add_learner)
+    add_voter = async_method(ConsensusNode.add_voter)
+    remove_learner = async_method(ConsensusNode.remove_learner)
+    remove_voter = async_method(ConsensusNode.remove_voter)
+    replace_member = async_method(ConsensusNode.replace_member)
+    change_membership = async_method(ConsensusNode.change_membership)
+    change_address = async_method(ConsensusNode.change_address)
+    transfer_leadership = async_method(ConsensusNode.transfer_leadership)
 
     async def start(self) -> Self:
         """Start the node; see :meth:`zlayer_consensus.blocking.Node.start`."""
@@ -76,7 +84,11 @@ class Node(BaseNode[Request, Response, State]):
     async def propose(self, request: Request, **options: Unpack[ProposeOptions]) -> Response: ...
 
     async def propose(self, request: Any, **options: Unpack[ProposeOptions]) -> Any:
-        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
+        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`.
+
+        Here ``retry`` is true by default.
+        """
+        options.setdefault("retry", True)
         propose: Callable[..., Any] = self._target.propose
         return await self._reactor.acall(bind(propose, request, **options))
 
@@ -105,6 +117,23 @@ class Node(BaseNode[Request, Response, State]):
         return await self._reactor.acall(
             lambda: self._read_state(read, timeout, linearizable=linearizable, forward=forward)
         )
+
+    @overload
+    async def wait_until(self, condition: Query[_T | None, Request], timeout: float | None = None) -> _T: ...
+    @overload
+    async def wait_until(self, condition: Callable[[State], _T | None], timeout: float | None = None) -> _T: ...
+
+    async def wait_until(self, condition: Any, timeout: float | None = None) -> Any:
+        """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
+        return await self._reactor.acall(self._wait_until(condition, timeout))
+
+    async def wait_for_leader(self, timeout: float | None = None) -> int:
+        """Wait until this node knows a leader, and return its id.
+
+        :param timeout: seconds; by default there is no limit.
+        :raises DeadlineExceeded: if there was none in time.
+        """
+        return await self._reactor.acall(lambda: self._wait_for_leader(timeout))
 
     async def metrics(self) -> Status:
         """Return the node's status at this moment, with its problems."""

@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, overload
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from .. import kv
 from .._bridge.process import this_process
-from .._bridge.store import BaseClient
+from .._bridge.store import BaseClient, BaseLocalClient
 from ..client import run_blocking
 from ..kv import Keys, RemoteKeys
 from ._cluster import ClusterMethods, blocking_call, blocking_generator
 
 if TYPE_CHECKING:
+    from .._bridge.reactor import PrivateReactor
     from ._coordination import Election, Lease, Lock, WatchStream
 
 
-class Client(BaseClient, ClusterMethods):
-    """A client of the key-value store whose methods block. Threads can share it.
+class _Methods:
+    """The calls for keys and for coordination, however the cluster is reached."""
 
-    The parameters are those of :class:`~zlayer_consensus.kv.ConsensusClient`, and the methods those of
-    :class:`~zlayer_consensus.kv.KeyValueClient`. It connects at the first call. ``with`` closes it.
-    """
+    if TYPE_CHECKING:
+
+        @property
+        def _calls(self) -> Keys: ...
+        def _background(self) -> tuple[PrivateReactor, kv.KeyValueClient]: ...
 
     get = blocking_call(Keys.get, "_calls")
     put = blocking_call(Keys.put, "_calls")
@@ -30,7 +34,6 @@ class Client(BaseClient, ClusterMethods):
     txn = blocking_call(Keys.txn, "_calls")
     compact = blocking_call(Keys.compact, "_calls")
     scan = blocking_generator(Keys.scan, "_calls")
-    leases = blocking_call(RemoteKeys.leases, "_calls")
 
     @overload
     def execute(self, command: kv.Put, *, timeout: float | None = None) -> kv.PutResult: ...
@@ -92,9 +95,44 @@ class Client(BaseClient, ClusterMethods):
         reactor, client = self._background()
         return Election(reactor, client.election(name, ttl=ttl))
 
+
+class Client(BaseClient, ClusterMethods, _Methods):
+    """A client of the key-value store whose methods block. Threads can share it.
+
+    The parameters are those of :class:`~zlayer_consensus.kv.ConsensusClient`, and the methods those of
+    :class:`~zlayer_consensus.kv.KeyValueClient`. It connects at the first call. ``with`` closes it.
+    """
+
+    leases = blocking_call(RemoteKeys.leases, "_calls")
+
     def close(self) -> None:
         """End all calls, watches, leases and locks; see :meth:`zlayer_consensus.kv.KeyValueClient.close`."""
         super().close()
         if this_process() in self._in_background:
             reactor, client = self._background()
             reactor.call(client.close)
+
+
+class LocalClient(BaseLocalClient, _Methods):
+    """The calls of a :class:`Client` for keys, watches, leases and locks, at a node in this process, with all rights.
+
+    See :class:`zlayer_consensus.kv.LocalClient`. ``with`` closes it, and so does the end of the node.
+
+    :param node: a :class:`Node` that runs the key-value store, and has been started.
+    :param timeout: the default timeout of each call, in seconds.
+    :raises TypeError: if the node runs another application.
+    """
+
+    async def _in_reactor(self, function: Callable[[], Any]) -> Any:
+        return self._reactor.call(function)
+
+    def close(self) -> None:
+        """End all calls, watches, leases and locks; see :meth:`zlayer_consensus.kv.KeyValueClient.close`."""
+        self._reactor.call(self._client.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        if not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
+            self.close()

@@ -65,6 +65,14 @@ class Node(BaseNode[Request, Response, State]):
     """
 
     register_session = blocking_method(ConsensusNode.register_session)
+    add_learner = blocking_method(ConsensusNode.add_learner)
+    add_voter = blocking_method(ConsensusNode.add_voter)
+    remove_learner = blocking_method(ConsensusNode.remove_learner)
+    remove_voter = blocking_method(ConsensusNode.remove_voter)
+    replace_member = blocking_method(ConsensusNode.replace_member)
+    change_membership = blocking_method(ConsensusNode.change_membership)
+    change_address = blocking_method(ConsensusNode.change_address)
+    transfer_leadership = blocking_method(ConsensusNode.transfer_leadership)
 
     def start(self) -> Self:
         """Start the node, and wait as ``wait`` says, without a time limit. If that is interrupted, the node stops.
@@ -93,7 +101,11 @@ class Node(BaseNode[Request, Response, State]):
     def propose(self, request: Request, **options: Unpack[ProposeOptions]) -> Response: ...
 
     def propose(self, request: Any, **options: Unpack[ProposeOptions]) -> Any:
-        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
+        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`.
+
+        Here ``retry`` is true by default.
+        """
+        options.setdefault("retry", True)
         propose: Callable[..., Any] = self._target.propose
         return self._reactor.call(bind(propose, request, **options))
 
@@ -119,6 +131,23 @@ class Node(BaseNode[Request, Response, State]):
         """Return a copy of ``read(state)``; see :meth:`zlayer_consensus.node.ConsensusNode.read_state`."""
         return self._reactor.call(lambda: self._read_state(read, timeout, linearizable=linearizable, forward=forward))
 
+    @overload
+    def wait_until(self, condition: Query[_T | None, Request], timeout: float | None = None) -> _T: ...
+    @overload
+    def wait_until(self, condition: Callable[[State], _T | None], timeout: float | None = None) -> _T: ...
+
+    def wait_until(self, condition: Any, timeout: float | None = None) -> Any:
+        """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
+        return self._reactor.call(self._wait_until(condition, timeout))
+
+    def wait_for_leader(self, timeout: float | None = None) -> int:
+        """Wait until this node knows a leader, and return its id.
+
+        :param timeout: seconds; by default there is no limit.
+        :raises DeadlineExceeded: if there was none in time.
+        """
+        return self._reactor.call(lambda: self._wait_for_leader(timeout))
+
     def metrics(self) -> Status:
         """Return the node's status at this moment, with its problems."""
         return self._reactor.call(self._target.metrics)
@@ -126,8 +155,9 @@ class Node(BaseNode[Request, Response, State]):
     def changes(self) -> Iterator[Change[Request, Response]]:
         """Return an iterator over copies of the changes of this node's state from now on, in log order, for one reader.
 
-        See :meth:`~zlayer_consensus.node.ConsensusNode.on_state_change`. If the reader is 10,000 changes behind, one
-        :class:`~zlayer_consensus.node.SnapshotRestored` replaces the later ones: read the state again then.
+        Call it before the start to miss none; see :meth:`~zlayer_consensus.node.ConsensusNode.on_state_change`. If the
+        reader is 10,000 changes behind, one :class:`~zlayer_consensus.node.SnapshotRestored` replaces the later ones:
+        read the state again then.
 
         :raises NodeStopped: from the iterator, if the node stops by itself. After :meth:`shutdown`, the iteration ends.
         """

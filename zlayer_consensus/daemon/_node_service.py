@@ -27,12 +27,13 @@ from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
 from .._util.admission import TimeBudget
-from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
+from ..errors import AddressInUse, ConsensusError, DomainError, MainFailed, NodeStopped, StorageFailed
 from ..network import ITransport
 from ..node import Application, ConsensusNode, InitialMember, as_application
 from ..storage import (
     FileLogStore,
     FileStateMachine,
+    FunctionStateMachine,
     ILogStore,
     IStateMachineStore,
     RealFileSystem,
@@ -81,11 +82,18 @@ connection. Without a response, a client could not know whether its last request
 _log = Logger("zlayer_consensus.daemon")
 
 
+def _refuse(_state: object, _command: object) -> None:
+    raise DomainError("no_application", "this cluster has no application, and only elects a leader")
+
+
+_NO_APPLICATION: Application = Application(FunctionStateMachine({}, _refuse).fresh, name="none")
+
+
 def node_service(
     node_id: int,
-    members: Sequence[InitialMember],
+    members: Sequence[InitialMember] | Mapping[int, str],
     directory: str | os.PathLike[str],
-    application: Application[Request, Response, State] | type[Request],
+    application: Application[Request, Response, State] | type[Request] | None = None,
     *,
     reactor: Any,
     config: ConsensusConfig | None = None,
@@ -110,9 +118,10 @@ def node_service(
 
     :param node_id: the id of this member.
     :param members: the initial members; the same list at each of them. With ``join``, this node's own entry is enough.
-        A member without a client address has no listener for clients.
+        A member without a client address has no listener for clients. If none has one, a mapping from ids to peer
+        addresses will do.
     :param directory: the data directory, which is created if it does not exist.
-    :param application: what the cluster replicates.
+    :param application: what the cluster replicates. Without one, it only elects a leader, and cannot get one later.
     :param reactor: the reactor on which the node runs.
     :param config: the settings of the node.
     :param join: peer addresses of running members, for a node that joins later.
@@ -135,7 +144,9 @@ def node_service(
     :raises ConfigError: if a setting is wrong. Its text names the setting.
     :raises StorageError: if the data directory belongs to another node, or its identity cannot be read.
     """
-    application = as_application(application)
+    application = as_application(_NO_APPLICATION if application is None else application)
+    if isinstance(members, Mapping):
+        members = [InitialMember(*each) for each in members.items()]
     replacements = Replacements.of(log_store, state_machine, transport)
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
     settings = config_from_arguments(
