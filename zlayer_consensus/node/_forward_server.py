@@ -44,7 +44,7 @@ from ._context import NodeContext, Part
 from ._lifecycle import error_in
 from ._members._address_book import AddressBook
 from ._operations import decode_operation
-from ._replies import describe
+from ._replies import NO_ROOM, describe
 from ._state._applied import AppliedState
 from ._state._sessions import SessionSettings, decode_registration
 
@@ -254,7 +254,7 @@ class _Results:
         self._commit = applied.index
         payload = applied.result if kind == EntryKind.COMMAND else b""
         if not self._has_room(payload):
-            self.failed(position, ResultUnavailable(applied.index, "there is no room for it in the leader's reply"))
+            self.failed(position, ResultUnavailable(applied.index, NO_ROOM))
         else:
             self._add(position, "", payload, applied.index)
 

@@ -22,6 +22,7 @@ from ..errors import (
     StorageError,
 )
 
+NO_ROOM = "there is no room for it in the leader's reply"
 _OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
 _REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
 """Its item limit is lower than that for errors forwarded by a leader, which add a few values."""

@@ -24,7 +24,6 @@ from zlayer_consensus.errors import (
     OutcomeUnknown,
     Overloaded,
     PeerRefused,
-    ResultUnavailable,
     SenderUnconfirmed,
     TargetMismatch,
 )
@@ -479,21 +478,25 @@ class ForwardingTests(NodeTestCase):
         self.assertIn("strange", second.detail)
         self.assertTrue(self.leader.is_leader)
 
-    def test_results_that_exceed_reply_size_are_reported_as_unavailable(self) -> None:
-        """The leader applies all commands of a batch, and returns the results that fit into one reply (A-28)."""
+    def test_results_that_exceed_the_reply_size_come_from_the_follower_itself(self) -> None:
+        """The leader returns the results that fit into one reply (A-28). The follower may apply before or after it."""
         size = MAX_OUTCOME_BYTES // 3
 
         def big(state: dict[str, Any], command: Any) -> str:
             state["n"] = state.get("n", 0) + 1
-            return "x" * size
+            return str(state["n"]) * size
 
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine({}, big)
         cluster.bootstrap(1, 2, 3)
-        found = cluster.result(cluster.followers()[0].propose_many([1, 2, 3, 4]))
-        self.assertEqual([type(each) for each in found], [str, str, ResultUnavailable, ResultUnavailable])
-        cluster.settle()
-        self.assertEqual(cluster.states(), [{"n": 4}] * 3)
+        follower = cluster.followers()[0]
+        found = cluster.result(follower.propose_many([1, 1, 1, 1]))
+        parts(follower).applied.holds += 1  # as while it encodes its state
+        late = follower.propose_many([1, 1, 1, 1])
+        cluster.run(2)
+        parts(follower).applied.holds -= 1
+        parts(follower).applier.pump()
+        self.assertTrue(found + cluster.result(late) == [str(n) * size for n in range(1, 9)], "a result is wrong")
 
     def test_leader_limits_concurrent_forwarded_operations(self) -> None:
         """The leader executes at most 64 operations at a time for other nodes, and refuses further ones (A-28)."""

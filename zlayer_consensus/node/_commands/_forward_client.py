@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import attrs
@@ -16,6 +17,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from ..._encoding import cbor
+from ..._encoding.typed import Codec
 from ...errors import (
     ConsensusError,
     InvalidMessage,
@@ -40,19 +42,21 @@ from ...network import (
     RpcReply,
     decode_forwarded_error,
 )
-from ...raft import EntryKind, RaftCore
+from ...raft import Entry, EntryKind, RaftCore
 from .._clock import Timer
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._members._address_book import AddressBook
 from .._members._peers import Peers
 from .._operations import Operation
-from .._replies import describe
+from .._replies import NO_ROOM, describe, for_caller
 from .._state._applied import AppliedState
 from ._proposal import Proposal
 
 _LARGE_BYTES = 64 << 10
 """On a slow link, a transport may see no progress of a larger batch for seconds."""
+_SMALL_RESULT_BYTES = 1024
+"""The leader's reply always has room for such a result."""
 
 _Outcome: TypeAlias = ForwardedOutcome | ConsensusError
 _T = TypeVar("_T")
@@ -72,9 +76,13 @@ class _Sent:
     moved_at: float
     carried: list[Proposal] = attrs.Factory(list)
     size: int = attrs.field(init=False)
+    payloads: set[bytes] = attrs.field(init=False)
+    results: dict[int, bytes | None] = attrs.Factory(dict)
+    """By index, the large results that its commands have had at this node."""
 
     def __attrs_post_init__(self) -> None:
         self.size = sum(len(each.entry.payload) for each in self.proposals)
+        self.payloads = {each.entry.payload for each in self.proposals}
 
 
 class _Withheld(NamedTuple):
@@ -96,8 +104,12 @@ class _WithheldOutcomes:
         self._timer = Timer(node.clock, self.deliver_due)
 
     def add(self, proposal: Proposal, outcome: _Outcome, commit: int) -> None:
-        """Withhold an outcome for a heartbeat interval at most, and not beyond the proposal's timeout."""
-        until = self._node.clock.seconds() + self._node.config.heartbeat_interval
+        """Withhold an outcome for a heartbeat interval at most, and not beyond the proposal's timeout.
+
+        A missing result is worth the whole timeout, because this node computes it, too.
+        """
+        is_missing = isinstance(outcome, ResultUnavailable) and outcome.problem == NO_ROOM
+        until = proposal.deadline if is_missing else self._node.clock.seconds() + self._node.config.heartbeat_interval
         self._outcomes[proposal] = _Withheld(outcome, commit, until)
         proposal.on_expiry = self._deliver
 
@@ -175,6 +187,8 @@ class ForwardClient(Part):
         self._waiting: deque[Proposal] = deque()
         self._in_flight: dict[_Sent, None] = {}
         self.withheld = _WithheldOutcomes(node, state, self._settle)
+        self._missing: dict[int, bytes | None] = {}
+        """By index, the results for which the leader's reply had no room. None until this node has them."""
         self._pipeline: list[_Sent] = []
         """The newest batches in flight, to one leader, oldest first. Nothing can have been appended after them."""
         self._timer = Timer(node.clock, self._send_next)
@@ -351,15 +365,31 @@ class ForwardClient(Part):
     def _replied(self, reply: RpcReply, sent: _Sent) -> None:
         if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
             self._failed(Failure(OutcomeUnknown("the leader responded with the wrong message")), sent)
-        else:
-            self._end(
-                sent,
-                [self._error_of(each) if each.error else each for each in reply.outcomes],
-                reply.term,
-                reply.commit,
-            )
+            return
+        outcomes = [self._error_of(each) if each.error else each for each in reply.outcomes]
+        for each in outcomes:
+            if isinstance(each, ResultUnavailable) and sent in self._in_flight:
+                self._missing[each.index] = sent.results.get(each.index)
+        self._end(sent, outcomes, reply.term, reply.commit)
+
+    def applied(self, entry: Entry, value: Any, codec: Codec | None) -> None:
+        """Keep the result of a command that this node may have forwarded, in case the leader cannot send it.
+
+        :param value, codec: the outcome of the entry; see :func:`~.for_caller`.
+        """
+        keepers = [self._missing] if entry.index in self._missing else []
+        for sent in self._in_flight:
+            if entry.payload in sent.payloads and len(sent.results) < 2 * MAX_FORWARDED:
+                keepers.append(sent.results)
+        if keepers:
+            with suppress(ConsensusError):  # the leader reports that
+                if len(result := for_caller(entry.index, value, codec, None)) > _SMALL_RESULT_BYTES:
+                    for each in keepers:
+                        each[entry.index] = result
 
     def _settle(self, proposal: Proposal, outcome: _Outcome) -> None:
+        if isinstance(outcome, ResultUnavailable) and (own := self._missing.pop(outcome.index, None)):
+            outcome = ForwardedOutcome("", own, outcome.index)
         if not isinstance(outcome, ForwardedOutcome):
             proposal.fail(self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome)
             return
