@@ -10,9 +10,9 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, scenario
 from tests.kits.functions import function_application
-from tests.kits.node_cluster import problems_of
+from tests.kits.node_cluster import parts, problems_of
 from zlayer_consensus.errors import ApplyFailed
-from zlayer_consensus.raft import FeatureLevels
+from zlayer_consensus.raft import NEW_CLUSTER, EntryKind, FeatureLevels, NewEntry
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import SimulationFailed, simulate
@@ -119,6 +119,23 @@ class EveryMemberTests(FailureTestCase):
         self.assert_serving(*["risky"] * 200)
         self.assertEqual((leader.metrics().term, follower.metrics().stopped), (term, False))
         self.assertEqual(leader._running().applied.sessions.failed_entries, set())
+
+    def test_reads_waits_and_a_requested_snapshot_do_not_wait_for_the_end_of_a_stream_of_failing_commands(self) -> None:
+        leader, is_over = self.start(Notes, 1, 2, 3), False
+
+        def repeat(_outcome: object = None) -> None:
+            if not is_over:
+                _ = leader.propose(Notes.add("risky")).addBoth(repeat)
+
+        for _ in range(8):
+            repeat()
+        self.cluster.run(0.2)
+        for node in self.cluster.nodes.values():
+            for linearizable in (True, False):
+                self.cluster.result(node.query(Notes.all(), linearizable=linearizable), 1)
+            self.cluster.result(node.wait_until(Notes.all()), 1)
+            self.cluster.result(node.trigger("snapshot"), 1)
+        is_over = True
 
     def test_replay_and_a_new_learner_find_the_records_without_a_majority(self) -> None:
         leader = self.start(Notes, 1, 2, 3)
@@ -284,6 +301,16 @@ class ReplayTests(FailureTestCase):
             self.assertIn("accept_changed_code", problem.remedy)
         for node_id in (1, 2):
             self.restart(node_id, accept_changed_code=True)
+        self.assert_serving("risky")
+
+    def test_record_counts_although_a_restore_lies_between_it_and_its_entry(self) -> None:
+        """The backup has ended between an exception and its record, so the new cluster appends that."""
+        FAULTS[None] = NameError
+        node = self.start(Notes, 1)
+        failing = node.propose(Notes.add("risky"))
+        marker = parts(node).proposals.submit(NewEntry(NEW_CLUSTER, EntryKind.NOOP), 5)
+        self.cluster.error(failing, zc.CallFailed)
+        self.cluster.result(marker)
         self.assert_serving("risky")
 
     def test_failed_command_that_now_succeeds_stops_the_member(self) -> None:

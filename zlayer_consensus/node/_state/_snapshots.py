@@ -74,6 +74,8 @@ class SnapshotBuilder(Part):
         self.count_anew()
         self._task: Deferred[int | None] | None = None
         self._waiters: list[Deferred[None]] = []
+        self._wanted = 0
+        """The index that a request needs, which has found the state ahead of it. That may end only for a moment."""
         self._aborting: Deferred[None] | None = None
         self._publishing = False
         """Whether the snapshot is being published. It cannot be cancelled then; even a closing store finishes it."""
@@ -86,8 +88,13 @@ class SnapshotBuilder(Part):
         self._started_at_seconds = self._applied.seconds
 
     def consider(self) -> None:
-        """Start a snapshot if the policy says so."""
-        if self._config.snapshot_policy != "never" and self._may_start and not self._applied.is_ahead and self._due():
+        """Start a snapshot if a request waits for one, or the policy says so."""
+        if not self._may_start or self._applied.is_ahead:
+            return
+        if self._published() < self._wanted:
+            self._wanted = 0
+            self._start()
+        elif self._config.snapshot_policy != "never" and self._due():
             self._back_off *= 2  # until one succeeds; requested snapshots do not count
             self._start()
 
@@ -133,6 +140,7 @@ class SnapshotBuilder(Part):
             if not self._lifecycle.running:
                 raise NodeStopped(self._lifecycle.cause)
             if self._applied.is_ahead:
+                self._wanted = wanted
                 await self._lifecycle.sleep(self._config.heartbeat_interval)
                 continue
             waiter: Deferred[None] = Deferred()
