@@ -352,7 +352,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.assertEqual({node.cluster_id for node in self.cluster.nodes.values()}, {b""})
         log = "\n".join(lines)
         self.assertIn("node 2 runs application version 2, and this node runs version 1", log)
-        self.assertIn("node 3 runs app with other types than this node", log)
+        self.assertIn("node 3 runs app with other types or other code than this node", log)
 
     def test_field_type_can_be_widened_to_a_union_except_from_one_dataclass_to_several(self) -> None:
         mail, sms = make_dataclass("Mail", [("to", str)]), make_dataclass("Sms", [("to", str)])

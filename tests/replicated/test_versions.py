@@ -196,6 +196,26 @@ class UpgradeTests(VersionTestCase):
         self.await_version(2)
         self.assertEqual(problems_of(self.cluster.leader(), "upgrade_fails"), {})
 
+    def test_version_does_not_rise_before_every_member_has_the_corrected_conversion(self) -> None:
+        self.deploy(self.release(SECOND, self.old, "old.held", "old.typo").Seats)
+        leader = self.cluster.leader().node_id
+        self.restart(leader, self.new.Seats)
+        self.cluster.run(2)
+        self.cluster.result(self.cluster.leader().transfer_leadership(leader))
+        self.cluster.run(20)
+        self.assertEqual([each.metrics().applied_version for each in self.cluster.nodes.values()], [1, 1, 1])
+        self.deploy(self.new.Seats)
+        self.await_version(2)
+
+    def test_member_can_be_added_with_a_release_that_has_dropped_its_conversion_and_has_a_new_helper(self) -> None:
+        self.deploy(self.new.Seats)
+        self.await_version(2)
+        self.cluster.run(10)
+        later = SECOND.replace(", previous=OLD.Seats", "").replace("from_previous", "helper")
+        self.cluster.result(self.cluster.leader().add_voter(4, self.restart(4, self.release(later).Seats).address))
+        other = self.restart(5, self.release(later, None, "price: int = 7", "price: int = 8").Seats)
+        self.assertIn("other types", str(self.cluster.error(self.cluster.leader().add_voter(5, other.address))))
+
     def test_conversion_whose_result_cannot_be_saved_keeps_the_version(self) -> None:
         self.deploy(self.release(SECOND, self.old, "10 // len(customer)", "'free'").Seats)
         self.cluster.until(lambda: bool(problems_of(self.cluster.leader(), "upgrade_fails")))
@@ -234,6 +254,30 @@ class ChangedCodeTests(VersionTestCase):
         self.start_with("= 3", "= 5", accept_changed_code=True)
         with self.assertRaisesRegex(TypesChanged, "previous="):
             self.start_with("customer: str) -> Hold", "customer: str, more: int = 0) -> Hold")
+
+    def test_every_kind_of_attribute_that_a_command_can_use_is_compared(self) -> None:
+        for definition, old, new in (
+            ("def __limit(self): return 3", "3", "5"),
+            ("def __len__(self): return 3", "3", "5"),
+            ("X = range(3)", "3", "5"),
+            ("X = __import__('re').compile('3')", "3", "5"),
+            ("X = __import__('http').HTTPStatus(300)", "300", "500"),
+            ("X = {'a': 3, 'b': 5}", "'a': 3, 'b': 5", "'b': 5, 'a': 3"),
+            ("X = {\n        'a': lambda: 3,\n    }", "3", "5"),
+            ("@staticmethod\n    @__import__('functools').cache\n    def f(): return 3", "3", "5"),
+            ("class X:\n        Y = 3", "3", "5"),
+            ("def f(self): return self.MISSING", "def", "MISSING = 3\n    def"),
+        ):
+            source = FIRST.replace("LIMIT = 3", f"LIMIT = 4\n    {definition}")
+            self.start(self.release(source).Seats, 1)
+            self.restart(1, self.release(source).Seats)
+            with self.assertRaisesRegex(zc.CodeChanged, "had other code", msg=definition):
+                self.restart(1, self.release(source, None, definition, definition.replace(old, new)).Seats)
+
+    def test_query_may_change_although_a_method_of_a_field_has_its_name(self) -> None:
+        source = FIRST.replace("holds", "get").replace("if seat in self.held", "if self.held.get(seat)")
+        self.start(self.release(source).Seats, 1)
+        self.restart(1, self.release(source, None, "[Hold(each) for each in self.held.values()]", "[]").Seats)
 
     def test_changed_query_is_refused_if_a_command_uses_it(self) -> None:
         source = FIRST.replace("len(self.held) >=", "len(self.holds()) >=")
@@ -284,6 +328,15 @@ class MigrationTests(VersionTestCase):
         self.assertEqual(self.propose(self.new.Users.run("DELETE FROM users WHERE rowid = 2")), 1)
         self.await_version(3)
         self.cluster.error(self.cluster.leader().propose(self.new.Users.run("INSERT INTO users VALUES ('a')")))
+
+    def test_version_does_not_rise_before_every_member_has_the_corrected_migration(self) -> None:
+        self.deploy(self.new.Users)
+        leader = self.cluster.leader().node_id
+        self.restart(leader, self.release(UNIQUE, self.old, "UNIQUE ", "").Users)
+        self.cluster.run(2)
+        self.cluster.result(self.cluster.leader().transfer_leadership(leader))
+        self.cluster.run(20)
+        self.assertEqual([each.metrics().applied_version for each in self.cluster.nodes.values()], [1, 1, 1])
 
     def test_migration_that_is_added_below_the_clusters_version_is_refused(self) -> None:
         self.propose(self.old.Users.run("DELETE FROM users"))

@@ -220,7 +220,7 @@ UPGRADE_HELD_BACK: Final = ProblemKind(
     ExitCode.HARMLESS,
     LogLevel.warn,
     "Commands of the new version are refused.",
-    "install the leader's version there, with the same types, or remove hold_feature_levels",
+    "install the leader's release there, or remove hold_feature_levels",
     delay=60.0,
 )
 

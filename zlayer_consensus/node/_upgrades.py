@@ -11,12 +11,14 @@ from .._encoding import cbor
 from .._encoding.shapes import Change, changes
 from .._util.addresses import name_rule
 from ..errors import ClusterTooOld, CodeChanged, CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
-from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership
+from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership, schema_id
 from ..storage import VerifiedMachine, verify_machine
 from ._application import Application, as_application
 from ._replies import describe
 
 _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+_CONVERSIONS = ("from_previous", "migrations")
+"""A corrected release of the same version may change these. The version rises only if all members have the same."""
 _MAX_SCHEMA_BYTES = 64 << 10
 """The limit for the encoded types of an application. Each configuration entry and each snapshot has a copy."""
 
@@ -146,7 +148,8 @@ class ApplicationVersion:
             raise TypesChanged(version, _listed([each.sentence for each in found]), new_version)
         if self._code is not None and not self.why_code_is_unchecked(recorded):
             # What is new cannot be used by commands that are unchanged.
-            changed = [name for name, digest in old["code"]["hashes"].items() if self._code.get(name) != digest]
+            hashes = {name: digest for name, digest in old["code"]["hashes"].items() if name not in _CONVERSIONS}
+            changed = [name for name, digest in hashes.items() if self._code.get(name) != digest]
             if changed:
                 raise CodeChanged(version, f"{_listed(changed)} had other code in that version", new_version)
 
@@ -167,7 +170,9 @@ class ApplicationVersion:
             return "the source of its class was not available"
         if code["python"] != _PYTHON:
             return f"the cluster has recorded it with Python {code['python']}, and this is Python {_PYTHON}"
-        return "" if self._code is not None else "accept_changed_code is set; remove it after the emergency"
+        if self._code is None:
+            return "accept_changed_code is set; remove it after the emergency, or with changed code at the next version"
+        return ""
 
     def check_command(self, command: Any, recorded: Membership) -> None:
         """Check a command before it is proposed to a cluster with a committed configuration.
@@ -198,6 +203,19 @@ def shapes_in(schema: bytes) -> dict[str, Any]:
     """Decode a schema: ``name``, the shapes of ``request``, ``response`` and ``state``, and the flag ``timers``."""
     shapes: dict[str, Any] = cbor.loads(schema, max_items=cbor.MANY_ITEMS)
     return shapes
+
+
+def release_id(schema: bytes) -> bytes:
+    """Return the 8 bytes by which a node that is no member yet reports its schema. Half of them ignore the code."""
+    if not schema or "code" not in (shapes := shapes_in(schema)):
+        return schema_id(schema)
+    types = cbor.dumps({name: value for name, value in shapes.items() if name != "code"}, canonical=True)
+    return schema_id(types)[:4] + schema_id(schema)[4:]
+
+
+def has_types_of(reported: bytes, schema: bytes) -> bool:
+    """Return whether a :func:`release_id` has the types of a schema. The node itself checks whether its code fits."""
+    return reported[:4] == release_id(schema)[:4]
 
 
 def application_of(recorded: Membership) -> str:

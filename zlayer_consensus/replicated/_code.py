@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Iterator
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from enum import Enum
 from hashlib import sha256
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any, Final
 
 from .._encoding.plain import PlainCodec
 from ..errors import ConversionError
 from ._methods import Method, QueryMethod
 
-_NOT_HASHED: Final = ("from_previous", "migrations")
-"""A corrected release of the same version may change these."""
+_IRRELEVANT: Final = ("_keywords", "__repr__", "__str__", "__annotate__", "__annotate_func__")
+_MAX_DEPTH: Final = 8
+"""A constant may contain itself."""
 _CONSTANTS: Final = PlainCodec("constant")
 _HASH_BYTES: Final = 8
 
@@ -27,53 +31,83 @@ def code_of(cls: type, fields: list[str]) -> dict[str, bytes] | None:
     classes do not count.
     """
     own = [each for each in cls.__mro__[:-1] if not each.__module__.startswith(("zlayer_consensus.", "typing", "abc"))]
-    names = {each.__name__ for each in own}
-    attributes = {name for each in own for name in vars(each)} - {*fields, *_NOT_HASHED}
-    values = {name: [vars(each)[name] for each in own if name in vars(each)] for name in attributes}
-    unused = {name for name in attributes if isinstance(values[name][0], QueryMethod)}
+    attributes = {name for each in own for name in vars(each)} - {*fields, *_IRRELEVANT}
+    values = {name: [(each, vars(each)[name]) for each in own if name in vars(each)] for name in attributes}
+    unused = {name for name in attributes if isinstance(values[name][0][1], QueryMethod)}
     pending, hashes = sorted(attributes - unused), {}
     while pending:
-        name = pending.pop()
+        name, essentials = pending.pop(), _Essentials({each.__name__ for each in own})
         try:
-            text = b"\0".join(_parts(name, values[name], names))
+            text = b"\0".join(_parts(name, values[name], essentials))
         except (OSError, SyntaxError):
             return None
+        # Adding an attribute changes a method that has failed for lack of it.
+        used = essentials.used & attributes
         if text:
-            hashes[name] = sha256(text).digest()[:_HASH_BYTES]
-        used = {each for each in unused if f"attr={each!r}".encode() in text}
-        pending, unused = [*pending, *used], unused - used
+            hashes[name] = sha256(text + repr(sorted(used)).encode()).digest()[:_HASH_BYTES]
+        pending, unused = [*pending, *(used & unused)], unused - used
     return hashes
 
 
-def _parts(name: str, values: list[Any], classes: set[str]) -> Iterator[bytes]:
+def _parts(name: str, values: list[tuple[type, Any]], essentials: _Essentials) -> Iterator[bytes]:
     """Yield what an attribute consists of. An overridden one counts if the one above it uses ``super``."""
-    for value in values:
+    for owner, value in values:
         functions = _functions_in(value)
-        if not functions and not name.startswith("__") and name != "_keywords":
-            with suppress(ConversionError):
-                yield _CONSTANTS.encode(value)
-        yield from (_tree_of(each, classes).encode() for each in functions)
+        if name.startswith("__") and name.endswith("__"):  # libraries generate most of these
+            path = getattr(sys.modules.get(owner.__module__), "__file__", None)
+            yield from (_tree_of(each, essentials) for each in functions if each.__code__.co_filename == path)
+        else:
+            yield from _contents(value, owner, essentials, _MAX_DEPTH)
         if not any("super" in each.__code__.co_names for each in functions):
             return
 
 
+def _contents(value: Any, owner: type, essentials: _Essentials, depth: int) -> Iterator[bytes]:
+    """Yield what a method or a constant consists of. An object of an unknown kind yields nothing."""
+    items: Iterable[Any] = ()
+    if functions := _functions_in(value):
+        yield from (_tree_of(each, essentials) for each in functions)
+    elif isinstance(value, Enum):
+        items = value.name, value.value
+    elif isinstance(value, re.Pattern):
+        items = value.pattern, value.flags
+    elif isinstance(value, range):
+        items = value.start, value.stop, value.step
+    elif isinstance(value, Mapping):
+        items = value.items()
+    elif isinstance(value, list | tuple):
+        items = value
+    elif isinstance(value, type) and value.__qualname__.startswith(f"{owner.__qualname__}."):
+        items = [each for each in vars(value).items() if not each[0].startswith("_")]
+    else:
+        with suppress(ConversionError):
+            yield _CONSTANTS.encode(value)
+    for each in items if depth else ():
+        yield from (b"(", *_contents(each, owner, essentials, depth - 1), b")")
+
+
 def _functions_in(value: Any) -> list[FunctionType]:
-    """Return the functions of a method or a property, without those that a library has generated."""
+    """Return the functions of a method or a property, without their decorators."""
     if isinstance(value, property):
         candidates = [value.fget, value.fset, value.fdel]
     else:
         candidates = [value.function if isinstance(value, Method) else getattr(value, "__func__", value)]
-    functions = [inspect.unwrap(each) for each in candidates if inspect.isfunction(each)]
-    return [each for each in functions if not each.__name__.startswith("__") or each.__name__.endswith("post_init__")]
+    functions = [inspect.unwrap(each) for each in candidates if callable(each) and not isinstance(each, type)]
+    return [each for each in functions if inspect.isfunction(each)]
 
 
-def _tree_of(function: FunctionType, classes: set[str]) -> str:
+def _tree_of(function: FunctionType, essentials: _Essentials) -> bytes:
+    if function.__code__.co_name == "<lambda>":  # its lines may be no statement
+        return repr((function.__code__.co_code, _literals(function.__code__), function.__code__.co_names)).encode()
     source = inspect.getsource(function)
     tree = ast.parse(f"if 1:\n{source}" if source[0].isspace() else source)
-    return ast.dump(_Essentials(classes).visit(next(each for each in ast.walk(tree) if isinstance(each, _FUNCTIONS))))
+    definition = next(each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
+    return ast.dump(essentials.visit(definition)).encode()
 
 
-_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+def _literals(code: CodeType) -> list[object]:
+    """Return the constants of some code, without those whose text differs between processes."""
+    return [each for each in code.co_consts if not isinstance(each, CodeType | frozenset)]
 
 
 class _Essentials(ast.NodeTransformer):
@@ -81,6 +115,13 @@ class _Essentials(ast.NodeTransformer):
 
     def __init__(self, classes: set[str]) -> None:
         self._classes = classes
+        self.used: set[str] = set()
+        """The attributes of the instance or the class that the visited code names."""
+
+    def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
+        if ast.unparse(node.value) in {"self", "cls", "super()", "type(self)", *self._classes}:
+            self.used.add(node.attr)
+        return self.generic_visit(node)
 
     def visit_FunctionDef(self, node: ast.FunctionDef) -> ast.AST:
         node.returns = None
