@@ -372,9 +372,11 @@ class GarbageCollectorTests(SynchronousTestCase):
         return weakref.ref(cycle)
 
     def test_frozen_cycles_are_collected_when_memory_has_grown_by_half(self) -> None:
-        clock, memory = Clock(), (100, 100)
-        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: memory)
-        for too_little, enough in (((150, 150), (151, 100)), ((200, 150), (200, 151))):
+        clock, memory, cycle = Clock(), (100, 100), self.frozen_cycle()
+        collect_on_growth(
+            BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: memory if cycle() else (100, 100)
+        )
+        for too_little, enough in (((150, 150), (151, 100)), ((150, 150), (100, 151))):
             cycle, memory = self.frozen_cycle(), too_little
             clock.advance(2)
             gc.collect()
@@ -383,6 +385,15 @@ class GarbageCollectorTests(SynchronousTestCase):
             clock.advance(2)
             self.assertIsNone(cycle())
             self.assertLess(len(gc.get_objects()), 1000, "the survivors are frozen again")
+
+    def test_full_collection_comes_less_often_after_one_that_has_freed_nothing(self) -> None:
+        clock, memory, collected_at = Clock(), 100, []
+        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: (memory,))
+        for memory in (200, 400, 700, 2000, 2900, 11_000, 11_700):
+            cycle = self.frozen_cycle()
+            clock.advance(2)
+            collected_at += [memory] * (cycle() is None)
+        self.assertEqual(collected_at, [200, 700, 2900, 11_700])
 
     def test_memory_growth_from_more_connections_triggers_no_full_collection(self) -> None:
         clock, connections, memory = Clock(), 0, 100

@@ -35,6 +35,10 @@ _OLDER: Final = 4
 """Every fourth round collects the second generation, too, and every 16th the third."""
 _GROWTH: Final = 1.5
 """Frozen objects are collected, too, when the memory has grown by this factor."""
+_MAX_GROWTH: Final = 4.0
+"""After each such collection that has freed nothing, the factor doubles, up to this."""
+_NOTHING_FREED: Final = 0.98
+"""Nothing was freed if at least this share of the memory is left."""
 _MORE_CONNECTIONS: Final = 1.2
 _FEW_CONNECTIONS: Final = 100
 """Growth is put down to connections if there are more than a few, and their number has grown by that factor."""
@@ -133,6 +137,7 @@ def collect_on_growth(
     """Freeze all objects. Collect the frozen ones, too, whenever the memory has grown by half since the last time.
 
     So cycles that were frozen while in use take a bounded share of the memory, and a level state causes no long pause.
+    A growing state causes fewer, because a collection that has freed nothing is repeated only after more growth.
     Growth that comes with more connections does not count: thousands of them make the collection take a second, and
     any client could cause that.
 
@@ -141,17 +146,20 @@ def collect_on_growth(
     :param memory: returns measures of the process's memory. The growth of any one counts.
     """
     gc.freeze()
-    baseline, connected = memory(), connections()
+    baseline, connected, growth = memory(), connections(), _GROWTH
 
     def collect() -> None:
-        nonlocal baseline, connected
+        nonlocal baseline, connected, growth
+        used = memory()
         if connections() > max(_FEW_CONNECTIONS, _MORE_CONNECTIONS * connected):
-            baseline, connected = tuple(map(max, baseline, memory())), connections()
-        elif any(now > _GROWTH * before > 0 for now, before in zip(memory(), baseline, strict=True)):
+            baseline, connected = tuple(map(max, baseline, used)), connections()
+        elif any(now > growth * before > 0 for now, before in zip(used, baseline, strict=True)):
             gc.unfreeze()
             gc.collect()
             gc.freeze()
             gc.collect()  # as in tune_collector
             baseline, connected = memory(), connections()
+            has_freed = any(now < _NOTHING_FREED * before for now, before in zip(baseline, used, strict=True))
+            growth = _GROWTH if has_freed else min(2 * growth, _MAX_GROWTH)
 
     repeat("collecting frozen garbage", collect, _GROWTH_INTERVAL)
