@@ -104,8 +104,8 @@ acceptance: venv ## Kill, stop and starve real nodes for several minutes, and se
 	@$(BIN)/python -m tests.acceptance.sweep --rounds 1
 	@$(BIN)/python -m tests.acceptance.crashes --seeds 5 --further 2
 	@$(BIN)/python -m tests.acceptance.torture --seconds $(SECONDS) --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.torture --churn --seconds $(SECONDS) --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.torture --churn --transport quic --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.torture --churn --driver asyncio --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.torture --churn --driver blocking --transport quic --seconds $(SECONDS) --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.torture --timers objects --seconds $(SECONDS) --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.torture --churn --timers sqlite --seconds $(SECONDS) --seed $(SEED)
 

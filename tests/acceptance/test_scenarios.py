@@ -113,6 +113,12 @@ class ScenarioTests(TestCase):
         """Nodes are killed, suspended and restarted at random while clients write and read."""
         await torture.Torture(self.harness(torture.RAFT), seconds=8, writers=2, readers=3).run()
 
+    async def test_random_process_faults_cause_no_lost_writes_or_stale_reads_for_blocking_clients(self) -> None:
+        await torture.Torture(self.harness(torture.RAFT), seconds=5, writers=2, readers=3, driver="blocking").run()
+
+    async def test_random_process_faults_cause_no_lost_writes_or_stale_reads_for_asyncio_clients(self) -> None:
+        await torture.Torture(self.harness(torture.RAFT), seconds=5, writers=2, readers=3, driver="asyncio").run()
+
     async def test_random_process_faults_neither_lose_timers_nor_run_them_twice_or_early(self) -> None:
         await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["objects"]), seconds=8).run()
 

@@ -28,6 +28,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from tests.kits.drivers import DRIVERS, twisted_client
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from zlayer_consensus._config.tables import TRANSPORTS
 from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
@@ -66,6 +67,7 @@ class Torture:
     :param readers: the number of readers, which read any key at any node.
     :param nodes: how many nodes there are at first.
     :param churn: whether members come and go.
+    :param driver: that of the shared client of the store.
     """
 
     def __init__(
@@ -77,11 +79,13 @@ class Torture:
         readers: int = 8,
         nodes: int = 3,
         churn: bool = False,
+        driver: str = "twisted",
     ) -> None:
         self._harness = harness
         self._seconds = seconds
         self._members = Members(harness, nodes)
         self._churn = churn
+        self._driver = driver
         self._keys = [[Register(f"key/{name}/{number}") for number in range(5)] for name in range(writers)]
         self._pairs = [(Register(f"pair/{name}/a"), Register(f"pair/{name}/b")) for name in range(writers)]
         self._readers = readers
@@ -105,7 +109,8 @@ class Torture:
     async def _run_clients(self) -> str:
         """Run the clients during the faults, and check the state at every node; return a summary of that."""
         harness = self._harness
-        client = harness.cluster.client()
+        addresses = [node.client_address for node in harness.cluster.nodes.values()]
+        client = twisted_client(self._driver, harness.reactor, addresses)
         await run_concurrently(
             [
                 self._inject_faults(),
@@ -401,6 +406,7 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--churn", action="store_true", help="members come and go, too")
     parser.add_argument("--timers", choices=APPLICATIONS, help="run a class with timers on this kind of state")
+    parser.add_argument("--driver", choices=DRIVERS, default="twisted", help="how the store's client is run")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--transport", choices=TRANSPORTS, default="stream", help="how the nodes call each other")
     parser.add_argument("--loss", type=float, help="use a simulated WAN that loses this fraction of packets")
@@ -410,7 +416,7 @@ def main() -> int:
 
     def scenario(harness: Harness) -> Coroutine[Any, Any, None]:
         kind = TimerTorture if options.timers else Torture
-        return kind(harness, options.seconds, nodes=options.nodes, churn=options.churn).run()
+        return kind(harness, options.seconds, nodes=options.nodes, churn=options.churn, driver=options.driver).run()
 
     deadline = 900 + 3 * options.seconds
     application = APPLICATIONS.get(options.timers, "kv")
