@@ -1,4 +1,4 @@
-"""``make demo``: stores the standard library in a cluster of real processes, kills the leader, and checks the data.
+"""``make demo``: runs a class and then the key-value store on real processes, kills leaders, and checks the data.
 
 The exit code is 0 if every check succeeded. Otherwise it is 14, after a line with the reason, and the nodes'
 directories are kept.
@@ -24,6 +24,7 @@ import click
 from ..._config.consensus import ConsensusConfig
 from ...blocking import Client
 from ...errors import ExitCode
+from ._class import FIRST_VERSION, show_class
 from ._local_cluster import (
     TIMEOUT,
     ClusterFailed,
@@ -134,7 +135,7 @@ def _compare_digests(nodes: list[Node]) -> None:
     print(f"All nodes have the same digest: {digests.pop()}")
 
 
-def _demo(directory: str, nodes: list[Node]) -> None:
+def _show_store(directory: str, nodes: list[Node]) -> None:
     files = _standard_library()
     _store(nodes, files)
     _replace_follower(directory, nodes)
@@ -147,4 +148,8 @@ def _demo(directory: str, nodes: list[Node]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(run_with_cluster(_demo))
+    print("Part 1: a replicated class")
+    if code := run_with_cluster(show_class, FIRST_VERSION):
+        sys.exit(code)
+    print("\nPart 2: the key-value store")
+    sys.exit(run_with_cluster(_show_store))

@@ -66,6 +66,8 @@ class Node:
         self._ports = {"peer": peer_port, "client": client_port}
         [self._folder] = CertificateAuthority(directory).issue({f"node-{node_id}": []})
         self.log = Path(self._folder, "log.txt")
+        self.application = "kv"
+        """What the node runs from its next start on."""
 
     def configure(self, cluster: str) -> None:
         """Write the configuration file.
@@ -80,7 +82,7 @@ class Node:
             self.process = subprocess.Popen(
                 [*TWISTD, "-n", "--pidfile=", "zconsensus", "--config", "node.toml"],
                 cwd=self._folder,
-                env=child_environment(),
+                env={**child_environment(), "ZCONSENSUS_NODE__APPLICATION": self.application},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -125,7 +127,7 @@ def leader_of(nodes: list[Node]) -> Node:
     return wait_for("a leader", lambda: next((node for node in nodes if node.status().get("leads")), None))
 
 
-def run_with_cluster(main: Callable[[str, list[Node]], None]) -> int:
+def run_with_cluster(main: Callable[[str, list[Node]], None], application: str = "kv") -> int:
     """Start three nodes, call a function, stop the nodes, and return the exit code.
 
     The nodes' directory is removed. If the function fails, it is kept, and its path is printed.
@@ -146,6 +148,7 @@ def run_with_cluster(main: Callable[[str, list[Node]], None]) -> int:
         print("Starting three nodes ...", flush=True)
         for node in members:
             node.configure(f"members = [{', '.join(rows)}]")
+            node.application = application
             node.start()
             nodes.append(node)
             print(f"  node {node.id}: clients at http://{node.client_address}, log in {node.log}")
