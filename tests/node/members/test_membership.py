@@ -177,6 +177,13 @@ class MembershipTests(NodeTestCase):
         new = self.cluster.leader()
         self.cluster.result(new.propose(["set", "a", 1]))
 
+    def test_successor_of_a_removed_leader_is_elected_at_once_although_it_knows_of_the_removal(self) -> None:
+        """Messages arrive in order, so the commit index comes before the request to campaign (H-42)."""
+        self.cluster.network.default.delay = (0.002, 0.002)
+        others = self.cluster.followers()
+        self.cluster.result(self.leader.remove_voter(self.leader.node_id))
+        self.cluster.until(lambda: any(each.is_leader for each in others), 0.05)
+
     def test_member_removed_while_isolated_stops_when_it_reconnects(self) -> None:
         """An isolated member learns of its removal when the other members refuse its requests (H-47)."""
         node = self.follower
