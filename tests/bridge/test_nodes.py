@@ -217,6 +217,7 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
         for n in (4, 5):
             nodes[n] = start(n, {n: addresses[n]}, join=[addresses[1]])
             assert nodes[n - 2].add_voter(n, addresses[n], timeout=TIMEOUT).all_voters == set(range(1, n + 1))
+        assert nodes[3].membership.members.keys() == addresses.keys()
         assert nodes[1].transfer_leadership(5, timeout=TIMEOUT) == 5
         assert nodes[4].propose("b", timeout=TIMEOUT) == ["a", "b"]
         nodes[1].remove_voter(4, timeout=TIMEOUT)
@@ -270,6 +271,15 @@ def test_reader_of_changes_learns_that_the_start_has_failed(tmp_path: Path) -> N
     with pytest.raises(zc.ConfigError):
         node.start()
     assert isinstance(reading.exception(TIMEOUT), zc.NodeStopped)
+
+
+def test_shutdown_before_the_start_ends_the_changes_and_prevents_the_start(tmp_path: Path) -> None:
+    node = blocking.Node(1, members(), tmp_path, ITEMS)
+    reading = in_thread(partial(list, node.changes()))
+    node.shutdown()
+    assert reading.result(TIMEOUT) == []
+    with pytest.raises(RuntimeError, match="only once"):
+        node.start()
 
 
 def test_local_clients_use_keys_watches_and_locks_of_the_store_without_a_listener(tmp_path: Path) -> None:

@@ -79,6 +79,12 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
             self.assertTrue(timeout - 0.7 < self.clock.seconds() - started <= timeout, timeout)
         self.assertEqual((self.waiters(), len(self.connections)), (0, 1))
 
+    def test_call_without_any_time_fails_as_too_late(self) -> None:
+        client = self.make()
+        for timeout in (0, -1, float("nan")):
+            self.failureResultOf(client.wait_until(Queue.matching(), timeout), zc.DeadlineExceeded)
+            self.failureResultOf(client.query(Queue.matching(), timeout), zc.DeadlineExceeded)
+
     def test_member_that_is_cut_off_does_not_respond_with_its_stale_state(self) -> None:
         self.put("job")
         self.cluster.settle()

@@ -20,6 +20,7 @@ from ..daemon import NodeService, node_service
 from ..errors import NodeNotStarted, NodeStopped
 from ..network import ITransport
 from ..node import Application, Change, ConsensusNode, InitialMember, Leadership, SnapshotRestored
+from ..raft import Membership
 from ..storage import ILogStore, IPlainState, IStateMachineStore
 from .methods import Attribute, bind
 from .reactor import PrivateReactor, private_reactor
@@ -43,6 +44,8 @@ class BaseNode(Generic[Request, Response, State]):
     """Whether this node leads, as far as it knows."""
     leader_id = Attribute[int | None]()
     """The id of the leader that this node knows, or None."""
+    membership = Attribute[Membership]()
+    """The newest configuration in this node's log, even if it is not committed yet."""
 
     def __init__(
         self,
@@ -119,7 +122,9 @@ class BaseNode(Generic[Request, Response, State]):
             raise
 
     async def _shutdown(self, raise_cause: bool = True) -> None:
-        if self._started is not None:
+        if self._started is None:
+            self._stopped.happen()
+        else:
             await self._started.stopService()
             working = DeferredList([each.wait() for each in self._working], consumeErrors=True)
             await working.addTimeout(_WORK_SECONDS, self._reactor)

@@ -104,7 +104,8 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         It is linearizable, and has a connection of its own. While the cluster is unavailable or overloaded, it goes on,
         and logs a warning after half a minute. The other errors are those of :meth:`query`.
 
-        :param timeout: seconds; by default there is no limit, whatever the client's ``timeout`` is.
+        :param timeout: seconds; by default there is no limit, whatever the client's ``timeout`` is. The node stops
+            waiting up to 0.6 s sooner, so that its response arrives in time.
         :raises DeadlineExceeded: if the result was not true in time. If the cluster was unavailable at the end, the
             error says that instead.
         """

@@ -63,7 +63,7 @@ class Calls:
                 await self._members.discover(seconds())
                 response = await self._send(data, (CallKind.WAIT, 0, 0), seconds(), Retry.ALWAYS)
             except ConsensusError as error:
-                if not is_temporary(error) or seconds() <= _PAUSE_SECONDS + reply_margin(limit):
+                if not is_temporary(error) or not seconds() > _PAUSE_SECONDS + max(0.0, reply_margin(limit)):
                     raise
                 if not is_logged:
                     driver.warn(f"wait_until keeps failing, and is retried: {error}")

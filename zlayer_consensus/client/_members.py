@@ -100,6 +100,8 @@ class Members:
         :raises ConsensusError: the last error. It is :exc:`OutcomeUnknown` if one of the attempts may have changed
             something, and :exc:`DeadlineExceeded` if other requests have occupied all connections.
         """
+        if not timeout > 0:
+            raise DeadlineExceeded("the call", timeout)
         if (slots := self.caller.slots_for(request)) is None:
             return await self._send(request, timeout, retry, on_chunk)
         return await slots.run(lambda left: self._send(request, left, retry, on_chunk), timeout)

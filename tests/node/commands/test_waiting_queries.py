@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
@@ -109,6 +109,26 @@ class WaitingTests(ClassTestCase):
         self.propose(Queue.put([str(number) for number in range(20)]))
         for each in waits:
             self.cluster.result(each)
+
+    def test_evaluation_that_times_out_is_repeated_and_its_callers_go_on_waiting(self) -> None:
+        outcomes: list[Deferred[bytes | None]] = [succeed(b"true"), fail(zc.DeadlineExceeded("query", 5))]
+        self.assertEqual(self.cluster.result(self.follower._running().waiting.wait("key", outcomes.pop)), b"true")
+        self.assertIn("a waiting query", "".join(self.lines))
+
+    def test_slow_evaluation_delays_other_queries_by_a_second_after_its_end(self) -> None:
+        slow: Deferred[bytes | None] = Deferred()
+        _ = self.follower._running().waiting.wait("key", lambda: slow).addErrback(lambda _: None)
+        self.propose(Queue.put(["job"]))
+        self.cluster.run(4)
+        slow.callback(None)
+        self.cluster.result(self.follower.wait_until(Queue.matching()), 1.1)
+
+    def test_evaluation_is_cancelled_when_its_last_caller_has_left(self) -> None:
+        waiting = self.follower._running().waiting.wait("key", Deferred)
+        self.propose(Queue.put(["job"]))
+        waiting.cancel()
+        self.failureResultOf(waiting, CancelledError)
+        self.cluster.result(self.follower.wait_until(Queue.matching()), 1.1)
 
     def test_evaluation_in_a_thread_does_not_serve_a_caller_that_has_come_since_its_start(self) -> None:
         evaluations: list[Deferred[bytes | None]] = []

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
+from ..._util.admission import RefusalLog
 from ...errors import DeadlineExceeded, NodeStopped, NotLeader, Overloaded
 from .._context import NodeContext, Part
 from .._lifecycle import end_all
@@ -18,6 +19,8 @@ from ._reads import Reads
 _SLICE_SECONDS: Final = 0.002
 _REST_FACTOR: Final = 9
 """After a slice of evaluations, there are none for so many times as long."""
+_LONGEST_REST: Final = 1.0
+"""A query in a thread may take long without working, and must not hold up the others for minutes."""
 _MAX_REMEMBERED: Final = 10_000
 _AGAIN_SECONDS: Final = 0.25
 
@@ -42,6 +45,8 @@ class WaitingQueries(Part):
         self._false_at = 0
         self._is_due = False
         self._is_running = False
+        self._evaluating: tuple[Hashable, Deferred[bytes | None]] | None = None
+        self._timeouts = RefusalLog(self._log, self._clock.seconds)
         self.count = 0
         """The number of callers that wait."""
 
@@ -73,6 +78,8 @@ class WaitingQueries(Part):
         self.count -= 1
         if not waiters:
             del self._groups[key]
+            if self._evaluating is not None and self._evaluating[0] == key:
+                self._evaluating[1].cancel()
 
     def check(self) -> None:
         """Evaluate soon what has become due. Call this when the state may have changed, or become readable."""
@@ -96,7 +103,7 @@ class WaitingQueries(Part):
                     worked += seconds() - started
                     await self._deliver(key, waiters, outcome)
                 if worked > _SLICE_SECONDS:
-                    await self._lifecycle.sleep(_REST_FACTOR * worked)
+                    await self._lifecycle.sleep(min(_REST_FACTOR * worked, _LONGEST_REST))
                     worked = 0.0
             await self._lifecycle.sleep(_REST_FACTOR * worked)
             worked = 0.0
@@ -107,11 +114,23 @@ class WaitingQueries(Part):
         group, changed_at = self._groups[key], self._state.changed_at
         waiters = list(group.waiters)
         try:
-            result = await group.evaluate()
-        except (CancelledError, NodeStopped):
+            self._evaluating = key, group.evaluate()
+            result = await self._evaluating[1]
+        except NodeStopped:
             raise
+        except CancelledError:  # its callers have left
+            self._lifecycle.check_running()
+            return [], None
+        except (DeadlineExceeded, Overloaded) as error:  # the callers have a limit of their own, or none
+            text = "node {node} has not evaluated a waiting query, and tries again: {reason}"
+            self._timeouts.log(text, node=self._me.node_id, reason=str(error))
+            self._is_due = True
+            await self._lifecycle.sleep(_AGAIN_SECONDS)
+            return [], None
         except Exception:  # the callers' own query, and so their own exception
             return waiters, Failure()
+        finally:
+            self._evaluating = None
         if result is not None:
             return waiters, result
         if changed_at == self._false_at and len(self._false) < _MAX_REMEMBERED + len(self._groups):
