@@ -118,7 +118,8 @@ class KeyValueService:
 
         :meta private:
         """
-        if isinstance(command, Grant | KeepAlive | TimeToLive):  # the client may not see all keys of the result
+        # Other results can have keys, which the client may not see, and records with their internal hashes.
+        if not isinstance(command, Put | Delete) or command.prev_kv:
             applied = self.execute(client, command, session=session, sequence=sequence, timeout=timeout)
             return applied.addCallback(lambda each: Applied(each.index, dump_result(each.result)))
         return self._propose(self._node.propose_encoded, client, command, session, sequence, timeout, None)
