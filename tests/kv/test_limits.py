@@ -302,7 +302,8 @@ class NativeTests(Http1Limits, EtcdCase):
 
 class CallsTests(Http1Limits, EtcdCase):
     def batch(self, client: str, kind: CallKind, request: Any, count: int = 1, **options: bool) -> Exchange:
-        body = cbor2.dumps([[int(kind), kv.encode(request), 100_000, 0, 0]] * count)
+        """Each call has another timeout, so that they do not wait together."""
+        body = cbor2.dumps([[int(kind), kv.encode(request), 100_000 + n, 0, 0] for n in range(count)])
         lines = "Content-Type: application/cbor", "X-ZLayer-Application: kv"
         return self.http(client, "POST /v1/calls", body, *lines, **options)
 

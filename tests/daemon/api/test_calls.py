@@ -15,7 +15,7 @@ from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv._commands import load_result
 
 HEADERS = {"Content-Type": "application/cbor", "X-ZLayer-Application": "kv"}
-COMMAND, QUERY, STALE_QUERY = range(3)
+COMMAND, QUERY, STALE_QUERY, WAIT = range(4)
 
 
 def call(kind: int, request: Any, timeout_ms: int = 5000) -> list[Any]:
@@ -37,9 +37,12 @@ class CallsTests(EtcdCase):
     def batch(self, *calls: list[Any]) -> Wire:
         return self.request("/v1/calls", cbor2.dumps(calls), HEADERS)
 
+    def test_wait_is_refused_by_an_application_that_executes_its_calls_itself(self) -> None:
+        self.assertEqual(codes_of(self.batch(call(WAIT, kv.Range(b"a")))), ["invalid_calls"])
+
     def test_invalid_batch_is_refused_as_a_whole(self) -> None:
         put = call(COMMAND, kv.Put(b"a"))
-        others: list[Any] = [[3, *put[1:]], [*put[:2], 0, 0, 0], [*put[:3], 1, 0], [0, "text", *put[2:]], put[:4], None]
+        others: list[Any] = [[4, *put[1:]], [*put[:2], 0, 0, 0], [*put[:3], 1, 0], [0, "text", *put[2:]], put[:4], None]
         for calls in ([], [put] * 65, *([put, each] for each in others)):
             wire = self.batch(*calls)
             self.assertEqual((wire.status, wire.json["code"]), (400, "invalid_calls"), calls)
