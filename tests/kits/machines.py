@@ -107,6 +107,7 @@ if [[ $* =~ stop ]] || [[ $* =~ restart ]]; then
 fi
 if [[ $* =~ start ]] || [[ $* =~ --now ]] && ! { kill -0 $(</var/lib/pid); } 2>/dev/null; then
     mkdir -p /var/lib/zconsensus
+    export $(sed -n s/^Environment=//p /etc/zconsensus/zconsensus.service)
     $(sed -n s/^ExecStart=//p /etc/zconsensus/zconsensus.service) </dev/null >>/var/lib/log 2>&1 &
     echo $! >/var/lib/pid
 fi
@@ -228,6 +229,7 @@ def _run_program(link: socket.socket, files: Sequence[int], argv: list[str], dir
         setns(files[4], NETWORK)
         os.environ.clear()
         os.environ.update(variables)
+        sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     os.chdir(directory)
     sys.stdin = os.fdopen(0, encoding="utf-8", closefd=False)
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]

@@ -51,6 +51,8 @@ StartLimitIntervalSec=0
 Type=exec
 User=zconsensus
 ExecStart={_PROGRAMS}/twistd -n --pidfile= zconsensus --config {_FILES}/node.toml
+# The module of your own application can lie beside the configuration.
+Environment=PYTHONPATH={_FILES}
 WorkingDirectory={_DATA}
 StateDirectory=zconsensus
 StateDirectoryMode=0700
@@ -430,8 +432,9 @@ class Setup:
         tool, config = "zconsensus", shlex.quote(self._config)
         module, path = self.application.rpartition(":")[0], ""
         if module and (self._compose or not is_loopback(nodes[0].peer)):
-            place = "the containers' image" if self._compose else "/srv/zconsensus on each machine"
-            lines.append(f"The nodes import {module}: install it in {place}, too.")
+            way = "copy it into each node's folder, or install it in /srv/zconsensus on each machine"
+            way = "install it in the containers' image, too" if self._compose else way
+            lines.append(f"The nodes import {module}: {way}.")
         elif module and PathFinder.find_spec(module.partition(".")[0], [os.getcwd()]):
             path = f"PYTHONPATH={shlex.quote(os.getcwd())} "  # twistd does not look in the current directory
         elif module and not find_spec(module.partition(".")[0]):
