@@ -1,8 +1,8 @@
-"""A counter on the web that survives the loss of a machine. Start it three times, with the arguments 1, 2 and 3."""
+"""The counter on the web, with a node in each process. Start it three times, with the arguments 1, 2 and 3."""
 
 import sys
-from dataclasses import dataclass
 
+from counter import Counter
 from klein import Klein
 
 import zlayer_consensus as zc
@@ -10,30 +10,16 @@ import zlayer_consensus as zc
 MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
 
 
-@dataclass
-class Counter(zc.Replicated):
-    count: int = 0
-
-    @zc.command
-    def add(self, step: int) -> int:
-        self.count += step
-        return self.count
-
-    @zc.query
-    def value(self) -> int:
-        return self.count
-
-
 def pages(node):
     app = Klein()
 
     @app.route("/", methods=["POST"])
-    def add(request):
-        return node.propose(Counter.add(1)).addCallback(str)
+    async def add(request):
+        return str(await node.propose(Counter.add(1)))
 
     @app.route("/", methods=["GET"])
-    def read(request):
-        return node.query(Counter.value()).addCallback(str)
+    async def read(request):
+        return str(await node.query(Counter.value()))
 
     return app.resource()
 
@@ -41,6 +27,4 @@ def pages(node):
 counter = zc.Application(Counter, resource=pages)
 
 if __name__ == "__main__":
-    if sys.argv[1:] not in (["1"], ["2"], ["3"]):
-        sys.exit(__doc__)
     zc.run(int(sys.argv[1]), MEMBERS, f"counter{sys.argv[1]}", counter)

@@ -15,6 +15,7 @@ class Job:
 
 class Jobs(ReplicatedDatabase):
     ATTEMPTS = 3
+    NEXT = "SELECT min(id) FROM jobs WHERE state = 'ready'"
     migrations = {
         1: """
             CREATE TABLE jobs (
@@ -30,9 +31,8 @@ class Jobs(ReplicatedDatabase):
 
     @zc.command
     def claim(self, seconds: float = 30) -> Job | None:
-        """Hide the oldest job from other workers, until it is finished or the time is up."""
-        oldest = "SELECT min(id) FROM jobs WHERE state = 'ready'"
-        sql = f"UPDATE jobs SET state = 'claimed', attempt = attempt + 1 WHERE id = ({oldest}) RETURNING *"
+        """Hide the next job from other workers, until it is finished or the time is up."""
+        sql = f"UPDATE jobs SET state = 'claimed', attempt = attempt + 1 WHERE id = ({self.NEXT}) RETURNING *"
         if job := self.db.execute(sql).into(Job).fetchone():
             self.timers.set(Jobs.retry(job.id, job.attempt), after=seconds)
         return job

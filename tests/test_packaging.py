@@ -147,7 +147,7 @@ class ApplicationImportTests(SynchronousTestCase):
             "import runpy, sys, tempfile\n"
             "from zlayer_consensus import InitialMember, aio, blocking, testing\n"
             "from zlayer_consensus.cli._demo._local_cluster import free_ports\n"
-            f"counter = runpy.run_path({str(ROOT / 'examples' / 'embedding.py')!r})['Counter']\n"
+            f"counter = runpy.run_path({str(ROOT / 'examples' / 'counter.py')!r})['Counter']\n"
             "peer, client = (f'127.0.0.1:{port}' for port in free_ports(2))\n"
             "with tempfile.TemporaryDirectory() as data:\n"
             "    with blocking.Node(1, [InitialMember(1, peer, client)], data, counter) as node:\n"
@@ -219,7 +219,9 @@ class PackageBoundaryTests(SynchronousTestCase):
             if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("LoopingCall")
         }
         commands = {f"cli/_cluster/{name}.py" for name in ("_keys", "_lock", "_member")}
-        self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", *commands}, set())
+        self.assertEqual(
+            found - {"node/_background.py", "daemon/_backups.py", "aio/_coordination.py", *commands}, set()
+        )
 
     def test_no_package_imports_a_private_module_of_another(self) -> None:
         found = [

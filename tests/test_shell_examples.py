@@ -12,6 +12,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
+from textwrap import dedent
 from unittest import skipIf
 
 import pytest
@@ -120,7 +121,27 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.assertEqual(len(printed), len(typed) + 2, printed[-1])
 
     def test_quickstart_commands_print_the_documented_output(self) -> None:
-        self.follow("quickstart", before=f"cp {ROOT}/examples/embedding.py .")
+        self.follow("quickstart")
+
+    def test_tutorial_works_when_it_is_followed_word_for_word(self) -> None:
+        """The reader saves files, pastes commands, runs those that init prints, and sees the worker do each job."""
+        machines = Machines()
+        self.addCleanup(machines.close)
+        text, steps = PAGES["tutorial"].read_text(encoding="utf-8"), []
+        for name, indented in re.findall(r"(?:as ``(\S+)``:\n\n.*python|\w::)\n\n((?:   .*\n|\n)+)", text):
+            block = dedent(indented).strip() + "\n"
+            if name:
+                steps.append(f"cat >{name} <<'END'\n{block}END\n")
+            elif not SKIPPED.search(block):
+                steps.append(block.replace("worker.py &", "worker.py >>jobs.log &").replace("; wait", "; wait || true"))
+            if "zconsensus init" in block:
+                steps[-1] = steps[-1].replace("workers\n", "workers >printed\n")
+                steps.append(r". <(sed -nE 's/^ +(start=|tar )/\1/p' printed)" + "\n")
+            if body := re.search(r'"body": "(\w+)"', block):
+                steps.append(f"until grep -q 'working on {body[1]}' jobs.log; do sleep 0.1; done\n")
+        printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{''.join(steps)}kill %%; cat jobs.log", timeout=300)
+        expected = [" 1 passed", "application version 2", *(f"^working on {each}$" for each in ("hello", "urgent"))]
+        self.assertRegex(printed, "(?ms)" + ".*".join(expected))
 
     def test_installation_and_deployment_commands_print_the_documented_output(self) -> None:
         self.follow("install", "deploy", "security", before=INIT)
@@ -236,8 +257,7 @@ class DocumentedCommandTests(SynchronousTestCase):
             (machines.home / name).write_text(code, encoding="utf-8")
         pasted = "".join(block for _, block in blocks("README") if not SKIPPED.search(block))
         printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{pasted}echo the end")
-        expected = ["^1$", "^1$", "^PASSED", " 2 passed", "^hello", r"fencing token: \d+$", "^my turn$"]
-        expected += ["greeting", "^the end"]
+        expected = ["^1$", "^2$", "^PASSED", " 2 passed", "^1$", r"add\(step=1\)", "^1$", "^1$", "^the end"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
 

@@ -41,6 +41,7 @@ class Program:
             text = text.replace(shown, f"{{{taken}[n - 1]}}")
         self.directory = Path(directory)
         (self.directory / "program.py").write_text(text, encoding="utf-8")
+        shutil.copy(EXAMPLES / "counter.py", directory)
         self.started: list[subprocess.Popen[str]] = []
 
     def start(self, number: int) -> subprocess.Popen[str]:
@@ -98,8 +99,9 @@ class ReadmeExampleTests(SynchronousTestCase):
         return program
 
     def test_example_matches_the_readme(self) -> None:
-        text = (EXAMPLES / "embedding.py").read_text(encoding="utf-8")
-        self.assertIn(f"```python\n{text}```", (ROOT / "README.md").read_text(encoding="utf-8"))
+        for name in ("counter.py", "embedding.py"):
+            text = (EXAMPLES / name).read_text(encoding="utf-8")
+            self.assertIn(f"```python\n{text}```", (ROOT / "README.md").read_text(encoding="utf-8"))
 
     @pytest.mark.slow
     def test_counter_example_replicates_an_increment_reports_errors_and_stops_cleanly(self) -> None:
