@@ -11,7 +11,7 @@ from html import escape
 
 from klein import Klein
 from twisted.internet.endpoints import serverFromString
-from twisted.internet.task import deferLater, react
+from twisted.internet.task import react
 from twisted.web.server import Site
 
 import zlayer_consensus as zc
@@ -51,9 +51,8 @@ def key_of(cookie):
 class Sessions:
     """The users' sessions, the same at every web server."""
 
-    def __init__(self, node, reactor):
+    def __init__(self, node):
         self.node = node
-        self.reactor = reactor
 
     async def begin(self, request, **data):
         """Start a session with a new id. An id that the browser sent may be known to somebody else."""
@@ -69,13 +68,7 @@ class Sessions:
         await self.change(SessionStore.end(key_of(request.getCookie(b"session"))))
 
     async def change(self, command):
-        """Propose a change until it succeeds. Changes are idempotent, so applying one twice does no harm."""
-        for _ in range(40):
-            try:
-                return await self.node.propose(command, timeout=2)
-            except (zc.NotLeader, zc.DeadlineExceeded, zc.OutcomeUnknown, zc.TransferInProgress):
-                await deferLater(self.reactor, 0.25)
-        return await self.node.propose(command)
+        return await self.node.propose(command, timeout=10, retry=True)
 
 
 def guest_book(sessions):
@@ -111,7 +104,7 @@ async def serve(reactor, number):
     consensus.startService()
     reactor.addSystemEventTrigger("before", "shutdown", consensus.stopService)
     await consensus.node.wait.ready()
-    site = Site(guest_book(Sessions(consensus.node, reactor)))
+    site = Site(guest_book(Sessions(consensus.node)))
     await serverFromString(reactor, f"tcp:{8000 + int(number)}:interface=127.0.0.1").listen(site)
     cause = await consensus.when_stopped()
     if cause is not None:

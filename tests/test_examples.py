@@ -270,7 +270,7 @@ class SessionsExampleTests(SynchronousTestCase):
         leader = cluster.bootstrap(1, 2, 3)
         browsers: dict[int, Any] = {}
         for node_id, node in cluster.nodes.items():
-            browsers[node_id] = StubTreq(self.program.guest_book(self.program.Sessions(node, cluster.clock)))
+            browsers[node_id] = StubTreq(self.program.guest_book(self.program.Sessions(node)))
 
         def page(node_id: int, method: str, path: str, **options: Any) -> Any:
             browser, responses = browsers[node_id], list[Any]()
