@@ -237,6 +237,13 @@ def test_node_without_an_application_elects_a_leader_and_refuses_commands(tmp_pa
     asyncio.run(main())
 
 
+def test_cluster_without_an_application_cannot_get_one_later(tmp_path: Path) -> None:
+    cluster = members()
+    blocking.Node(1, cluster, tmp_path).start().shutdown()
+    with pytest.raises(zc.WrongApplication, match="new data directories"):
+        blocking.Node(1, cluster, tmp_path, ITEMS).start()
+
+
 def test_wait_for_a_leader_ends_at_its_timeout(tmp_path: Path) -> None:
     with blocking.Node(1, members(3), tmp_path, ITEMS, wait=False) as node, pytest.raises(zc.DeadlineExceeded):
         node.wait_for_leader(0.01)

@@ -209,11 +209,16 @@ def test_refused_timer_is_dropped_and_reported_and_the_others_run(app: Running) 
     assert [[each.error and each.error.reason for each in entry] for entry in app.entries] == [[None, "Refused", None]]
 
 
-@pytest.mark.parametrize("after", [-1, float("nan"), float("inf"), 10**16, "1", None])
+@pytest.mark.parametrize("after", [-1, float("nan"), float("inf"), 10**16])
 def test_invalid_time_of_a_timer_is_a_refusal(app: Running, after: object) -> None:
     with pytest.raises(zc.DomainError) as caught:
         app.cluster.propose(Alarms.set(["a"], after))
     assert caught.value.reason == "invalid_timer"
+
+
+def test_time_of_a_timer_that_is_no_number_is_a_bug(app: Running) -> None:
+    with pytest.raises(zc.CallFailed, match="TypeError: after must be a number of seconds"):
+        app.cluster.propose(Alarms.set(["a"], "1"))
 
 
 def test_timers_survive_snapshots_and_restarts(app: Running) -> None:

@@ -61,7 +61,7 @@ class KeyValueService:
         self, node: ConsensusNode, budget: TimeBudget | None = None, timeout: float = _DEFAULT_TIMEOUT
     ) -> None:
         if not isinstance(node.machine, KeyValueMachine):
-            raise TypeError(f"the node runs {type(node.machine).__qualname__}, not the key-value store")
+            raise TypeError(f"the node runs {type(node.machine).__qualname__}, not the key-value store, kv.APPLICATION")
         self._node = node
         self._clock = node.clock
         self._timeout = timeout

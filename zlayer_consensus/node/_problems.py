@@ -191,7 +191,7 @@ CALLS_FAIL: Final = ProblemKind(
     "calls_fail",
     ExitCode.HARMLESS,
     LogLevel.warn,
-    "Their callers get CallFailed, and the cluster goes on.",
+    "Callers get CallFailed, a timer is dropped, and the cluster goes on.",
     "fix the application in a new version; the node's log has the traceback",
 )
 AWAITS_FAILURE: Final = ProblemKind(

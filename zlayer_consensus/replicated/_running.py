@@ -51,12 +51,15 @@ class Timers(Generic[_Owner]):
     def set(self, call: Command[Any, _Owner], *, after: float) -> None:
         """Store a copy of a call, and run it after so many seconds. This replaces the timer of an equal call.
 
-        :raises DomainError: with the reason ``invalid_timer``, if the time is negative, not a number or above 10^15, or
+        :raises DomainError: with the reason ``invalid_timer``, if the time is negative, NaN or above 10^15, or
             if the call takes more than 1 MiB. So a value from a client refuses its command, and is no bug.
         :raises ConversionError: if it is not a command of this class, or an argument has the wrong type.
+        :raises TypeError: if the time is no ``int`` or ``float``.
         """
         data = self._encode(call)
-        if type(after) not in (int, float) or not 0 <= after <= _MAX_SECONDS:
+        if not isinstance(after, int | float):
+            raise TypeError(f"after must be a number of seconds, such as timedelta.total_seconds(), not {after!r}")
+        if not 0 <= after <= _MAX_SECONDS:
             raise DomainError("invalid_timer", f"after must be a number of seconds from 0 to 10^15, not {after!r}")
         if len(data) > _MAX_CALL_BYTES:
             raise DomainError("invalid_timer", f"the call has {len(data)} bytes, and a timer at most {_MAX_CALL_BYTES}")

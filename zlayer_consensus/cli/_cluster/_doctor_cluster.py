@@ -367,7 +367,7 @@ def _unused_versions(cluster: _ClusterState) -> Iterator[Finding]:
             "The members",
             f"no longer need the class of version {', '.join(map(str, sorted(versions)))}",
             "Backups from before the upgrade still need it.",
-            "take a backup; you can then delete that file, and the keyword previous, without a new version",
+            "take a backup; you can then delete the keyword previous, and that file unless the class inherits from it",
         )
 
 
