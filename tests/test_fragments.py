@@ -153,7 +153,7 @@ class FragmentsTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
         """The fragments of each page run in order, against mocks that check the signature of every call."""
-        self.enterContext(patch.dict(sys.modules, seats_1=example("seats")))  # fragments import both
+        self.enterContext(patch.dict(sys.modules, seats_1=example("seats"), jobs_1=example("jobs")))  # under both names
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))
         for page, line, code in fragments():
             with self.subTest(page, line=line):

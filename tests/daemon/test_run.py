@@ -139,12 +139,12 @@ class ReadmeExampleTests(SynchronousTestCase):
         self.assertNotIn("HTTP/1", logs)  # no access log
 
     @pytest.mark.slow
-    def test_wrong_arguments_print_usage(self) -> None:
+    def test_id_that_is_no_member_is_refused_in_one_line_and_creates_nothing(self) -> None:
         program = self.program()
-        self.assertEqual(program.start(4).wait(TIMEOUT), 1)
+        self.assertEqual(program.start(4).wait(TIMEOUT), 2)
         self.assertEqual(program.log(4).count("\n"), 1, program.log(4))
-        self.assertIn("with the arguments 1, 2 and 3", program.log(4))
-        self.assertEqual(sorted(os.listdir(program.directory)), ["log4", "program.py"])
+        self.assertIn("lacks this node itself (id 4)", program.log(4))
+        self.assertEqual(set(os.listdir(program.directory)) - {"__pycache__"}, {"counter.py", "log4", "program.py"})
 
 
 class MainTests(SynchronousTestCase):
