@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import re
+import select
 import shutil
 import signal
 import socket
@@ -633,6 +634,7 @@ def test_parent_and_forked_children_have_connections_and_sessions_of_their_own(n
 
 
 @without_twisted
+@pytest.mark.skipif(not hasattr(select, "poll"), reason="needs poll")
 def test_client_works_with_descriptors_that_select_cannot_take(node: str, driver: str) -> None:
     program = """
         import resource

@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+import tarfile
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -233,6 +234,8 @@ class ExportTests(FileTestCase):
         self.assertEqual(("not in SQLite" in found.output, os.listdir(self.root)), (True, []))
 
     def test_backup_with_commands_after_its_snapshot_is_refused(self) -> None:
-        shutil.unpack_archive(self.backup.with_name("data.tar.xz"), self.root)
+        with tarfile.open(self.backup.with_name("data.tar.xz")) as archive:
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # it is new in Python 3.11.4
+            archive.extractall(self.root)
         self.run_program("backup", self.root / "saved", "--directory", self.root / "data")
         self.assertIn("only a node", self.run_program("export", self.root / "saved", self.file, exit_code=2).output)

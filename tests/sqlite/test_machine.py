@@ -30,7 +30,7 @@ from zlayer_consensus import (
     StorageFull,
 )
 from zlayer_consensus.errors import RequestRefused
-from zlayer_consensus.sqlite import Database, _jobs
+from zlayer_consensus.sqlite import Database, _contents, _jobs
 from zlayer_consensus.testing import StateMachineContract
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
@@ -244,7 +244,7 @@ class CommandTests(MachineTestCase):
             db.execute("UPDATE t SET value = randomblob(20000000)")
             return [str(path.resolve()) for path in Path("/proc/self/fd").glob("*")]
 
-        if not os.path.isdir("/proc/self/fd"):
+        if not any(Path("/proc/self/fd").glob("*")):
             self.skipTest("needs /proc")
         deleted = [path for path in self.apply(copy) if "etilqs" in path or path.endswith(".tmp (deleted)")]
         self.assertEqual({os.path.dirname(path) for path in deleted}, {os.path.realpath(self.machine._directory)})
@@ -547,7 +547,7 @@ class SnapshotTests(MachineTestCase):
         """With gigabytes to write back at once, the kernel delays the log, and commands time out."""
         self.apply("INSERT INTO t VALUES (1, zeroblob(40000000))")
         sizes: list[int] = []
-        self.patch(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
+        self.patch(_contents, "sync_data", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
         total = sum(map(len, self.machine.snapshot(1)))
         unsynced = [later - earlier for earlier, later in pairwise([0, *sizes, total])]
         self.assertLess(max(unsynced), 20_000_000)

@@ -12,6 +12,7 @@ from typing import Any, Final
 import apsw
 from msgspec.msgpack import encode
 
+from .._util.sync import sync_data
 from ..errors import ConfigError, StorageFailed, StorageFull
 from ..storage import ApplyContext
 from ._connections import Reader, Writer, as_sqlite3
@@ -149,7 +150,7 @@ def copy_pages(path: str, reader: Reader) -> None:
             while not backup.step(_SYNC_BYTES // page_bytes):
                 if reader.is_interrupted:
                     raise sqlite3.OperationalError("interrupted")
-                os.fsync(file.fileno())
+                sync_data(file.fileno())
 
 
 def damage_in(database: Reader | Writer, *, constraints: bool = False) -> str:
@@ -266,7 +267,7 @@ def append_chunk(path: str, chunk: bytes) -> None:
     with open(path, "ab") as file:
         file.write(chunk)
         if file.tell() % _SYNC_BYTES < len(chunk):
-            os.fsync(file.fileno())
+            sync_data(file.fileno())
 
 
 def remove(path: str) -> None:
