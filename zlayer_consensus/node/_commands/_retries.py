@@ -14,7 +14,7 @@ from ..._util.sessions import Sessions
 
 
 class Retries:
-    """Does for the node's program what a client does for its own.
+    """Retries the proposals of the node's own program in sessions, so that each is applied at most once.
 
     :param sleep: pauses, and fails when the node stops.
     :param register: ``register(timeout=seconds)`` registers a session.

@@ -20,7 +20,7 @@ _SLICE_SECONDS: Final = 0.002
 _REST_FACTOR: Final = 9
 """After a slice of evaluations, there are none for so many times as long."""
 _LONGEST_REST: Final = 1.0
-"""A query in a thread may take long without working, and must not hold up the others for minutes."""
+"""Seconds. The duration of a query includes its wait for a thread, so an unlimited pause could last minutes."""
 _MAX_REMEMBERED: Final = 10_000
 _AGAIN_SECONDS: Final = 0.25
 
@@ -33,7 +33,7 @@ class _Group(NamedTuple):
 
 
 class WaitingQueries(Part):
-    """Evaluates each waiting query once after the state has changed: one at a time, in a tenth of the time."""
+    """Evaluates each waiting query once after the state has changed: one at a time, with pauses for other work."""
 
     def __init__(self, node: NodeContext, state: AppliedState, reads: Reads) -> None:
         super().__init__(node)

@@ -75,7 +75,7 @@ class SnapshotBuilder(Part):
         self._task: Deferred[int | None] | None = None
         self._waiters: list[Deferred[None]] = []
         self._wanted = 0
-        """The index that a request needs, which has found the state ahead of it. That may end only for a moment."""
+        """The index that a requested snapshot must cover, if it could not start. :meth:`consider` then starts it."""
         self._aborting: Deferred[None] | None = None
         self._publishing = False
         """Whether the snapshot is being published. It cannot be cancelled then; even a closing store finishes it."""
