@@ -16,7 +16,7 @@ from twisted.internet.defer import DeferredList, gatherResults
 from twisted.internet.task import deferLater, react
 
 from tests.kits.relay import Relay
-from zlayer_consensus import ConsensusConfig, InitialMember, node_service
+from zlayer_consensus import CallFailed, ConsensusConfig, InitialMember, node_service
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.client import ApplicationClient
@@ -25,7 +25,7 @@ from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
 from zlayer_consensus.network._stream import _frames as frames
 
-from ._cases import CASES, RELEASES, Case, Counts, as_text, fields_of
+from ._cases import CASES, RELEASES, Case, as_text, fields_of
 
 _CONFIG = ConsensusConfig(election_timeout_min_ms=2000, election_timeout_max_ms=3000, digest_interval=0.5)
 _HEAD_END = b"\r\n\r\n"
@@ -111,8 +111,11 @@ def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     return member
 
 
-async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> None:
-    """Take a cluster through every RPC. Node 1 is its only voter in the end, so that its data runs alone."""
+async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> list[Relay]:
+    """Take a cluster through every RPC that its application needs, and return the relays to its members.
+
+    Node 1 is its only voter in the end, so that its data runs alone.
+    """
     ports = free_ports(6)
     relays = [Relay(reactor, f"127.0.0.1:{port}", record=True) for port in ports[:3]]
     members = [InitialMember(at + 1, relays[at].address, f"127.0.0.1:{ports[3 + at]}") for at in range(3)]
@@ -138,11 +141,14 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
     second = admin.at(members[1].client_address)
     client: Any = ConsensusClient(reactor, [front.address], discover=False, timeout=60)
     if name != "kv":
-        client = ApplicationClient(reactor, CASES["plain"].application, [front.address], discover=False, timeout=60)
-    propose = client.execute if name == "kv" else client.propose
+        client = ApplicationClient(reactor, case.application, [front.address], discover=False, timeout=60)
+    send = client.execute if name == "kv" else client.propose
+
+    def propose(command: object) -> Any:
+        return send(command).addErrback(lambda failure: failure.trap(CallFailed))
 
     def read() -> Any:
-        return client.range() if name == "kv" else client.query(Counts())
+        return client.range() if name == "kv" else client.query(case.query)
 
     await admin.transfer(2)  # so that node 1 forwards
     for command in case.in_snapshot:
@@ -175,8 +181,7 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
     await gatherResults([admin.close(), client.close(), *(service.stopService() for service in services)])
     await gatherResults([relay.close() for relay in (front, *relays)])
     (out / name / "calls.json").write_text(json.dumps(batches, indent=1) + "\n")
-    if name == "kv":
-        (out / "members.json").write_text(json.dumps(_members_recording(relays), indent=1) + "\n")
+    return relays
 
 
 async def main(reactor: Any) -> None:
@@ -184,10 +189,14 @@ async def main(reactor: Any) -> None:
     target = RELEASES / VERSION
     if target.exists():
         sys.exit(f"{target} exists; the data of a release is never written again")
+    relays = {}
     with TemporaryDirectory() as out:
         for name, case in CASES.items():
             with TemporaryDirectory() as work:
-                await _write(reactor, name, case, Path(out), Path(work))
+                relays[name] = await _write(reactor, name, case, Path(out), Path(work))
+        # The members of the store have no exceptions to compare.
+        members = _members_recording(relays["kv"] + relays["class"])
+        Path(out, "members.json").write_text(json.dumps(members, indent=1) + "\n")
         copytree(out, target).chmod(0o755)
 
 

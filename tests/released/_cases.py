@@ -1,6 +1,7 @@
 """The applications whose data is kept, and what was written to them.
 
-A change here has to keep working with the data of every release.
+A change here has to keep working with the data of every release. The data has hashes of the methods of the two
+classes, so those cannot change at all.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from base64 import b64encode
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import msgspec
@@ -16,6 +18,7 @@ import zlayer_consensus as zc
 from tests.kits.functions import function_application
 from tests.kits.sqlite import sqlite_application
 from zlayer_consensus import kv
+from zlayer_consensus.sqlite import ReplicatedDatabase
 
 RELEASES = Path(__file__).parent
 
@@ -57,6 +60,63 @@ def _sum_rows(db: Any, _query: Counts) -> dict[str, int]:
     return dict(db.execute("SELECT item, sum(count) FROM stock GROUP BY item").fetchall())
 
 
+class Bug(Exception):
+    pass
+
+
+class Negative(zc.DomainError):
+    pass
+
+
+@dataclass
+class Shelves(zc.Replicated):
+    stock: Stock = field(default_factory=Stock)
+
+    @zc.command
+    def add(self, item: str, count: int = 1) -> int:
+        if count < 0:
+            raise Negative("the count is negative")
+        self.timers.set(Shelves._expire(item), after=3600)
+        self.stock.counts[item] = self.stock.counts.get(item, 0) + count
+        return self.stock.counts[item]
+
+    @zc.command
+    def fail(self) -> None:
+        raise Bug
+
+    @zc.command
+    def _expire(self, item: str) -> None:
+        del self.stock.counts[item]
+
+    @zc.query
+    def counts(self) -> dict[str, int]:
+        return self.stock.counts
+
+
+class Warehouse(ReplicatedDatabase):
+    migrations = MappingProxyType({1: "CREATE TABLE stock (item TEXT, count INTEGER)"})
+
+    @zc.command
+    def add(self, item: str, count: int = 1) -> int:
+        if count < 0:
+            raise Negative("the count is negative")
+        self.timers.set(Warehouse._expire(item), after=3600)
+        self.db.execute("INSERT INTO stock VALUES (?, ?)", [item, count])
+        return self.counts()[item]
+
+    @zc.command
+    def fail(self) -> None:
+        raise Bug
+
+    @zc.command
+    def _expire(self, item: str) -> None:
+        self.db.execute("DELETE FROM stock WHERE item = ?", [item])
+
+    @zc.query
+    def counts(self) -> dict[str, int]:
+        return {row[0]: row[1] for row in self.db.execute("SELECT item, sum(count) FROM stock GROUP BY item")}
+
+
 class Case(NamedTuple):
     """An application, and its commands.
 
@@ -64,6 +124,7 @@ class Case(NamedTuple):
     :param contents: the state after them, in the data directory and in the backup.
     :param batch: the commands of the recorded batches, which came after that. The client sends the first one by
         itself, so it may be applied before or after the others. It fails, and so its position does not matter.
+    :param query: returns the contents; the store has none.
     """
 
     application: zc.Application[Any, Any, Any]
@@ -71,6 +132,19 @@ class Case(NamedTuple):
     in_log: list[Any]
     contents: Any
     batch: list[Any]
+    query: Any = Counts()
+
+
+def _case_of(kind: type[Shelves | Warehouse]) -> Case:
+    """Return the case of a class. Its snapshot and its log both have timers, and the record of an exception."""
+    return Case(
+        zc.Application(kind),
+        [kind.add("bolt"), kind.fail(), kind.add("nut", 2)],
+        [kind.add("nut", 3), kind.fail(), kind.add("écrou", 1 << 40)],
+        {"bolt": 1, "nut": 5, "écrou": 1 << 40},
+        [kind.add("pin", -1), kind.add("bolt", 6), kind.add("pin", 7)],
+        kind.counts(),
+    )
 
 
 TYPES = zc.declare_raft_types(Add, int, client_commands=Add, client_queries=Counts)
@@ -110,6 +184,8 @@ CASES = {
         ),
         *_STOCK,
     ),
+    "class": _case_of(Shelves),
+    "database": _case_of(Warehouse),
 }
 
 

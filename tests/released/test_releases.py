@@ -10,10 +10,10 @@ import socket
 import tarfile
 import zlib
 from base64 import b64decode
+from collections.abc import Sequence
 from functools import partial
 from http.client import HTTPResponse
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 import msgspec
@@ -30,7 +30,7 @@ from zlayer_consensus.network._endpoints import request_limits
 from zlayer_consensus.network._stream import _frames as frames
 from zlayer_consensus.status import Status
 
-from ._cases import CASES, RELEASES, Counts, fields_of
+from ._cases import CASES, RELEASES, Bug, fields_of
 
 _TIMEOUT = 60.0
 
@@ -40,7 +40,7 @@ def _contents(name: str, address: str) -> Any:
         with blocking.Client([address], discover=False, timeout=_TIMEOUT) as store:
             return list(store.range().kvs)
     with blocking.ApplicationClient(CASES[name].application, [address], discover=False, timeout=_TIMEOUT) as client:
-        return client.query(Counts())
+        return client.query(CASES[name].query)
 
 
 def _send(address: str, request: bytes) -> tuple[int, bytes]:
@@ -50,6 +50,14 @@ def _send(address: str, request: bytes) -> tuple[int, bytes]:
         connection.sendall(request)
         response.begin()
         return response.status, response.read()
+
+
+def _unpack(case: Path, root: Path) -> Path:
+    """Extract the data directory of a case below ``root``, and return its path."""
+    with tarfile.open(case / "data.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # it is new in Python 3.11.4
+        archive.extractall(root / case.name)
+    return root / case.name / "data"
 
 
 def _outcomes(response: bytes) -> dict[int, object]:
@@ -64,44 +72,32 @@ class FirstReleaseTests(CliTestCase):
     """
 
     release = RELEASES / "0.1.0"
-    continued = MappingProxyType({name: case for name, case in CASES.items() if name != "sqlite"})
+    recorded: Sequence[str] = ("kv", "plain", "sqlite")
+    """The cases that the release has data for."""
+    continued: Sequence[str] = ("kv", "plain")
     """The cases whose data directories this version opens. A state in SQLite of 0.1.0 moves by its backup."""
 
+    def tearDown(self) -> None:
+        self.flushLoggedErrors(Bug)  # a node that replays the call logs it again
+        super().tearDown()
+
     def unpack(self, name: str) -> Path:
-        with tarfile.open(self.release / name / "data.tar.xz") as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # it is new in Python 3.11.4
-            archive.extractall(self.root / name)
-        return self.root / name / "data"
+        return _unpack(self.release / name, self.root)
 
     def recording(self, path: str) -> Any:
         return json.loads((self.release / path).read_text())
 
     def test_data_directory_of_the_release_passes_verification_and_serves_its_contents(self) -> None:
-        for name, case in self.continued.items():
+        for name in self.continued:
+            case = CASES[name]
             directory = self.unpack(name)
             self.run_program("log", "verify", directory)
             with served(case.application, directory) as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
 
-    def test_data_directory_with_sqlite_is_refused_unchanged_and_so_are_its_logged_commands(self) -> None:
-        directory, saved, member = self.unpack("sqlite"), self.root / "saved", "1=127.0.0.1:7001,127.0.0.1:8001"
-        self.run_program("backup", saved, "--directory", directory)
-        self.run_program("restore", saved, "--out", self.root / "new", "--member", member, "--yes")
-        reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
-        for each in (directory, self.root / "new" / "node-1"):
-            before = self.run_program("log", "dump", each).output
-            service = reactor.call(
-                partial(node_service, 1, members, each, CASES["sqlite"].application, reactor=reactor)
-            )
-            reactor.call(service.startService)
-            error = reactor.call(service.when_stopped)
-            self.assertIsInstance(error, ClusterTooOld)
-            self.assertRegex(str(error), "zconsensus backup .* zconsensus restore")
-            self.assertEqual(self.run_program("log", "dump", each).output, before)
-        self.flushLoggedErrors()
-
     def test_backup_of_the_release_is_restored_with_its_contents(self) -> None:
-        for name, case in CASES.items():
+        for name in self.recorded:
+            case = CASES[name]
             backup, member = self.release / name / "state.backup", "1=127.0.0.1:7001,127.0.0.1:8001"
             self.run_program("restore", backup, "--out", self.root / name, "--member", member, "--yes")
             with served(case.application, self.root / name / "node-1") as address:
@@ -109,7 +105,8 @@ class FirstReleaseTests(CliTestCase):
 
     def test_client_batches_recorded_from_the_release_get_the_recorded_results(self) -> None:
         """The recorded commands belong to a session, so they are sent to a node with the release's data directory."""
-        for name, case in self.continued.items():
+        for name in self.continued:
+            case = CASES[name]
             with served(case.application, self.unpack(name)) as address:
                 _contents(name, address)  # waits for the node
                 calls = 0
@@ -154,6 +151,33 @@ class FirstReleaseTests(CliTestCase):
             self.assertEqual(_send(peer, b64decode(recording["upgrade"]))[0], 101)
             status, body = _send(peer, b"".join(b64decode(identify["request"][part]) for part in ("head", "body")))
             self.assertEqual((status, decode_reply("identify", body, 1).message.node_id), (200, 1))
+
+
+class SecondReleaseTests(FirstReleaseTests):
+    """Compatibility with data and messages recorded from 0.2.0."""
+
+    release = RELEASES / "0.2.0"
+    recorded = continued = ("kv", "plain", "sqlite", "class", "database")
+
+
+class FirstReleaseSqliteTests(CliTestCase):
+    def test_data_directory_with_sqlite_is_refused_unchanged_and_so_are_its_logged_commands(self) -> None:
+        directory = _unpack(RELEASES / "0.1.0" / "sqlite", self.root)
+        saved, member = self.root / "saved", "1=127.0.0.1:7001,127.0.0.1:8001"
+        self.run_program("backup", saved, "--directory", directory)
+        self.run_program("restore", saved, "--out", self.root / "new", "--member", member, "--yes")
+        reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
+        for each in (directory, self.root / "new" / "node-1"):
+            before = self.run_program("log", "dump", each).output
+            service = reactor.call(
+                partial(node_service, 1, members, each, CASES["sqlite"].application, reactor=reactor)
+            )
+            reactor.call(service.startService)
+            error = reactor.call(service.when_stopped)
+            self.assertIsInstance(error, ClusterTooOld)
+            self.assertRegex(str(error), "zconsensus backup .* zconsensus restore")
+            self.assertEqual(self.run_program("log", "dump", each).output, before)
+        self.flushLoggedErrors()
 
 
 class CurrentVersionTests(CliTestCase):
