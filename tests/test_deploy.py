@@ -14,7 +14,6 @@ import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.cli._files import write_new_file
-from zlayer_consensus.cli._init import SYSTEMD_UNITS
 from zlayer_consensus.daemon._config._effective import effective_config
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.tls import CertificateAuthority
@@ -22,7 +21,7 @@ from zlayer_consensus.tls import CertificateAuthority
 from . import DOCS
 
 DEPLOY = DOCS / "deploy"
-LANGUAGES = {"zconsensus.service": "ini", "prometheus.yml": "yaml", "patroni.yml": "yaml"}
+LANGUAGES = {"prometheus.yml": "yaml", "patroni.yml": "yaml"}
 """The files that a page shows, with the language of their block."""
 
 
@@ -30,7 +29,7 @@ class DeployTests(SynchronousTestCase):
     def test_documentation_quotes_or_links_each_deployment_file(self) -> None:
         names = ("deploy.rst", "metrics.rst", "postgresql.rst")
         pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in names)
-        texts = {name: SYSTEMD_UNITS.get(name) or (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES}
+        texts = {name: (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES}
         for name, text in texts.items():
             self.assertIn(f".. code-block:: {LANGUAGES[name]}\n\n{textwrap.indent(text, '   ')}", pages, name)
         for name in ("Containerfile", "compose.yaml", "kubernetes.yaml"):
