@@ -71,13 +71,16 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests)
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
+CLASSES := --scenario tests.testing._shop:scenario
 
 # Most of the known bugs show within these seeds.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds
-	@$(SIMULATE) --seeds 1..15
+	@$(SIMULATE) --seeds 1..12
+	@$(SIMULATE) $(CLASSES) --seeds 1..4
 
-soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000
+soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 CLASS_SEEDS=1..5000
 	@$(BIN)/python -m zlayer_consensus.testing.simulate --seeds $(or $(SEEDS),1..20000)
+	@$(BIN)/python -m zlayer_consensus.testing.simulate $(CLASSES) --seeds $(or $(CLASS_SEEDS),$(SEEDS),1..5000)
 
 # Types and documentation take one core each; the simulator then has those that are free. The tests come last, so that
 # their closing line is the last of the output.
@@ -101,6 +104,7 @@ acceptance: venv ## Kill, stop and starve real nodes for several minutes, and se
 	@$(BIN)/python -m tests.acceptance.memory --rounds 20 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.kill_writer --rounds 1000 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.large_log
+	@$(BIN)/python -m tests.acceptance.migration
 	@$(BIN)/python -m tests.acceptance.sweep --rounds 1
 	@$(BIN)/python -m tests.acceptance.crashes --seeds 5 --further 2
 	@$(BIN)/python -m tests.acceptance.torture --seconds $(SECONDS) --seed $(SEED)
@@ -121,8 +125,9 @@ compat: venv ## Run programs that were written for etcd, and compare the results
 	@$(BIN)/python -m tests.compat $(ONLY) $(if $(ETCD),--etcd)
 
 # Some parts only, or quickly and without a change of the documentation: make bench ONLY="requests idle" QUICK=1
+# Beside the nodes of another checkout: make bench ONLY=classes AGAINST=../other
 bench: venv ## Measure clusters beside etcd and PySyncObj, for docs/performance.rst
-	@$(BIN)/python -m tests.bench $(ONLY) $(if $(QUICK),--quick,--save)
+	@$(BIN)/python -m tests.bench $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
 demo: venv ## Start a cluster on this machine and show it at work
 	@$(BIN)/python -m zlayer_consensus.cli._demo

@@ -17,7 +17,7 @@ class Jobs(ReplicatedDatabase):
     ATTEMPTS = 3
     NEXT = "SELECT min(id) FROM jobs WHERE state = 'ready'"
     migrations = {
-        1: """
+        "jobs": """
             CREATE TABLE jobs (
                 id INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT, attempt INT DEFAULT 0, state TEXT DEFAULT 'ready'
             );

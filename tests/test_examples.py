@@ -186,7 +186,7 @@ class SchedulerExampleTests(SynchronousTestCase):
         self.propose(Schedule.stop("c0"))
         self.assertRaises(zc.DomainError, self.propose, Schedule.run("c0", ["another"]))
         self.cluster.until(lambda: self.running() == names[1:])
-        self.cluster.until(lambda: "c0" not in self.cluster.leader().machine.state.containers)
+        self.cluster.result(self.cluster.leader().wait_until(lambda state: "c0" not in state.containers))
         self.propose(Schedule.run("c0", ["c0"]))
         self.cluster.until(lambda: self.running() == names)
 

@@ -7,13 +7,12 @@ import builtins
 import importlib
 import inspect
 import re
-import sys
 import textwrap
 from collections import defaultdict
 from collections.abc import AsyncIterator, Generator, Iterator
 from types import CodeType
 from typing import Any
-from unittest.mock import create_autospec, mock_open, patch
+from unittest.mock import create_autospec, mock_open
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
@@ -153,7 +152,8 @@ class FragmentsTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
         """The fragments of each page run in order, against mocks that check the signature of every call."""
-        self.enterContext(patch.dict(sys.modules, seats_1=example("seats"), jobs_1=example("jobs")))  # under both names
+        for name in ("seats", "jobs"):  # fragments import them
+            example(name)
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))
         for page, line, code in fragments():
             with self.subTest(page, line=line):

@@ -82,7 +82,10 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
         {"zconsensus_backup_timestamp_seconds": "600x500", "zconsensus_backup_interval_seconds": "1200x500"}, 104, 107,
     ),
     "ZconsensusCallsFail": ({'zconsensus_problem{kind="calls_fail"}': "_x9 1x40"}, 2, 3),
-    "ZconsensusUpgradeFails": ({'zconsensus_problem{kind="upgrade_fails"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusSlowMethod": ({'zconsensus_problem{kind="slow_method"}': "_x9 1x80"}, 16, 18),
+    "ZconsensusMethodHangs": ({'zconsensus_problem{kind="method_hangs"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusMemberUnfit": ({'zconsensus_problem{kind="unfit"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusVoidEntry": ({'zconsensus_problem{kind="void_entry"}': "_x9 1x40"}, 2, 3),
     "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),
 }  # fmt: skip
 """For each alert: input series with a value every 15 seconds, a minute when it is silent, and one when it fires."""

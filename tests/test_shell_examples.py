@@ -79,6 +79,16 @@ def runnable(command: str, printed: str) -> str:
     return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the response is endless
 
 
+def edited(text: str, diff: str) -> str:
+    """Return a text with the changes of a diff whose hunks have no line numbers."""
+    for hunk in filter(None, re.split(r"(?m)^@@.*\n", diff)):
+        lines = hunk.splitlines(keepends=True)
+        old, new = ("".join(line[1:] for line in lines if line[0] != other) for other in "+-")
+        assert text.count(old) == 1, old
+        text = text.replace(old, new)
+    return text
+
+
 def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str, str]) -> str:
     """Return a script that prints a zero byte after each example, and FAILED for each command that fails."""
     lines = [
@@ -127,11 +137,16 @@ class DocumentedCommandTests(SynchronousTestCase):
         """The reader saves files, pastes commands, runs those that init prints, and sees the worker do each job."""
         machines = Machines()
         self.addCleanup(machines.close)
-        text, steps = PAGES["tutorial"].read_text(encoding="utf-8"), []
-        for name, indented in re.findall(r"(?:as ``(\S+)``:\n\n.*python|\w::)\n\n((?:   .*\n|\n)+)", text):
+        text, steps, files = PAGES["tutorial"].read_text(encoding="utf-8"), [], dict[str, str]()
+        for name, diff, indented in re.findall(
+            r"(?:as ``(\S+)``:\n\n.*python|code-block:: (diff)|\w::)\n\n((?:   .*\n|\n)+)", text
+        ):
             block = dedent(indented).strip() + "\n"
-            if name:
-                steps.append(f"cat >{name} <<'END'\n{block}END\n")
+            if path := "jobs.py" if diff else name:
+                files[path] = edited(files[path], block) if diff else block
+                steps.append(f"cat >{path} <<'END'\n{files[path]}END\n")
+            elif "priority" in block:  # the reader waits for the reload
+                steps.append(f"until {block.strip()}; do sleep 0.2; done\n")
             elif not SKIPPED.search(block):
                 steps.append(block.replace("worker.py &", "worker.py >>jobs.log &").replace("; wait", "; wait || true"))
             if "zconsensus init" in block:
@@ -140,7 +155,7 @@ class DocumentedCommandTests(SynchronousTestCase):
             if body := re.search(r'"body": "(\w+)"', block):
                 steps.append(f"until grep -q 'working on {body[1]}' jobs.log; do sleep 0.1; done\n")
         printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{''.join(steps)}kill %%; cat jobs.log", timeout=300)
-        expected = [" 1 passed", "application version 2", *(f"^working on {each}$" for each in ("hello", "urgent"))]
+        expected = [" 1 passed", *(f"^working on {each}$" for each in ("hello", "urgent", "deployed", "changed"))]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
 
     def test_installation_and_deployment_commands_print_the_documented_output(self) -> None:

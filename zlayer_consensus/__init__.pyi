@@ -68,7 +68,8 @@ from .replicated import command as command
 from .replicated import query as query
 from .replicated import Replicated as Replicated
 from .errors import CallFailed as CallFailed
-from .errors import CodeChanged as CodeChanged
+from .errors import MemberUnfit as MemberUnfit
+from .errors import UnknownCall as UnknownCall
 from .errors import WrongApplication as WrongApplication
 from .errors import WrongIdentity as WrongIdentity
 from .network import HttpNetwork as HttpNetwork

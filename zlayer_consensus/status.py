@@ -21,6 +21,7 @@ __all__ = [
     "MembershipStatus",
     "MethodStatus",
     "Problem",
+    "ReleaseStatus",
     "Status",
 ]
 
@@ -144,11 +145,35 @@ class LoopStatus(Struct, frozen=True):
     own_stalls: int = 0
 
 
+class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
+    """How the class that a member runs relates to its state; see :doc:`/upgrades`.
+
+    :param id: a hash of what the class declares: its methods with their types, its fields and its migrations.
+    :param number: releases are numbered in the order in which they first lead; 0 if this one has not led yet.
+    :param leading: the number of the release that runs commands; 0 in a new cluster.
+    :param leading_since: the index in the log at which that release took over.
+    :param pending: the names of the migrations that have not run. After a restore, ``on_new_cluster`` is among them.
+    :param is_migrating: whether this member is running them now.
+    :param unfit: why the member runs no methods until somebody acts, such as the error of a migration; or empty.
+    :param can_lead: whether the member is fit, has disk space, and is not stopping.
+    """
+
+    id: str
+    number: int = 0
+    leading: int = 0
+    leading_since: int = 0
+    pending: tuple[str, ...] = ()
+    is_migrating: bool = False
+    unfit: str = ""
+    can_lead: bool = False
+
+
 class MethodStatus(Struct, omit_defaults=True):
     """The calls of one method of the application at a node since its start, including those that it has replayed.
 
-    :param calls: how often it has run: as a command, a timer or a query.
-    :param seconds: how long that has taken in total. For a query in a thread, it includes the wait for the thread.
+    :param calls: its commands and timers that the node has applied, or its queries that the node has answered.
+    :param seconds: how long it has run at this node in total. Commands and timers run only at the leader. For a query,
+        it includes the wait for its thread.
     :param refused: how many calls have raised a ``DomainError``.
     :param failed: how many have raised another exception.
     :param exception: the type of the last such exception.
@@ -277,12 +302,12 @@ class Status(Struct, frozen=True, kw_only=True):
     :param application: the name of the application that this node runs.
     :param library: the library that computes its state, with its version, as for a state in SQLite; usually empty.
     :param application_version: the version of the application that this node runs.
-    :param cluster_version: the version at which the cluster works; see :doc:`/upgrades`.
+    :param cluster_version: the version at which the cluster works; see :ref:`machine-versions`.
     :param applied_version: the version of its state, which follows once the state is converted; 0 if it is not known.
-    :param unused_versions: those of the class's predecessors that this node's data no longer needs.
+    :param release: for a class, how this member's code relates to its state; otherwise None.
     :param methods: the calls of the application's methods, by name.
     :param pending_timers: for an application that is a class, the number of its timers; otherwise None.
-    :param state_bytes: for a class, the size of its database, or of its encoded fields when they were last hashed.
+    :param state_bytes: for a class, the size of its database, or of its encoded fields.
     :param toolkit_level: the feature level of zlayer-consensus that this node understands.
     :param cluster_toolkit_level: the level at which the cluster works.
     :param held_back_by: at a leader, the members that keep the cluster below the leader's version or level: they run
@@ -353,7 +378,7 @@ class Status(Struct, frozen=True, kw_only=True):
     application_version: int = 1
     cluster_version: int = 1
     applied_version: int = 0
-    unused_versions: tuple[int, ...] = ()
+    release: ReleaseStatus | None = None
     toolkit_level: int = 1
     cluster_toolkit_level: int = 1
     held_back_by: tuple[int, ...] = ()

@@ -183,18 +183,40 @@ groups:
           runbook: "Scheduled backups (docs/backup.rst)"
 
       - alert: ZconsensusCallsFail
-        expr: max by (job, subject) (zconsensus_problem{kind="calls_fail"}) == 1
+        expr: max by (job, subject) (zconsensus_problem{kind=~"calls_fail|timers_fail"}) == 1
         labels: { severity: warning }
         annotations:
           summary: "The method {{ $labels.subject }} of {{ $labels.job }} raises exceptions"
           runbook: "An exception in the application (docs/troubleshooting.rst)"
 
-      - alert: ZconsensusUpgradeFails
-        expr: max by (job) (zconsensus_problem{kind="upgrade_fails"}) == 1
+      - alert: ZconsensusSlowMethod
+        expr: max by (job, subject) (zconsensus_problem{kind="slow_method"}) == 1
+        for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The state of {{ $labels.job }} cannot be converted to the new version"
-          runbook: "Roll it out (docs/upgrades.rst)"
+          summary: "The method {{ $labels.subject }} of {{ $labels.job }} keeps holding up other calls"
+          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+
+      - alert: ZconsensusMethodHangs
+        expr: zconsensus_problem{kind="method_hangs"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "A call of {{ $labels.subject }} hangs at {{ $labels.instance }}, where its other calls fail"
+          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+
+      - alert: ZconsensusMemberUnfit
+        expr: zconsensus_problem{kind="unfit"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} runs no methods, for example because its migration has failed"
+          runbook: "A member is unfit (docs/troubleshooting.rst)"
+
+      - alert: ZconsensusVoidEntry
+        expr: max by (job) (zconsensus_problem{kind="void_entry"}) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The members of {{ $labels.job }} have skipped an entry, because of a defect of zlayer-consensus"
+          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
 
       - alert: ZconsensusStatesDiffer
         expr: >-

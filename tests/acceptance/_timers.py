@@ -1,8 +1,13 @@
-"""A class with timers for the torture test, on plain objects and in SQLite. It records every run of a timer."""
+"""A class with timers for the torture test, on plain objects and in SQLite. It records every run of a timer.
+
+Its commands use the clock, ``uuid4`` and the order of a set, and some raise after they have written.
+"""
 
 from __future__ import annotations
 
 import math
+import time
+import uuid
 from dataclasses import dataclass, field
 
 import zlayer_consensus as zc
@@ -21,6 +26,23 @@ class Timed(zc.Replicated):
 
     def forget(self, number: int) -> None:
         raise NotImplementedError
+
+    def keep(self, client: int, token: str) -> None:
+        raise NotImplementedError
+
+    @zc.query
+    def token_of(self, client: int) -> str:
+        """Return the last token that a client has drawn, or an empty string."""
+        raise NotImplementedError
+
+    @zc.command
+    def draw(self, client: int, ending: str) -> tuple[str, str]:
+        """Replace the token of a client; return the old one and the new one, or raise as ``ending`` says."""
+        old, new = self.token_of(client), f"{uuid.uuid4()} {time.time()} {set('abcdefgh').pop()}"
+        self.keep(client, new)
+        if ending:
+            raise zc.DomainError(ending) if ending == "refusal" else RecursionError(ending)
+        return old, new
 
     @zc.query
     def runs(self) -> list[tuple[int, int]]:
@@ -57,6 +79,14 @@ class Timed(zc.Replicated):
 @dataclass
 class InObjects(Timed, name="timed"):
     recorded: list[tuple[int, int]] = field(default_factory=list)
+    tokens: dict[int, str] = field(default_factory=dict)
+
+    def keep(self, client: int, token: str) -> None:
+        self.tokens[client] = token
+
+    @zc.query
+    def token_of(self, client: int) -> str:
+        return self.tokens.get(client, "")
 
     def record(self, number: int) -> None:
         self.recorded.append((number, self.context.elapsed_ms))
@@ -70,7 +100,14 @@ class InObjects(Timed, name="timed"):
 
 
 class InDatabase(Timed, ReplicatedDatabase, name="timed"):
-    migrations = {1: "CREATE TABLE runs (number, at_ms)"}  # noqa: RUF012  # the base class declares it as a ClassVar
+    migrations = {1: "CREATE TABLE runs (number, at_ms); CREATE TABLE tokens (client PRIMARY KEY, token, noise)"}
+
+    def keep(self, client: int, token: str) -> None:
+        self.db.execute("REPLACE INTO tokens VALUES (?, ?, random())", [client, token])
+
+    @zc.query
+    def token_of(self, client: int) -> str:
+        return "".join(token for (token,) in self.db.execute("SELECT token FROM tokens WHERE client = ?", [client]))
 
     def record(self, number: int) -> None:
         self.db.execute("INSERT INTO runs VALUES (?, ?)", [number, self.context.elapsed_ms])

@@ -122,6 +122,9 @@ class ScenarioTests(TestCase):
     async def test_random_process_faults_neither_lose_timers_nor_run_them_twice_or_early(self) -> None:
         await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["objects"]), seconds=8).run()
 
+    async def test_random_process_faults_neither_lose_nor_double_the_commands_of_a_database(self) -> None:
+        await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["sqlite"]), seconds=8).run()
+
 
 class OversizedProposalTests(NodeTestCase):
     def test_oversized_proposal_is_refused_at_every_node_and_not_appended(self) -> None:

@@ -10,7 +10,8 @@ equal in every range. The nodes' statuses must show at most one leader per term,
 ``python -m tests.acceptance.torture --seconds 120 --seed 1``
 
 With ``--timers objects`` or ``--timers sqlite``, the nodes run a class instead of the store. Its clients set, replace
-and cancel timers, and check that none is lost, runs twice or runs early.
+and cancel timers, and check that none is lost, runs twice or runs early. Others draw random tokens, and check that
+each command takes effect once, or after an exception not at all, and that every member has the leader's token.
 
 With ``--transport quic --loss 0.03``, the nodes are 80 ms apart, and their links lose packets. That needs root.
 """
@@ -33,6 +34,7 @@ from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from zlayer_consensus._config.tables import TRANSPORTS
 from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.errors import CallFailed, DomainError
 from zlayer_consensus.kv import ConsensusClient, Put
 
 from ._clients import RETRYABLE, Client, Register, content, number_in
@@ -56,7 +58,7 @@ _WAN_TIMEOUTS = {"election_timeout_min_ms": 250, "election_timeout_max_ms": 500,
 _QUERIES = ("", "", "?forward=no", "?timeout=2", "?consistency=stale")
 _DELAYS = (0, 0.05, 0.3, 1, 3)
 """The seconds after which timers are due."""
-_TIMER_CLIENTS = 30
+_TIMER_CLIENTS, _TOKEN_CLIENTS = 30, 6
 
 
 class Torture:
@@ -355,7 +357,8 @@ class TimerTorture(Torture):
                 await self._use_timer(client, next(numbers))
 
         try:
-            clients = (use_timers() for _ in range(_TIMER_CLIENTS))
+            clients = [use_timers() for _ in range(_TIMER_CLIENTS)]
+            clients += [self._draw_tokens(client, number) for number in range(_TOKEN_CLIENTS)]
             await run_concurrently([self._inject_faults(), self._poll_statuses(), *clients])
             await harness.cluster.wait_ready(self._members.ids, timeout=WAIT_TIMEOUT)
             # Timers run in order. After this one, every timer that is left by mistake has run.
@@ -368,6 +371,24 @@ class TimerTorture(Torture):
         finally:
             await client.close()
         return "no timer is left"
+
+    async def _draw_tokens(self, client: ApplicationClient[Any, Any], number: int) -> None:
+        """Each command returns the token before its own, so one that is lost or doubled breaks the chain."""
+        harness, token = self._harness, ""
+        while not harness.finished:
+            ending = harness.random.choice(["", "", "refusal", "bug"])
+            try:
+                old, new = await client.propose(Timed.draw(number, ending))
+            except (CallFailed, DomainError) as error:
+                if ending != ("bug" if isinstance(error, CallFailed) else "refusal"):
+                    raise
+                old = new = token
+            self._counts[f"token {ending}".strip()] += 1
+            found = await client.query(Timed.token_of(number))
+            if (old, found) != (token, new):
+                raise Violation(f"client {number} had {token!r} and got {new!r}, but has seen {old!r} and {found!r}")
+            token = new
+            await harness.sleep(0.02)
 
     async def _use_timer(self, client: ApplicationClient[Any, Any], number: int) -> None:
         """Set a timer, perhaps replace or cancel it, and check its runs."""

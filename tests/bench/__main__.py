@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
+from ._classes import measure_classes
 from ._clients import measure_callers, measure_clients
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._coordination import measure_coordination
@@ -98,6 +99,10 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             yield from measure_messages()
         case "proposals":
             yield from measure_proposals(home, options.rounds, seconds, options.against)
+        case "classes":
+            yield from measure_classes(
+                home, [1000] if quick else [1000, 10**6], options.rounds, seconds, options.against
+            )
         case "types":
             yield from measure_types(home, 10_000 if quick else 100_000, options.rounds, seconds)
         case "sqlite":

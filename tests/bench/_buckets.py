@@ -54,7 +54,7 @@ def _database(name: str, note_bytes: int) -> Any:
     """
 
     class Buckets(InRows):
-        migrations = {1: tables}  # noqa: RUF012  # the base class declares it as a ClassVar
+        migrations = {1: tables}
 
     return _application(name, Buckets)
 

@@ -102,6 +102,15 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("saved (%)", "saved_percent"),
     ),
     "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
+    "classes": (
+        Column("state", "state"),
+        Column("items", "items", 9),
+        Column("call", "call"),
+        Column("outstanding", "outstanding"),
+        _CLUSTER,
+        *(column for column in _LATENCIES if column.key != "p999_ms"),
+        Column("slowest during a snapshot (ms)", "pause_ms"),
+    ),
     "types": (Column("commands", "cluster", 11), *_LATENCIES, Column("objects", "objects"), *_COSTS[2:]),
     "sqlite": (
         Column("state", "cluster"),

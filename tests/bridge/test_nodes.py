@@ -385,15 +385,18 @@ START = """
 import os, signal, sys, time
 import zlayer_consensus as zc
 from zlayer_consensus import blocking
-from zlayer_consensus.sqlite import SqliteStateMachine
+from zlayer_consensus.sqlite import ReplicatedDatabase
 
-def add(db, command, context):
-    db.execute("INSERT INTO t VALUES (1)")
-    return db.execute("SELECT count(*) FROM t").fetchone()[0]
+class Rows(ReplicatedDatabase):
+    migrations = {"table": "CREATE TABLE t (n)"}
+
+    @zc.command
+    def add(self) -> int:
+        self.db.execute("INSERT INTO t VALUES (1)")
+        return self.db.execute("SELECT count(*) FROM t").fetchone()[0]
 
 members = [zc.InitialMember(1, *sys.argv[1:])]
-application = zc.Application(lambda: SqliteStateMachine(add, migrations={1: "CREATE TABLE t (n)"}))
-node = blocking.Node(1, members, "data", application)
+node = blocking.Node(1, members, "data", Rows)
 """
 
 
@@ -424,7 +427,7 @@ def test_program_that_exits_without_shutdown_stops_its_node_gracefully(tmp_path:
     text = f"""
 signal.signal(signal.SIGINT, signal.default_int_handler)
 node.start().while_leader(lambda node, leadership: leadership.ended.wait() and print("work has ended"))
-print(node.propose(None))
+print(node.propose(Rows.add()))
 {end}
 """
     found, output, errors = Program(tmp_path).run(text)
@@ -436,16 +439,16 @@ print(node.propose(None))
 def test_forked_child_cannot_use_the_node_and_keeps_neither_its_ports_nor_its_lock(tmp_path: Path) -> None:
     text = """
 with node:
-    node.propose(None)
+    node.propose(Rows.add())
     if not os.fork():
-        for call in (lambda: node.propose(None), node.changes, node.shutdown, lambda: node.is_leader):
+        for call in (lambda: node.propose(Rows.add()), node.changes, node.shutdown, lambda: node.is_leader):
             try:
                 call()
             except RuntimeError as error:
                 print("after a fork" in str(error), end=" ")
         sys.exit()
     os.wait()
-    print(node.propose(None))
+    print(node.propose(Rows.add()))
     if not os.fork():
         os.kill(os.getppid(), signal.SIGKILL)
         sys.stdin.read()
@@ -457,4 +460,4 @@ with node:
         assert parent.stdout is not None
         assert parent.stdout.readline() == "True True True True 2\n"
         assert parent.wait(TIMEOUT) == -signal.SIGKILL
-        assert program.run("print(node.start().propose(None))") == (0, "3\n", "")
+        assert program.run("print(node.start().propose(Rows.add()))") == (0, "3\n", "")

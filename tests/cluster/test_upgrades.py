@@ -1,215 +1,74 @@
-"""Bugs and upgrades of a class on real processes, while a client writes."""
+"""Deploys of a class on real processes, under load, and gated only by ``/ready``."""
 
 from __future__ import annotations
 
-import itertools
 import runpy
-import signal
-import site
-import subprocess
-import sys
-import threading
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.kits.forked_cluster import ForkedNode
-from tests.kits.local_cluster import LocalCluster, LocalNode
-from tests.kits.processes import WAIT_TIMEOUT
-from zlayer_consensus import CallFailed, blocking
-from zlayer_consensus.errors import ExitCode
+from tests.kits.releases import KINDS, Deployment
+from zlayer_consensus import blocking
+from zlayer_consensus.errors import ExitCode, NotLeader, UnknownCall
 
-HEAD = """
-import os
-from dataclasses import dataclass, field
-import zlayer_consensus as zc
-from zlayer_consensus.sqlite import ReplicatedDatabase
-"""
-FIRST = """
-    @zc.command
-    def add(self, number: int) -> int:
-        if os.path.exists("fault"):
-            raise LookupError("only here")
-        {add}
-        return number
-
-    @zc.command
-    def drop(self, number: int) -> None:
-        {drop}
-
-    @zc.command
-    def typo(self) -> str:
-        return fixd
-
-    @zc.query
-    def all(self) -> list[int]:
-        return {all}
-"""
-SECOND = FIRST.replace("return number", "return -number").replace("fixd", "'fixed'")
-OBJECTS = """
-@dataclass
-class Numbers(zc.Replicated{keywords}):
-    {name}: list[int] = field(default_factory=list)
-
-    @classmethod
-    def from_previous(cls, old):
-        assert len(set(old.numbers)) == len(old.numbers), "it is not UNIQUE"
-        return cls(old.numbers)
-"""
-DATABASE = """
-class Numbers(ReplicatedDatabase{keywords}):
-    migrations = {{1: "CREATE TABLE t (numbers)"}}
-"""
-MIGRATION = """
-    migrations[2] = "ALTER TABLE t RENAME numbers TO renamed; CREATE UNIQUE INDEX i ON t (renamed)"
-"""
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", KINDS)]
 
 
-def source(kind: str, version: int) -> str:
-    """Version 2 renames a field, needs unique values, returns other results, and fixes a typo."""
-    name, methods = ("numbers", FIRST) if version == 1 else ("renamed", SECOND)
-    head, keywords = (HEAD, "") if version == 1 else (f"{HEAD}import app_1", ", version=2, previous=app_1.Numbers")
-    if kind == "objects":
-        declaration = OBJECTS.partition("    @classmethod")[0] if version == 1 else OBJECTS
-        add, drop, everything = f"self.{name}.append(number)", f"self.{name}.remove(number)", f"self.{name}"
-    else:
-        declaration = DATABASE + MIGRATION * (version - 1)
-        add = "self.db.execute('INSERT INTO t VALUES (?)', [number])"
-        drop = f"self.db.execute('DELETE FROM t WHERE {name} = ? AND rowid = 1', [number])"
-        everything = f"[each for (each,) in self.db.execute('SELECT {name} FROM t ORDER BY rowid')]"
-    return head + declaration.format(keywords=keywords, name=name) + methods.format(add=add, drop=drop, all=everything)
+def price(deployment: Deployment) -> object:
+    """Return what an order costs that starts from now on."""
+    first = len(deployment.results) + len(deployment.addresses)
+    deployment.wait_for(lambda: len(deployment.results) > first)
+    return deployment.results[-1]
 
 
-class Machines(LocalCluster):
-    """Each node imports from its own directory."""
-
-    def _spawn(self, node: LocalNode, arguments: list[str]) -> subprocess.Popen[bytes]:
-        prepare = partial(site.addsitedir, node.directory)
-        return ForkedNode(node.directory, arguments, node.log_path, node.log_path, prepare)
-
-
-class Deployment:
-    """Three nodes, each with its own copy of the application, and a client of version 1."""
-
-    def __init__(self, cluster: LocalCluster, kind: str) -> None:
-        self.cluster, self.kind = cluster, kind
-        cluster.prepare(3)
-        for node_id in cluster.nodes:
-            self.start(node_id, 1)
-        self.addresses = [node.client_address for node in cluster.nodes.values()]
-        self.calls = runpy.run_path(str(self.path(1, "app.py")))["Numbers"]
-        self.results: list[object] = []
-
-    def path(self, node_id: int, name: str) -> Path:
-        return Path(self.cluster.nodes[node_id].directory, name)
-
-    def start(self, node_id: int, version: int, *edit: str) -> None:
-        self.path(node_id, "app_1.py").write_text(source(self.kind, 1))
-        self.path(node_id, "app.py").write_text(source(self.kind, version).replace(*(edit or ("", ""))))  # type: ignore[arg-type]
-        for cached in self.path(node_id, "__pycache__").glob("*"):  # the file may have changed within a second
-            cached.unlink()
-        self.cluster.restart(node_id)
-
-    def exit_code(self, node_id: int) -> int:
-        process = self.cluster.nodes[node_id].process
-        assert process is not None
-        return process.wait(WAIT_TIMEOUT)
-
-    def restart(self, node_id: int, version: int, *edit: str) -> None:
-        self.cluster.kill(node_id, signal.SIGTERM)
-        assert self.exit_code(node_id) in (0, -signal.SIGTERM)
-        self.start(node_id, version, *edit)
-
-    def status(self, *options: str) -> tuple[int, str]:
-        command = [sys.executable, "-m", "zlayer_consensus.cli", "status", "--endpoints", ",".join(self.addresses)]
-        done = subprocess.run([*command, *options], capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False)
-        return done.returncode, " ".join(done.stdout.split())
-
-    def deploy(self, version: int, *node_ids: int) -> None:
-        for node_id in node_ids:
-            self.restart(node_id, version)
-            code, shown = self.status("--wait")
-            assert code == 0, shown
-
-    def wait_for_status(self, text: str) -> None:
-        deadline = time.monotonic() + WAIT_TIMEOUT
-        while text not in (shown := self.status()[1]):
-            assert time.monotonic() < deadline, shown
-
-    @contextmanager
-    def load(self, client: Any) -> Iterator[None]:
-        """Add the numbers from 1 on, and keep each result or error."""
-
-        def write() -> None:
-            for number in itertools.takewhile(lambda _: not done.wait(0.01), itertools.count(1)):
-                try:
-                    self.results.append(client.propose(self.calls.add(number)))
-                except Exception as error:
-                    self.results.append(error)
-
-        done, thread = threading.Event(), threading.Thread(target=write)
-        thread.start()
-        try:
-            yield
-        finally:
-            done.set()
-            thread.join()
+def assert_no_order_failed_or_was_lost(deployment: Deployment) -> None:
+    assert [each for each in deployment.results if each not in (1, 2)] == []
+    shop = runpy.run_path(f"{deployment.cluster.nodes[1].directory}/shop.py")["Shop"]
+    with blocking.ApplicationClient(shop, deployment.addresses) as client:
+        assert client.query(shop.count()) == len(deployment.results)
 
 
-@pytest.fixture(params=["objects", "sqlite"])
-def deployment(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Deployment]:
-    raft = {"election_timeout_min_ms": 1000, "election_timeout_max_ms": 1500, "heartbeat_interval_ms": 100}
-    cluster = Machines(str(tmp_path), None, raft=raft, application="app:Numbers")
-    try:
-        yield Deployment(cluster, request.param)
-    finally:
-        cluster.stop(timeout=0.0)
+def test_no_request_fails_through_deploys_their_rollbacks_and_a_failing_migration(tmp_path: Path, kind: str) -> None:
+    with Deployment(tmp_path, kind) as deployment:
+        with deployment.load():
+            for release in ("helper", "method", "attribute"):
+                deployment.deploy(release)
+                assert price(deployment) == (2 if release == "helper" else 1)
+                deployment.deploy("first")
+                assert price(deployment) == 1
+
+            deployment.stop(1)
+            deployment.start(1, "failing")
+            code, shown = deployment.command("status", "--wait")
+            assert (code, "odrers" in shown) == (ExitCode.APPLICATION_FAILED, True), shown
+            assert (deployment.request(1, "GET", "/ready")[0], price(deployment)) == (503, 1)
+            deployment.terminate(1)
+            deployment.start(1, "first")
+            deployment.put_in_service(1)
+        assert_no_order_failed_or_was_lost(deployment)
 
 
-@pytest.mark.slow
-def test_no_write_fails_or_is_lost_through_bugs_a_rollback_a_failing_conversion_and_an_upgrade(
-    deployment: Deployment,
-) -> None:
-    calls = deployment.calls
-    with blocking.ApplicationClient(calls, deployment.addresses, timeout=WAIT_TIMEOUT) as client:
-        for _ in range(2):
-            client.propose(calls.add(0))
-        with deployment.load(client):
-            with pytest.raises(CallFailed, match="NameError"):
-                client.propose(calls.typo())
-            deployment.wait_for_status("typo fail once, last with NameError")
+def test_member_that_does_not_know_a_call_sends_its_client_to_the_leader(tmp_path: Path, kind: str) -> None:
+    with Deployment(tmp_path, kind) as deployment:
+        deployment.deploy("method", 1)
+        shop = runpy.run_path(f"{deployment.cluster.nodes[1].directory}/shop.py")["Shop"]
+        with blocking.ApplicationClient(shop, deployment.addresses[1:]) as client:
+            client.propose(shop.wrap(1))
+            code, body = deployment.request(2, "POST", "/v1/calls/wrap", {"number": 1})
+            assert (code, deployment.addresses[0].encode() in body) == (NotLeader.http_status, True), body
+            deployment.deploy("first", 1)
+            with pytest.raises(UnknownCall):
+                client.propose(shop.wrap(1))
 
-            deployment.path(2, "fault").touch()
-            assert deployment.exit_code(2) == ExitCode.APPLICATION_FAILED
-            deployment.wait_for_status("node-2 has stopped because of the application: LookupError")
-            deployment.path(2, "fault").unlink()
-            deployment.start(2, 1, "fixd", "'fixed without a new version'")
-            assert deployment.exit_code(2) == ExitCode.OUTDATED
-            assert "typo had other code" in deployment.cluster.nodes[2].last_log_line()
-            deployment.start(2, 1)
-            assert deployment.status("--wait")[0] == 0
 
-            deployment.deploy(2, 1, 2)
-            deployment.deploy(1, 1)
-            deployment.deploy(2, 1)
-            deployment.restart(3, 2)
-            code, shown = deployment.status("--wait")
-            assert (code, "UNIQUE" in shown) == (ExitCode.APPLICATION_FAILED, True), shown
-
-            before = len(deployment.results)
-            client.propose(calls.drop(0))
-            deployment.wait_for_status("no longer need the class of version 1")
-            assert client.propose(calls.typo()) == "fixed"
-            for node_id in (1, 2, 3):
-                deployment.restart(node_id, 2, ", previous=app_1.Numbers", "")
-                assert deployment.status("--wait")[0] == 0
-
-        results: list[Any] = deployment.results
-        rise = next(at for at, result in enumerate(results) if result != at + 1)
-        assert (rise >= before, results[rise:]) == (True, list(range(-rise - 1, -len(results) - 1, -1)))
-        assert client.query(calls.all()) == list(range(len(results) + 1))
+def test_fix_and_migration_take_effect_while_one_of_five_members_is_down(tmp_path: Path, kind: str) -> None:
+    with Deployment(tmp_path, kind, members=5) as deployment:
+        with deployment.load():
+            deployment.stop(5)
+            deployment.deploy("helper", 1, 2, 3, 4)
+            assert price(deployment) == 2
+            deployment.deploy("attribute", 1)
+            deployment.start(5, "first")
+            deployment.put_in_service(5)
+            assert price(deployment) == 1
+        assert_no_order_failed_or_was_lost(deployment)

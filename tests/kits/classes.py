@@ -1,31 +1,86 @@
-"""Clusters of classes, and a class with bugs in two versions."""
+"""Clusters of classes, whose methods can take simulated time."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from random import Random
-from typing import Any, Self
+from math import inf
+from traceback import FrameSummary
+from typing import Any
 
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
-from zlayer_consensus.testing.simulation import Scenario
+from zlayer_consensus.node import ChunkSizes
 
 from .node_cluster import DiskCluster, log_lines
+
+_SPENT: list[tuple[float, bool]] = []
+
+
+def spend(seconds: float, *, can_be_interrupted: bool = True) -> None:
+    """In a method, let the call take so many seconds on the cluster's clock, or for ever."""
+    _SPENT.append((seconds, can_be_interrupted))
+
+
+class _TimedWorker:
+    """Waits after each call for the time that it has spent, and goes on like a thread if its job was revoked."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._can_be_interrupted = False
+
+    def run(self, steps: Iterator[None]) -> Deferred[None]:
+        self._done: Deferred[None] = Deferred()
+        self._take(steps)
+        return self._done
+
+    def _take(self, steps: Iterator[None]) -> None:
+        self._can_be_interrupted = False
+        try:
+            for _ in steps:
+                if _SPENT:
+                    (seconds, self._can_be_interrupted), _SPENT[:] = _SPENT[0], []
+                    self._wait = None if seconds == inf else self._clock.callLater(seconds, self._take, steps)
+                    return
+        except Exception:
+            self._done.errback(Failure())
+        else:
+            self._done.callback(None)
+
+    def stack(self) -> list[FrameSummary]:
+        return []
+
+    def interrupt(self) -> None:
+        if self._can_be_interrupted:
+            if self._wait is not None:
+                self._wait.cancel()
+            self._take(iter(()))
+
+    def stop(self) -> None:
+        pass
 
 
 class ClassTestCase(SynchronousTestCase):
     """Nodes on simulated disks, each of which can run another class."""
 
     cluster: DiskCluster
+    chunk_sizes = ChunkSizes()
 
     def start(self, kind: Any, *ids: int, **settings: Any) -> zc.ConsensusNode:
         """Create a cluster, and return its leader."""
         self.cluster = DiskCluster(self, application=lambda: (self.cluster.application.make_machine(),), **settings)
-        self.cluster.application = zc.Application(kind)
+        self.cluster.application = kind if isinstance(kind, zc.Application) else zc.Application(kind)
+        clock = self.cluster.clock
+        self.cluster.node_options = {"make_worker": lambda _name: _TimedWorker(clock), "chunk_sizes": self.chunk_sizes}
         self.lines = log_lines(self)
         self.addCleanup(self.flushLoggedErrors)
-        return self.cluster.bootstrap(*ids)
+        leader = self.cluster.bootstrap(*ids)
+        self.cluster.result(leader.wait.ready())
+        return leader
 
     def restart(self, node_id: int, kind: Any = None, *, kill: bool = False, **settings: Any) -> zc.ConsensusNode:
         """Start a node again, possibly with another class."""
@@ -53,7 +108,7 @@ class ClassTestCase(SynchronousTestCase):
 
 @dataclass
 class Ledger(zc.Replicated):
-    """Its methods fail for some numbers, after they have changed the state."""
+    """Its command fails for some numbers, after it has changed the state."""
 
     numbers: list[int] = field(default_factory=list)
 
@@ -69,33 +124,3 @@ class Ledger(zc.Replicated):
     @zc.query
     def last(self) -> list[int]:
         return self.numbers
-
-
-@dataclass
-class FixedLedger(zc.Replicated, version=2, previous=Ledger):
-    """It has another state, and fails for other numbers."""
-
-    texts: list[str] = field(default_factory=list)
-
-    @classmethod
-    def from_previous(cls, old: Ledger) -> Self:
-        return cls([str(each) for each in old.numbers])
-
-    @zc.command
-    def add(self, number: int, times: int = 1) -> int:
-        self.texts = [*self.texts[-9:], str(number * times)]
-        return len(self.texts) // (number % 11)
-
-    @zc.query
-    def last(self) -> list[int]:
-        return [int(each) for each in self.texts]
-
-
-def _commands(random: Random, client: int) -> Any:
-    if random.random() < 0.2:
-        return FixedLedger.last()
-    return FixedLedger.add(random.getrandbits(40), random.choice([1, 1, 1, 1, 2]))
-
-
-scenario = Scenario(FixedLedger, commands=_commands)
-scenario.has_bugs = True

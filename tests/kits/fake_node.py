@@ -233,6 +233,9 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         self.calls.append(("read", timeout, forward))
         return self._do(lambda: read(self.machine), forward)
 
+    def read_now(self, read: Callable[[Any], Any]) -> Any:
+        return read(self.machine)
+
     def ensure_linearizable(self, timeout: float | None = None, *, forward: bool | None = None) -> Deferred[int]:
         return self._do(lambda: self.applied, forward)
 

@@ -136,6 +136,8 @@ class NodeCluster:
         self.application_name = "app"
         self.version = 1
         self.command_version: Callable[[Any], int] | None = None
+        self.node_options: dict[str, Any] = {}
+        """Further arguments for nodes that are created from now on."""
         test.addCleanup(self.close)
 
     def address(self, node_id: int) -> str:
@@ -176,6 +178,7 @@ class NodeCluster:
             application=application,
             wall_clock=lambda: START_OF_TIME + self.clock.seconds() + self.wall_error,
             random=self.random,
+            **self.node_options,
         )
         self.nodes[node_id] = node
         self.network.attach(self.address(node_id), node)

@@ -1,58 +1,102 @@
-"""Runs the state machine of an ``SqliteStateMachine`` without a node."""
+"""Runs the state machine of a ``ReplicatedDatabase`` without a node."""
 
 from __future__ import annotations
 
 import os
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import Any, cast
 
 import apsw
 from twisted.internet.defer import Deferred, execute, succeed
 from zope.interface import implementer
 
-from zlayer_consensus import Application
-from zlayer_consensus.sqlite import Database, SqliteStateMachine
-from zlayer_consensus.storage import ApplyContext, IExecutor
+import zlayer_consensus as zc
+from zlayer_consensus._encoding.raft_types import description_of
+from zlayer_consensus.sqlite import Database, ReplicatedDatabase
+from zlayer_consensus.storage import ApplyContext, Evaluation, IExecutor
 
 NOW_MS = 1_700_000_000_000
+CONTEXT = ApplyContext(2, NOW_MS, 0)
+CLUSTER_ID = b"c" * 16
+MAX_BYTES = 8 << 20
+
+_functions: list[Callable[[Any], object]] = []
+"""What the calls of :class:`Scripted` run. Only the evaluating machine needs them."""
 
 
-def run_statements(db: Database, statements: list[str], context: ApplyContext) -> Any:
-    """Run SQL statements, and return the rows of the last one."""
-    return [db.execute(statement).fetchall() for statement in statements][-1]
+class Scripted(ReplicatedDatabase):
+    """Its methods run a function of the test, so that a test needs no class of its own."""
+
+    @zc.command
+    def change(self, number: int) -> None:
+        _functions[number](self)
+
+    @zc.query
+    def look(self, number: int) -> None:
+        _functions[number](self)
 
 
-def sqlite_application(apply: Any, query: Any = None, **options: Any) -> Application[Any, Any, Any]:
-    """Return an application. The options are those of ``SqliteStateMachine`` and of ``Application``."""
-    names = ("migrations", "exceptions_are_results", "next_timer", "on_timer")
-    make = partial(SqliteStateMachine, apply, **{name: options.pop(name) for name in names if name in options})
-    options.setdefault("version", max(make()._migrations, default=1))
-    return Application(make, query=query and (lambda machine, asked: machine.in_thread(query, asked)), **options)
+def database_class(migrations: Any, base: type = Scripted, name: str = "database") -> Any:
+    """Return a release of an application."""
+    return type(base.__name__, (base,), {"migrations": migrations}, name=name)
 
 
-def opened(case: Any, application: Any, version: int = 1, executor: HeldExecutor | None = None) -> Any:
-    """Return an open machine at a version, which is closed at the end of the test."""
-    machine = application.make_machine()
+def numbered(function: Callable[[Any], object]) -> int:
+    """Return the argument with which a method of :class:`Scripted` calls a function with its instance."""
+    _functions.append(function)
+    return len(_functions) - 1
+
+
+def opened(case: Any, cls: Any, executor: HeldExecutor | None = None) -> Any:
+    """Return an open machine that has run no migration. It is closed at the end of the test."""
+    machine = cast("Any", description_of(cls)).make_machine()
     directory = os.path.abspath(case.mktemp())
     os.mkdir(directory)
     if executor is not None:
         machine.use_threads(lambda name: executor)
     machine.open(directory)
     case.addCleanup(lambda: case.successResultOf(machine.close()))
-    upgraded = Deferred.fromCoroutine(machine.on_version(ApplyContext(1, NOW_MS, 0, version)))
-    if executor is not None:
-        executor.release()
-        executor.held = True
-    case.successResultOf(upgraded)
     return machine
+
+
+def migration_of(machine: Any, context: ApplyContext = CONTEXT, cluster_id: bytes = CLUSTER_ID) -> Evaluation:
+    """Evaluate the pending migrations of a machine."""
+    draft = machine.draft()
+    try:
+        return cast("Evaluation", draft.migrate(context, cluster_id))
+    finally:
+        draft.close()
+
+
+def evaluate(
+    machine: Any, draft: Any, function: Callable[[Database], object], context: ApplyContext = CONTEXT
+) -> Evaluation:
+    """Evaluate a command that calls a function with the database."""
+    call = Scripted.change(numbered(lambda instance: function(instance.db)))
+    try:
+        return cast("Evaluation", draft.evaluate(machine.definition.types.encode_request(call), context, MAX_BYTES))
+    finally:
+        _functions[call.arguments["number"]] = bool
+
+
+def apply(machine: Any, *evaluations: Evaluation) -> Deferred[None]:
+    """Apply the changes of evaluations as one batch."""
+    return succeed(None).addCallback(lambda _: machine.apply([e.changes for e in evaluations if e.changes], CONTEXT))
+
+
+def start_query(machine: Any, read: Callable[[Database], object]) -> Deferred[Any]:
+    """Call a function with the database in a query."""
+    results: list[object] = []
+    query = Scripted.look(numbered(lambda instance: results.append(read(instance.db))))
+    return cast("Deferred[Any]", machine.answer(query).start(lambda _: results[0]))
 
 
 def fill_disk(db: Any) -> None:
     """Make the current command find the disk full."""
-    db.run("PRAGMA max_page_count = 1")
-    db._vfs.is_disk_full = True
+    writer = db._execute.__self__._writer
+    writer.run("PRAGMA max_page_count = 1")
+    writer._vfs.is_disk_full = True
 
 
 def other_library(path: str, lower: Callable[[Any], Any]) -> apsw.Connection:

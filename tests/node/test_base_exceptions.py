@@ -47,8 +47,7 @@ class BaseExceptionTests(SynchronousTestCase):
             count(state, command)
             interrupt()
 
-        for exceptions_are_results in (False, True):
-            self.assert_stops(self.start(apply, exceptions_are_results=exceptions_are_results))
+        self.assert_stops(self.start(apply))
 
     def test_base_exception_in_on_timer_stops_node(self) -> None:
         self.assert_stops(self.start(next_timer=lambda state: state["n"] or None, on_timer=interrupt))

@@ -27,7 +27,7 @@ class LargeRequestTests(NodeTestCase):
     def test_leader_that_cannot_replicate_logs_error_and_steps_down(self) -> None:
         cluster, lines = self.cluster, log_lines(self)
         drop_large(cluster, self.leader)
-        cluster.error(self.leader.propose(LARGE), OutcomeUnknown)
+        cluster.error(self.leader.propose(LARGE, timeout=5), OutcomeUnknown)
         self.assertIn("writes do not commit", self.leader.metrics().not_ready)
         self.assertTrue([line for line in lines if line.startswith("error") and "writes do not commit" in line])
         cluster.until(lambda: not self.leader.is_leader, seconds=5.0)
@@ -114,4 +114,4 @@ class HighLatencyLinkTests(SynchronousTestCase):
         cluster = NodeCluster(self, profile="wan")
         leader = cluster.bootstrap(1, 2, 3)
         cluster.isolate(leader)
-        self.assertIn("within 20 s", str(cluster.error(leader.propose(LARGE), OutcomeUnknown)))
+        self.assertIn("within 40 s", str(cluster.error(leader.propose(LARGE), OutcomeUnknown, 50)))

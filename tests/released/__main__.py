@@ -194,8 +194,7 @@ async def main(reactor: Any) -> None:
         for name, case in CASES.items():
             with TemporaryDirectory() as work:
                 relays[name] = await _write(reactor, name, case, Path(out), Path(work))
-        # The members of the store have no exceptions to compare.
-        members = _members_recording(relays["kv"] + relays["class"])
+        members = _members_recording(relays["kv"])
         Path(out, "members.json").write_text(json.dumps(members, indent=1) + "\n")
         copytree(out, target).chmod(0o755)
 

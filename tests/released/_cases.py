@@ -1,7 +1,6 @@
 """The applications whose data is kept, and what was written to them.
 
-A change here has to keep working with the data of every release. The data has hashes of the methods of the two
-classes, so those cannot change at all.
+A change here has to keep working with the data of every release.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ import msgspec
 
 import zlayer_consensus as zc
 from tests.kits.functions import function_application
-from tests.kits.sqlite import sqlite_application
 from zlayer_consensus import kv
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
@@ -50,14 +48,14 @@ def _add(state: Stock, command: Add) -> int:
     return state.counts[command.item]
 
 
-def _add_row(db: Any, command: Add, _context: zc.ApplyContext) -> int:
-    _check(command)
-    db.execute("INSERT INTO stock VALUES (?, ?)", [command.item, command.count])
-    return int(db.execute("SELECT sum(count) FROM stock WHERE item = ?", [command.item]).fetchone()[0])
+class SqlStock(ReplicatedDatabase, name="stock"):
+    """Takes over the database of a ``SqliteStateMachine``, which versions 0.1.0 and 0.2.0 had."""
 
+    migrations = MappingProxyType({1: "CREATE TABLE stock (item TEXT, count INTEGER)"})
 
-def _sum_rows(db: Any, _query: Counts) -> dict[str, int]:
-    return dict(db.execute("SELECT item, sum(count) FROM stock GROUP BY item").fetchall())
+    @zc.query
+    def counts(self) -> dict[str, int]:
+        return {row[0]: row[1] for row in self.db.execute("SELECT item, sum(count) FROM stock GROUP BY item")}
 
 
 class Bug(Exception):
@@ -136,7 +134,7 @@ class Case(NamedTuple):
 
 
 def _case_of(kind: type[Shelves | Warehouse]) -> Case:
-    """Return the case of a class. Its snapshot and its log both have timers, and the record of an exception."""
+    """Return the case of a class. Its snapshot and its log both have timers, and a call that has failed."""
     return Case(
         zc.Application(kind),
         [kind.add("bolt"), kind.fail(), kind.add("nut", 2)],
@@ -174,19 +172,13 @@ CASES = {
         function_application(Stock(), _add, name="stock", types=TYPES, query=lambda state, _query: state.counts),
         *_STOCK,
     ),
-    "sqlite": Case(
-        sqlite_application(
-            _add_row,
-            name="stock",
-            migrations={1: "CREATE TABLE stock (item TEXT, count INTEGER)"},
-            types=TYPES,
-            query=_sum_rows,
-        ),
-        *_STOCK,
-    ),
     "class": _case_of(Shelves),
     "database": _case_of(Warehouse),
 }
+
+
+FORMER_CASES = {"sqlite": Case(zc.Application(SqlStock), [], [], _STOCK[2], [], SqlStock.counts())}
+"""Those that are no longer recorded."""
 
 
 def as_text(data: bytes) -> str:

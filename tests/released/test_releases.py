@@ -25,22 +25,28 @@ from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus._encoding.calls import RESULT, decode_error, take_frames
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli._demo._local_cluster import free_ports
+from zlayer_consensus.daemon import check_state
 from zlayer_consensus.network._codec import decode_reply, decode_request, encode_reply, encode_request
 from zlayer_consensus.network._endpoints import request_limits
 from zlayer_consensus.network._stream import _frames as frames
 from zlayer_consensus.status import Status
+from zlayer_consensus.storage import RealFileSystem, saved_state
 
-from ._cases import CASES, RELEASES, Bug, fields_of
+from ._cases import CASES, FORMER_CASES, RELEASES, Shelves, Warehouse, fields_of
 
 _TIMEOUT = 60.0
+_MEMBER = "1=127.0.0.1:7001,127.0.0.1:8001"
+_CLASSES = {"sqlite": "SqlStock", "class": "Shelves", "database": "Warehouse"}
+"""The cases whose clusters move by backup and restore, and the classes that take them over."""
 
 
 def _contents(name: str, address: str) -> Any:
+    case = (CASES | FORMER_CASES)[name]
     if name == "kv":
         with blocking.Client([address], discover=False, timeout=_TIMEOUT) as store:
             return list(store.range().kvs)
-    with blocking.ApplicationClient(CASES[name].application, [address], discover=False, timeout=_TIMEOUT) as client:
-        return client.query(CASES[name].query)
+    with blocking.ApplicationClient(case.application, [address], discover=False, timeout=_TIMEOUT) as client:
+        return client.query(case.query)
 
 
 def _send(address: str, request: bytes) -> tuple[int, bytes]:
@@ -75,11 +81,24 @@ class FirstReleaseTests(CliTestCase):
     recorded: Sequence[str] = ("kv", "plain", "sqlite")
     """The cases that the release has data for."""
     continued: Sequence[str] = ("kv", "plain")
-    """The cases whose data directories this version opens. A state in SQLite of 0.1.0 moves by its backup."""
+    """The cases whose data directories this version opens. The others move by their backups."""
 
-    def tearDown(self) -> None:
-        self.flushLoggedErrors(Bug)  # a node that replays the call logs it again
-        super().tearDown()
+    def restore(self, name: str, backup: Path, exit_code: int = 0) -> str:
+        options = ["--application", f"{Shelves.__module__}:{_CLASSES[name]}"] if name in _CLASSES else []
+        arguments = ("restore", backup, "--out", self.root / "new" / name, "--member", _MEMBER, "--yes", *options)
+        return self.run_program(*arguments, exit_code=exit_code).output
+
+    def contents_of(self, directory: Path) -> list[Any]:
+        """Return what the log and the snapshots have, without the marks that opening a log adds."""
+        lines = [*self.lines("dump", directory), *self.of_kind("snapshot", "stat", directory)]
+        return [each for each in lines if each["kind"] != "record"]
+
+    def refused(self) -> list[str]:
+        return [name for name in self.recorded if name not in self.continued]
+
+    def calls_of_members(self) -> list[Any]:
+        """Return the recorded calls, without those by which the members of a class of 0.2.0 compared exceptions."""
+        return [call for call in self.recording("members.json")["calls"] if call["rpc"] != "failure"]
 
     def unpack(self, name: str) -> Path:
         return _unpack(self.release / name, self.root)
@@ -97,11 +116,33 @@ class FirstReleaseTests(CliTestCase):
 
     def test_backup_of_the_release_is_restored_with_its_contents(self) -> None:
         for name in self.recorded:
-            case = CASES[name]
-            backup, member = self.release / name / "state.backup", "1=127.0.0.1:7001,127.0.0.1:8001"
-            self.run_program("restore", backup, "--out", self.root / name, "--member", member, "--yes")
-            with served(case.application, self.root / name / "node-1") as address:
+            case = (CASES | FORMER_CASES)[name]
+            self.restore(name, self.release / name / "state.backup")
+            with served(case.application, self.root / "new" / name / "node-1") as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
+
+    def test_node_refuses_the_data_directory_of_a_class_or_database_and_leaves_its_data_unchanged(self) -> None:
+        reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
+        for name in self.refused():
+            directory, application = self.unpack(name), (CASES | FORMER_CASES)[name].application
+            before = self.contents_of(directory)
+            with self.assertRaises(ClusterTooOld):  # as in twistd zconsensus --check
+                check_state(application, saved_state(RealFileSystem(), str(directory)), b"")
+            service = reactor.call(partial(node_service, 1, members, directory, application, reactor=reactor))
+            reactor.call(service.startService)
+            error = reactor.call(service.when_stopped)
+            self.assertIsInstance(error, ClusterTooOld)
+            self.assertRegex(str(error), "zconsensus backup .* zconsensus restore")
+            after = self.contents_of(directory)
+            self.assertEqual(after, before)
+        self.flushLoggedErrors()
+
+    def test_backup_of_a_class_or_database_with_commands_after_its_snapshot_is_refused(self) -> None:
+        for name in self.refused():
+            backup = self.root / f"{name}.backup"
+            self.run_program("backup", backup, "--directory", self.unpack(name))
+            self.assertIn("commands or timers after its snapshot", self.restore(name, backup, exit_code=15))
+            self.assertFalse((self.root / "new").exists())
 
     def test_client_batches_recorded_from_the_release_get_the_recorded_results(self) -> None:
         """The recorded commands belong to a session, so they are sent to a node with the release's data directory."""
@@ -117,7 +158,7 @@ class FirstReleaseTests(CliTestCase):
                 self.assertEqual(calls, len(case.batch) + 1, name)  # the commands, and a query
 
     def test_peer_messages_of_the_release_decode_to_the_same_fields_and_encode_to_the_same_bytes(self) -> None:
-        for call in self.recording("members.json")["calls"]:
+        for call in self.calls_of_members():
             codecs: Any = (("request", decode_request, encode_request), ("reply", decode_reply, encode_reply))
             for side, decode, encode in codecs:
                 body = b64decode(call[side]["body"])
@@ -127,7 +168,7 @@ class FirstReleaseTests(CliTestCase):
                 self.assertEqual(encode(envelope, message, number, version), (call["rpc"], body))
 
     def test_stream_frames_of_the_release_are_parsed_into_the_recorded_rpcs_and_bodies(self) -> None:
-        calls = [call for call in self.recording("members.json")["calls"] if call["transport"] == "stream"]
+        calls = [call for call in self.calls_of_members() if call["transport"] == "stream"]
         for side, kind, limits in (
             ("request", frames.REQUEST, frames.request_frame_limits(request_limits())),
             ("reply", frames.REPLY, frames.reply_limits()),
@@ -157,27 +198,27 @@ class SecondReleaseTests(FirstReleaseTests):
     """Compatibility with data and messages recorded from 0.2.0."""
 
     release = RELEASES / "0.2.0"
-    recorded = continued = ("kv", "plain", "sqlite", "class", "database")
+    recorded = ("kv", "plain", "sqlite", "class", "database")
 
+    def test_class_keeps_its_timers_and_counts_as_having_run_its_numbered_migrations(self) -> None:
+        kinds: dict[str, Any] = {"class": Shelves, "database": Warehouse}
+        for name, kind in kinds.items():
+            self.restore(name, self.release / name / "state.backup")
+            with served(CASES[name].application, self.root / "new" / name / "node-1") as address:
+                with blocking.ApplicationClient(kind, [address], discover=False, timeout=_TIMEOUT) as client:
+                    self.assertEqual(client.propose(kind.add("nut")), 6)  # which replaces the timer of this item
+                with blocking.Client([address], discover=False, timeout=_TIMEOUT) as admin:
+                    status = admin.status()
+            self.assertEqual((status.pending_timers, status.cluster_version), (3, 1))
 
-class FirstReleaseSqliteTests(CliTestCase):
-    def test_data_directory_with_sqlite_is_refused_unchanged_and_so_are_its_logged_commands(self) -> None:
-        directory = _unpack(RELEASES / "0.1.0" / "sqlite", self.root)
-        saved, member = self.root / "saved", "1=127.0.0.1:7001,127.0.0.1:8001"
-        self.run_program("backup", saved, "--directory", directory)
-        self.run_program("restore", saved, "--out", self.root / "new", "--member", member, "--yes")
-        reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
-        for each in (directory, self.root / "new" / "node-1"):
-            before = self.run_program("log", "dump", each).output
-            service = reactor.call(
-                partial(node_service, 1, members, each, CASES["sqlite"].application, reactor=reactor)
-            )
-            reactor.call(service.startService)
-            error = reactor.call(service.when_stopped)
-            self.assertIsInstance(error, ClusterTooOld)
-            self.assertRegex(str(error), "zconsensus backup .* zconsensus restore")
-            self.assertEqual(self.run_program("log", "dump", each).output, before)
-        self.flushLoggedErrors()
+    def test_backup_of_a_class_is_not_restored_without_the_class(self) -> None:
+        backup = self.release / "class" / "state.backup"
+        found = self.run_program("restore", backup, "--out", self.root, "--member", _MEMBER, "--yes", exit_code=2)
+        self.assertIn("ran the application Shelves; name it with --application", found.stderr)
+
+    def test_log_tool_shows_the_calls_of_a_class(self) -> None:
+        options = ("--application", f"{Shelves.__module__}:Shelves")
+        self.assertIn("Shelves.add(item='nut', count=3)", self.run_log("dump", self.unpack("class"), *options).stdout)
 
 
 class CurrentVersionTests(CliTestCase):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -84,7 +83,7 @@ class InObjects(Alarms):
 
 
 class InDatabase(Alarms, ReplicatedDatabase):
-    migrations = {1: "CREATE TABLE rung (text, luck DEFAULT (random()) UNIQUE)"}  # noqa: RUF012
+    migrations = {1: "CREATE TABLE rung (text, luck DEFAULT (random()) UNIQUE)"}
 
     def record(self, text: str) -> None:
         self.db.execute("INSERT INTO rung (text) VALUES (?)", [text])
@@ -193,20 +192,21 @@ def test_timer_of_an_equal_call_is_replaced_or_cancelled(app: Running) -> None:
     assert (app.rung(2), app.rung(9)) == (["c"], ["c", "a"])
 
 
-def test_entry_runs_a_limited_number_of_timers_and_none_that_it_has_set_or_cancelled(app: Running) -> None:
+def test_timer_that_an_earlier_one_has_cancelled_does_not_run_and_one_that_it_has_set_again_runs_last(
+    app: Running,
+) -> None:
     again, gone, many = "A", "B", [f"{number:09}" for number in range(300)]
     first = app.cluster.node().propose(Alarms.set([f"set {again}", f"cancel {gone}"], 1))
     app.cluster.propose(Alarms.set([again, gone, *many], 1.001))  # in the same batch, so at the same time
     app.cluster.wait(first)
     app.cluster.skip(2)
-    texts = [[each.command.arguments["text"] for each in entry] for entry in app.entries]
-    assert texts == [["set A", "cancel B", *many[:196]], [*many[196:], again]]
+    assert [each.command.arguments["text"] for [each] in app.entries] == ["set A", "cancel B", *many, again]
 
 
 def test_refused_timer_is_dropped_and_reported_and_the_others_run(app: Running) -> None:
     app.cluster.propose(Alarms.set(["a", "refuse", "the last"], 1))
     assert app.rung(5) == ["a", "the last"]
-    assert [[each.error and each.error.reason for each in entry] for entry in app.entries] == [[None, "Refused", None]]
+    assert [each.error and each.error.reason for [each] in app.entries] == [None, "Refused", None]
 
 
 @pytest.mark.parametrize("after", [-1, float("nan"), float("inf"), 10**16])
@@ -253,39 +253,36 @@ class Faulty(zc.Replicated):
     values: list[float] = field(default_factory=list)
 
     @zc.command
-    def add(self, is_random: bool) -> None:
-        self.values.append(time.perf_counter() if is_random else 0.0)
-
-    @zc.command
-    def draw(self) -> bytes:
-        return os.urandom(8)
+    def add(self) -> None:
+        self.values.append(time.perf_counter())
 
     @zc.command
     def misspell(self) -> None:
         self.value = 1
+
+    @zc.command
+    def tick(self) -> None:
+        self.add()
+        self.timers.set(Faulty.tick(), after=0)
 
     @zc.query
     def pop(self) -> float:
         return self.values.pop()
 
 
-def test_cluster_fails_a_test_whose_members_differ() -> None:
-    for calls, text in (
-        ([Faulty.add(True)], r"differ after Faulty.add\(is_random=True\)"),
-        ([Faulty.draw()], r"the result of Faulty.draw\(\) is"),
-        ([Faulty.add(False)] * 30 + [Faulty.add(True)], r"differ: state.values\[30\] is"),
-    ):
-        with pytest.raises(AssertionError, match=text), Cluster(Faulty) as cluster:
-            for call in calls:
-                cluster.propose(call, timeout=5)
+def test_change_by_a_query_reaches_neither_the_state_nor_the_next_query() -> None:
+    with Cluster(Faulty, 1) as cluster:
+        cluster.propose(Faulty.add())
+        assert [cluster.query(Faulty.pop()) for _ in range(2)] == cluster.read(lambda state: state.values) * 2
 
 
-def test_cluster_fails_a_test_whose_query_changes_the_state() -> None:
-    with pytest.raises(AssertionError, match=r"Faulty.pop\(\) has changed the state"), Cluster(Faulty, 1) as cluster:
-        cluster.propose(Faulty.add(False))
-        cluster.query(Faulty.pop(), 5)
-
-
-def test_cluster_fails_a_test_whose_state_cannot_be_saved() -> None:
-    with pytest.raises(zc.ConversionError, match="value"), Cluster(Faulty, 1) as cluster:
+def test_command_that_assigns_to_a_misspelt_field_fails() -> None:
+    with Cluster(Faulty, 1) as cluster, pytest.raises(zc.CallFailed, match=r"Faulty\.value is not a field"):
         cluster.propose(Faulty.misspell())
+
+
+def test_timer_that_sets_itself_again_without_a_delay_runs_at_most_a_hundred_times_a_second() -> None:
+    with Cluster(Faulty, 1) as cluster:
+        cluster.propose(Faulty.tick())
+        cluster.advance(1)
+        assert 50 < cluster.read(lambda state: len(state.values)) <= 101

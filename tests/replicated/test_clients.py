@@ -110,7 +110,8 @@ def test_bug_fails_a_command_once_and_a_query_and_the_node_goes_on(address: str)
     with blocking.ApplicationClient(Shop, [address], timeout=60) as client:
         count = client.propose(Shop.pay(Payment(Decimal(1))))
         with pytest.raises(zc.CallFailed, match="AssertionError: it is a bug"):
-            client.propose(Shop.pay(Payment(Decimal(1), receipt=b"bug"), "bug"))
+            client.propose(Shop.pay(Payment(Decimal(1)), "bug"))
+        client.propose(Shop.pay(Payment(Decimal(1), receipt=b"bug")))
         with pytest.raises(zc.CallFailed, match="AssertionError"):
             client.query(Shop.last())
         assert client.propose(Shop.pay(Payment(Decimal(1)))) == count + 2
@@ -123,6 +124,14 @@ def test_method_with_an_underscore_is_refused_by_the_client_and_by_the_node(addr
         client = blocking.ApplicationClient(application, [address], timeout=60)
         with client, pytest.raises(zc.ConversionError, match=text):
             client.propose(call)
+
+
+def test_call_that_the_release_does_not_know_fails_and_names_what_is_unknown(address: str) -> None:
+    forged: Any = zc.Application(dict, name="Shop", types=zc.declare_raft_types(client_commands=Any))
+    with blocking.ApplicationClient(forged, [address], timeout=60) as client:
+        for call, text in (({"refund": {}}, "refund: there is no such method"), ({"pay": {"tip": 1}}, "field 'tip'")):
+            with pytest.raises(zc.UnknownCall, match=text):
+                client.propose(call)
 
 
 def test_json_is_converted_to_the_types_of_the_method_and_back(address: str) -> None:

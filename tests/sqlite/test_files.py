@@ -9,7 +9,6 @@ import subprocess
 import sys
 import tarfile
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,12 +22,12 @@ from tests.kits.cli import CliTestCase, fingerprint
 from tests.kits.disasters import backup_of
 from tests.kits.examples import example
 from tests.kits.served_node import served
-from tests.kits.sqlite import damage_index, other_library, sqlite_application
-from tests.released._cases import RELEASES
+from tests.kits.sqlite import damage_index, database_class, other_library
+from tests.sqlite._cases import RELEASES
 from zlayer_consensus import blocking
 from zlayer_consensus.cli._demo._local_cluster import wait_for
 from zlayer_consensus.daemon._application import check_application
-from zlayer_consensus.sqlite import Database, _contents, _machine
+from zlayer_consensus.sqlite import ReplicatedDatabase, _contents, _machine
 from zlayer_consensus.testing import Cluster
 
 SCHEMA = """
@@ -59,20 +58,16 @@ print(User.objects.filter(groups=group).count(), User.objects.latest("id").usern
 """
 
 
-@dataclass(frozen=True)
-class Run:
-    sql: str
-
-
-def run(db: Database, command: Run, context: zc.ApplyContext) -> str:
-    return repr(db.execute(command.sql).fetchall())
+class Shop(ReplicatedDatabase):
+    @zc.command
+    def run(self, sql: str) -> str:
+        return repr(self.db.execute(sql).fetchall())
 
 
 def with_constant_lower(connection: apsw.Connection) -> None:
     connection.create_scalar_function("lower", lambda *_: "", 1, deterministic=True)
 
 
-TYPES = zc.declare_raft_types(Run, str, client_commands=Run)
 application: Any = None
 """Each test sets the application that ``restore`` imports."""
 
@@ -83,8 +78,8 @@ class FileTestCase(CliTestCase):
         self.file = self.root / "file.sqlite"
         self.use(SCHEMA)
 
-    def use(self, schema: str) -> None:
-        made = sqlite_application(run, name="shop", migrations={1: schema}, types=TYPES, version=2)
+    def use(self, schema: str, **later: str) -> None:
+        made = zc.Application(database_class({"schema": schema, **later}, Shop, "shop"))
         self.patch(sys.modules[__name__], "application", made)
 
     def write(self, script: str) -> None:
@@ -100,7 +95,7 @@ class FileTestCase(CliTestCase):
         backup, exported = self.root / "state.backup", self.root / "exported.sqlite"
         with served(application, self.root / "new" / "node-1") as address:
             with blocking.ApplicationClient(application, [address], discover=False, timeout=60) as client:
-                results = [client.propose(Run(each)) for each in statements]
+                results = [client.propose(Shop.run(each)) for each in statements]
             command = sys.executable, "-m", "zlayer_consensus.cli", "backup", str(backup), "--endpoints", address
             subprocess.run(command, check=True)
         self.run_program("export", backup, exported)
@@ -126,6 +121,19 @@ class RestoreTests(FileTestCase):
             sql = "SELECT group_concat(mail), (SELECT max(length(item)) FROM orders), * FROM pragma_journal_mode, users"
             self.assertEqual(connection.execute(sql).fetchone()[:3], ("ann,eve", 20_000_000, "delete"))
 
+    def test_ordinary_file_has_run_all_migrations_and_an_exported_one_those_that_it_records(self) -> None:
+        first, second = (f"INSERT INTO users (mail) VALUES ('{mail}')" for mail in ("first", "second"))
+        self.write(SCHEMA + ROWS)
+        self.use(SCHEMA, first=first)
+        self.restore()
+        self.change_and_export("SELECT 1")[1].replace(self.file)
+        shutil.rmtree(self.root / "new")
+        (self.root / "state.backup").unlink()
+        self.use(SCHEMA, first=first, second=f"{second}; ALTER TABLE users ADD age")
+        self.restore()
+        results, _ = self.change_and_export("SELECT mail, age FROM users ORDER BY id")
+        self.assertEqual(results, ["[('ann', None), ('second', None)]"])
+
     def test_indexes_of_the_file_are_rebuilt(self) -> None:
         with closing(other_library(str(self.file), str.lower)) as other:
             other.execute(f"{SCHEMA} INSERT INTO users VALUES (1, 'Émile')")
@@ -138,10 +146,10 @@ class RestoreTests(FileTestCase):
         config: Any = SimpleNamespace(consensus=zc.ConsensusConfig(), data_dir=str(self.root / "new" / "node-1"))
         for module in (_contents, _machine):
             self.patch(module, "LIBRARY_ID", 7)
-        check_application(application, config)
+        check_application(application, config, b"")
         self.enterContext(mock.patch.object(apsw, "connection_hooks", [with_constant_lower]))
         with self.assertRaisesRegex(zc.ConfigError, "index by_mail"):
-            check_application(application, config)
+            check_application(application, config, b"")
 
     def test_file_that_commands_could_not_have_made_is_refused(self) -> None:
         for script, reason in (
@@ -184,7 +192,7 @@ class RestoreTests(FileTestCase):
             self.skipTest("needs the sqlite3 shell")
         django(self.file, 50)
         schema = shell(self.file, ".schema")
-        with self.assertRaisesRegex(ValueError, "delete line 2 .CREATE TABLE sqlite_sequence"):
+        with self.assertRaisesRegex(TypeError, "delete line 2 .CREATE TABLE sqlite_sequence"):
             self.use(schema)
         self.use(schema.replace("CREATE TABLE sqlite_sequence(name,seq);", ""))
         self.restore()

@@ -1,4 +1,4 @@
-"""Tests for the state machine of an ``SqliteStateMachine``, without a node."""
+"""Tests for the state machine of a ``ReplicatedDatabase``, without a node."""
 
 from __future__ import annotations
 
@@ -12,17 +12,15 @@ from dataclasses import astuple, dataclass
 from decimal import Decimal
 from functools import partial
 from itertools import pairwise
+from operator import methodcaller
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
 from twisted.internet.defer import CancelledError, Deferred, execute, succeed
-from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.sqlite import sqlite_application
 from zlayer_consensus import (
-    ApplyContext,
     ConfigError,
     DomainError,
     Overloaded,
@@ -31,15 +29,11 @@ from zlayer_consensus import (
 )
 from zlayer_consensus.errors import RequestRefused
 from zlayer_consensus.sqlite import Database, _contents, _jobs
-from zlayer_consensus.testing import StateMachineContract
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-from ..kits.sqlite import NOW_MS, HeldExecutor, damage_index, fill_disk, opened, other_library, run_statements
+from ..kits.sqlite import HeldExecutor, damage_index, fill_disk, other_library, start_query
+from ._cases import MachineTestCase, rows
 
-TABLES = """
-CREATE TABLE t (id INTEGER PRIMARY KEY, value);
-CREATE TABLE child (parent REFERENCES t ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED);
-"""
 LARGEST = 2**63 - 1
 USERS = "CREATE TABLE users (mail TEXT); CREATE UNIQUE INDEX by_mail ON users (lower(mail));"
 
@@ -64,51 +58,6 @@ class Order:
     note: str | None
 
 
-def call(db: Database, command: Any, context: ApplyContext) -> Any:
-    return command(db) if callable(command) else run_statements(db, command, context)
-
-
-def rows(db: Database) -> list[Any]:
-    return db.execute("SELECT * FROM t").fetchall()
-
-
-class ContractTests(StateMachineContract, SynchronousTestCase):
-    def make_machine(self) -> Any:
-        return opened(self, sqlite_application(run_statements, migrations={1: TABLES}, exceptions_are_results=True))
-
-    def commands(self) -> list[Any]:
-        insert = "INSERT INTO t VALUES ({}, random()) RETURNING *"
-        return [[insert.format(n)] for n in (1, 2, 2, 3)] + [["DELETE FROM t", "nonsense"]]
-
-    def state_of(self, machine: Any) -> Any:
-        return rows(machine)
-
-
-class MachineTestCase(SynchronousTestCase):
-    def setUp(self) -> None:
-        self.machine = self.make()
-
-    def make(self, executor: HeldExecutor | None = None, **later: Any) -> Any:
-        migrations = {1: TABLES} | {int(name[1:]): migration for name, migration in later.items()}
-        return opened(self, sqlite_application(call, migrations=migrations), executor=executor)
-
-    def apply(self, *command: Any, index: int = 2) -> Any:
-        return self.machine.apply(command[0] if callable(command[0]) else command, ApplyContext(index, NOW_MS, 0))
-
-    def refusal(self, *command: Any) -> str:
-        return str(self.assertRaises(DomainError, self.apply, *command).reason)
-
-    def assert_usable(self) -> None:
-        """Check that the state can be read, hashed, saved and restored, and has the same digest afterwards."""
-        self.successResultOf(self.machine.start_query(rows))
-        other = self.make()
-        self.successResultOf(restore_snapshot(other, list(self.machine.snapshot(1))))
-        self.assertEqual(*(self.successResultOf(each.state_digest()) for each in (other, self.machine)))
-
-    def files(self) -> list[str]:
-        return sorted(name for name in os.listdir(self.machine._directory) if name.endswith(".sqlite"))
-
-
 class CommandTests(MachineTestCase):
     def test_domain_error_rolls_back_the_changes_of_the_command(self) -> None:
         def refuse(db: Database) -> None:
@@ -117,20 +66,20 @@ class CommandTests(MachineTestCase):
             raise DomainError("no")
 
         self.assertEqual(self.assertRaises(DomainError, self.apply, refuse).reason, "no")
-        self.assertEqual(rows(self.machine), [])
+        self.assertEqual(self.select(), [])
 
     def test_constraint_violation_rolls_back_and_raises_domain_error(self) -> None:
         inserts = [f"INSERT {conflict} INTO t (id) VALUES (2), (1)" for conflict in ("", "OR ROLLBACK", "OR FAIL")]
         for statement in (*inserts, "INSERT INTO child VALUES (9)"):
             error = self.assertRaises(DomainError, self.apply, "INSERT INTO t (id) VALUES (1)", statement)
-            self.assertEqual((error.reason, rows(self.machine)), ("constraint", []))
+            self.assertEqual((error.reason, self.select()), ("constraint", []))
 
     def test_row_with_the_maximum_rowid_is_refused(self) -> None:
         """After that row, SQLite would pick random rowids, or report a full disk with AUTOINCREMENT (J-113)."""
         self.apply("CREATE TABLE auto (id INTEGER PRIMARY KEY AUTOINCREMENT, value)", "ALTER TABLE t RENAME TO old")
         self.apply("CREATE TABLE t (id INTEGER PRIMARY KEY, value)", "CREATE TABLE k (id PRIMARY KEY) WITHOUT ROWID")
         restored = self.make()
-        self.successResultOf(restore_snapshot(restored, list(self.machine.snapshot(1))))
+        self.successResultOf(restore_snapshot(restored, list(self.machine.snapshot())))
         for self.machine in (self.machine, restored):  # noqa: B020
             self.apply(f"INSERT INTO k VALUES ({LARGEST})")
             for table in ("auto", "old", "t"):
@@ -192,12 +141,12 @@ class CommandTests(MachineTestCase):
         order = Order(UUID(int=7), Decimal("1.10"), at.date(), at, Colour.RED, Size.LARGE, True, None)
         self.apply("CREATE TABLE u (id, price TEXT, day, at, colour, size, paid, note, extra)")
         self.apply(lambda db: db.execute("INSERT INTO u VALUES (?, ?, ?, ?, ?, ?, ?, ?, 0)", astuple(order)))
-        [found] = self.machine.execute("SELECT * FROM u").into(Order)
+        [found] = self.apply(lambda db: db.execute("SELECT * FROM u")).into(Order)
         self.assertEqual(repr(found), repr(order))
-        found = self.machine.execute("SELECT price, time(at) AS time FROM u").into(dict).fetchone()
+        found = self.apply(lambda db: db.execute("SELECT price, time(at) AS time FROM u")).into(dict).fetchone()
         self.assertEqual(found, {"price": "1.10", "time": "03:04:05"})
         with self.assertRaisesRegex(sqlite3.DataError, "Order.*`price`"):
-            self.machine.execute("SELECT id FROM u").into(Order).fetchone()
+            self.apply(lambda db: db.execute("SELECT id FROM u")).into(Order).fetchone()
 
     def test_rowcount_and_lastrowid_describe_only_their_own_statement(self) -> None:
         upsert = "INSERT INTO t VALUES ({}, 0) ON CONFLICT DO UPDATE SET value = 1"
@@ -268,10 +217,10 @@ class CommandTests(MachineTestCase):
                     db.execute(statement)
 
         self.assertRaises(DomainError, self.apply, persist)
-        self.assertEqual(rows(self.machine), [])
+        self.assertEqual(self.select(), [])
 
-    def test_storage_full_is_raised_even_if_apply_catches_the_error(self) -> None:
-        """Only one member's disk may be full, so a command that continued could make the members differ."""
+    def test_storage_full_is_raised_even_if_the_method_catches_the_error(self) -> None:
+        """Only the leader's disk may be full, so the other members could not repeat the failure."""
 
         def hide(db: Database) -> None:
             fill_disk(db)
@@ -289,12 +238,12 @@ class CommandTests(MachineTestCase):
     def test_unread_rows_do_not_prevent_the_commit(self) -> None:
         result = self.apply(lambda db: db.execute("INSERT INTO t (id) VALUES (1), (2) RETURNING id"))
         self.assertEqual((result.columns, result.rowcount, result.fetchone()), (["id"], 2, (1,)))
-        self.assertEqual(len(rows(self.machine)), 2)
+        self.assertEqual(len(self.select()), 2)
 
-    def test_database_cannot_be_changed_after_apply_has_returned(self) -> None:
+    def test_database_cannot_be_changed_after_the_method_has_returned(self) -> None:
         self.assertRaises(sqlite3.ProgrammingError, self.apply(lambda db: db).execute, "DELETE FROM t")
 
-    def test_sql_time_functions_return_the_timestamp_of_the_log_entry(self) -> None:
+    def test_sql_time_functions_return_the_time_of_the_command(self) -> None:
         for sql, expected in (
             ("CURRENT_TIMESTAMP", "2023-11-14 22:13:20"),
             ("CURRENT_DATE || CURRENT_TIME", "2023-11-1422:13:20"),
@@ -305,7 +254,7 @@ class CommandTests(MachineTestCase):
         ):
             self.assertEqual(self.apply(f"SELECT {sql}"), [(expected,)])
 
-    def test_sql_random_functions_are_deterministic_per_log_entry(self) -> None:
+    def test_sql_random_functions_are_deterministic_per_command(self) -> None:
         sql = "SELECT random(), random(), randomblob(9)"
         [first], [again], [other] = (self.apply(sql, index=index) for index in (2, 2, 3))
         self.assertEqual((first, len(first[2]), len({*first, *other})), (again, 9, 6))
@@ -341,43 +290,46 @@ class CommandTests(MachineTestCase):
     def test_savepoints_json_and_schema_pragmas_are_allowed(self) -> None:
         self.apply("SAVEPOINT s", "INSERT INTO t (id) VALUES (1)", "ROLLBACK TO s", "RELEASE s")
         self.apply("INSERT INTO t SELECT value, name FROM json_each('[5]'), pragma_table_info('child')")
-        self.assertEqual(rows(self.machine), [(5, "parent")])
+        self.assertEqual(self.select(), [(5, "parent")])
 
 
 class ReadTests(MachineTestCase):
     def test_reads_cannot_write(self) -> None:
         for sql in ("DROP TABLE child", "PRAGMA query_only = OFF", "BEGIN", "SAVEPOINT s", "VACUUM INTO 'copy'"):
-            self.assertRaises(sqlite3.DatabaseError, self.machine.execute, sql)
-            self.failureResultOf(self.machine.start_query(lambda db, sql=sql: db.execute(sql)), sqlite3.Error)
+            self.assertRaises(sqlite3.DatabaseError, self.select, sql)
+            self.failureResultOf(start_query(self.machine, methodcaller("execute", sql)), sqlite3.Error)
 
     def test_reads_cannot_call_functions_that_can_crash_the_process(self) -> None:
         sql = "SELECT fts3_tokenizer('simple', ?)"
-        self.assertRaises(sqlite3.NotSupportedError, self.machine.execute, sql, [bytes(8)])
-        query = self.machine.start_query(lambda db: db.execute(sql, [bytes(8)]))
+        self.assertRaises(sqlite3.NotSupportedError, self.machine.read, lambda it: it.db.execute(sql, [bytes(8)]))
+        query = start_query(self.machine, lambda db: db.execute(sql, [bytes(8)]))
         self.failureResultOf(query, sqlite3.NotSupportedError)
 
     def test_unread_rows_do_not_make_later_reads_stale(self) -> None:
         self.apply("INSERT INTO t (id) VALUES (1), (2), (3)")
-        unread = self.machine.execute("SELECT * FROM t")
+        unread: list[Any] = []
+        self.machine.read(lambda instance: unread.append(instance.db.execute("SELECT * FROM t")))
         self.apply("DELETE FROM t")
-        self.assertEqual((rows(self.machine), len(unread.fetchall())), ([], 3))
+        self.assertEqual((self.select(), len(unread[0].fetchall())), ([], 3))
 
     def test_query_digest_and_snapshot_see_the_state_at_their_start(self) -> None:
         expected = self.successResultOf(self.machine.state_digest())
         other, threads = self.machine, HeldExecutor()
         self.machine = self.make(threads)
-        read, digest = self.machine.start_query(rows), self.machine.state_digest()
-        snapshot = self.machine.snapshot(1)
+        read, digest = start_query(self.machine, rows), self.machine.state_digest()
+        snapshot = self.machine.snapshot()
         self.assertIsInstance(next(snapshot), Deferred)
         self.apply("INSERT INTO t VALUES (1, 1)")
         threads.release()
         self.successResultOf(restore_snapshot(other, snapshot))
-        self.assertEqual((self.successResultOf(read), self.successResultOf(digest), rows(other)), ([], expected, []))
+        self.assertEqual(
+            (self.successResultOf(read), self.successResultOf(digest), self.select(machine=other)), ([], expected, [])
+        )
         self.assertEqual(len(self.files()), 1)
 
     def test_cancelled_query_runs_no_further_statement(self) -> None:
         threads, found = HeldExecutor(), []
-        query = self.make(threads).start_query(lambda db: found.append(db.execute("SELECT 1")))
+        query = start_query(self.make(threads), lambda db: found.append(db.execute("SELECT 1")))
         query.cancel()
         threads.release()
         self.failureResultOf(query, CancelledError)
@@ -398,23 +350,23 @@ class QueryThreadTests(MachineTestCase):
             self.apply("REPLACE INTO t VALUES (1, zeroblob(1 << 20))", "UPDATE t SET value = value || 1")
 
     def test_query_beyond_64_concurrent_queries_is_refused_as_overloaded(self) -> None:
-        queries = [self.machine.start_query(bool).addErrback(lambda _: None) for _ in range(64)]
-        self.assertRaises(Overloaded, self.machine.start_query, bool)
+        queries = [start_query(self.machine, bool).addErrback(lambda _: None) for _ in range(64)]
+        self.assertRaises(Overloaded, start_query, self.machine, bool)
         queries[-1].cancel()
-        _ = self.machine.start_query(bool).addErrback(lambda _: None)
+        _ = start_query(self.machine, bool).addErrback(lambda _: None)
 
     def test_waiting_query_takes_the_first_thread_that_becomes_free(self) -> None:
-        queries = [self.machine.start_query(bool) for _ in range(12)]
+        queries = [start_query(self.machine, bool) for _ in range(12)]
         self.threads[2].release()
         self.assertEqual([number for number, each in enumerate(queries) if not each.called], [0, 1, 3])
         for thread in self.threads:
             thread.release()
 
     def test_new_queries_wait_while_the_wal_is_long_and_its_space_comes_back(self) -> None:
-        first = self.machine.start_query(bool)
+        first = start_query(self.machine, bool)
         self.write(25)
         self.threads[1].release()
-        second = self.machine.start_query(bool)
+        second = start_query(self.machine, bool)
         self.assertNoResult(second)
         self.threads[0].release()
         self.assertEqual([self.successResultOf(each) for each in (first, second)], [True, True])
@@ -422,7 +374,7 @@ class QueryThreadTests(MachineTestCase):
         self.assertLessEqual(self.wal.stat().st_size, 16 << 20)
 
     def test_query_is_interrupted_before_the_wal_fills_the_disk(self) -> None:
-        query = self.machine.start_query(rows)
+        query = start_query(self.machine, rows)
         self.write(70)
         self.assertEqual(self.failureResultOf(query, RequestRefused).value.reason, "query_interrupted")
 
@@ -442,12 +394,12 @@ class QueryThreadTests(MachineTestCase):
             errors.append(self.assertRaises(sqlite3.OperationalError, unread.fetchall))
 
         errors: list[Exception] = []
-        query = self.machine.start_query(busy)
+        query = start_query(self.machine, busy)
         self.threads[0].release()
         self.assertEqual((self.failureResultOf(query).type, len(errors)), (RequestRefused, 1))
 
     def test_close_does_not_wait_for_a_query_that_has_outlasted_its_timeout(self) -> None:
-        self.machine.start_query(bool).addErrback(lambda _: None).cancel()
+        start_query(self.machine, bool).addErrback(lambda _: None).cancel()
         self.patch(self.threads[0], "stop", Deferred)
         self.successResultOf(self.machine._jobs.close())
         self.patch(self.threads[0], "stop", lambda: succeed(None))
@@ -478,7 +430,7 @@ class ClosingTests(MachineTestCase):
         self.assert_no_checkpoint()
 
     def test_restore_does_not_checkpoint_the_replaced_database(self) -> None:
-        self.successResultOf(restore_snapshot(self.machine, list(self.make().snapshot(1))))
+        self.successResultOf(restore_snapshot(self.machine, list(self.make().snapshot())))
         self.assert_no_checkpoint()
 
     def test_close_interrupts_a_checkpoint_in_another_thread(self) -> None:
@@ -494,7 +446,7 @@ class OtherLibraryTests(MachineTestCase):
     def written_with(self, lower: Any, *mails: str) -> list[bytes]:
         path = self.mktemp()
         with contextlib.closing(other_library(path, lower)) as other:
-            other.execute(f"{USERS} PRAGMA user_version = 1")
+            other.execute(f"{USERS} CREATE TABLE zconsensus_records (key PRIMARY KEY, value)")
             other.executemany("INSERT INTO users VALUES (?)", zip(mails))
         return [Path(path).read_bytes()]
 
@@ -508,7 +460,7 @@ class OtherLibraryTests(MachineTestCase):
         self.apply("INSERT INTO t VALUES (1, 1)")
         failure = self.failureResultOf(restore_snapshot(self.machine, chunks), ConfigError)
         self.assertIn("index by_mail", failure.getErrorMessage())
-        self.assertEqual((rows(self.machine), len(self.files())), ([(1, 1)], 1))
+        self.assertEqual((self.select(), len(self.files())), ([(1, 1)], 1))
         with self.assertRaisesRegex(ConfigError, "index by_mail"):
             self.machine.check_snapshot(iter(chunks))
         self.machine.check_snapshot(iter(self.written_with(str, "ann", "Eve")))
@@ -520,7 +472,7 @@ class SnapshotTests(MachineTestCase):
         self.machine._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
         damage_index(self.machine._writer.path, b"needle", b"noodle")
         with self.assertRaisesRegex(StorageFailed, "damaged .*index i"):
-            list(self.machine.snapshot(1))
+            list(self.machine.snapshot())
 
     def test_row_that_this_library_would_not_accept_does_not_prevent_a_snapshot(self) -> None:
         self.apply("CREATE TABLE u (a CHECK (a > 0))")
@@ -529,43 +481,43 @@ class SnapshotTests(MachineTestCase):
         self.assert_usable()
 
     def test_foreign_keys_are_enforced_after_a_snapshot_is_loaded(self) -> None:
-        self.successResultOf(restore_snapshot(self.machine, list(self.machine.snapshot(1))))
+        self.successResultOf(restore_snapshot(self.machine, list(self.machine.snapshot())))
         self.assertEqual(self.refusal("INSERT INTO child VALUES (9)"), "constraint")
 
     def test_abandoned_snapshot_leaves_no_file(self) -> None:
         threads = HeldExecutor()
         self.machine = self.make(threads)
-        self.machine.snapshot(1).close()
+        self.machine.snapshot().close()
         threads.release()
         self.assertEqual(len(self.files()), 1)
 
     def test_snapshot_is_refused_if_its_copy_would_fill_the_disk(self) -> None:
         self.patch(shutil, "disk_usage", lambda path: SimpleNamespace(free=1 << 20))
-        self.assertRaises(StorageFull, list, self.machine.snapshot(1))
+        self.assertRaises(StorageFull, list, self.machine.snapshot())
 
     def test_copy_for_a_snapshot_is_synced_while_it_grows(self) -> None:
         """With gigabytes to write back at once, the kernel delays the log, and commands time out."""
         self.apply("INSERT INTO t VALUES (1, zeroblob(40000000))")
         sizes: list[int] = []
         self.patch(_contents, "sync_data", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
-        total = sum(map(len, self.machine.snapshot(1)))
+        total = sum(map(len, self.machine.snapshot()))
         unsynced = [later - earlier for earlier, later in pairwise([0, *sizes, total])]
         self.assertLess(max(unsynced), 20_000_000)
 
     def test_truncated_snapshot_is_refused(self) -> None:
-        data = b"".join(self.machine.snapshot(1))
+        data = b"".join(self.machine.snapshot())
         self.failureResultOf(restore_snapshot(self.machine, [data[:-100]]), ValueError, sqlite3.DatabaseError)
         self.assertEqual(len(self.files()), 1)
 
     def test_running_query_completes_while_a_snapshot_is_restored(self) -> None:
-        empty = list(self.machine.snapshot(1))
+        empty = list(self.machine.snapshot())
         self.apply("INSERT INTO t VALUES (1, 1)")
         threads = HeldExecutor()
         self.machine._jobs._query_threads = [threads]
-        query = self.machine.start_query(rows)
+        query = start_query(self.machine, rows)
         self.successResultOf(restore_snapshot(self.machine, empty))
         threads.release()
-        self.assertEqual((self.successResultOf(query), rows(self.machine), len(self.files())), ([(1, 1)], [], 1))
+        self.assertEqual((self.successResultOf(query), self.select(), len(self.files())), ([(1, 1)], [], 1))
 
 
 class DigestTests(MachineTestCase):
@@ -611,67 +563,3 @@ class DigestTests(MachineTestCase):
             self.digest('CREATE TABLE "a""b" (c)', "INSERT INTO t VALUES (1, zeroblob(99999))", "DELETE FROM t"),
             self.digest('create table [a"b]([c])'),
         )
-
-
-class MigrationTests(MachineTestCase):
-    def upgrade(self, version: int) -> Deferred[None]:
-        return Deferred.fromCoroutine(self.machine.on_version(ApplyContext(9, NOW_MS, 0, version)))
-
-    def test_pending_migrations_run_in_order_up_to_the_target_version(self) -> None:
-        self.machine = self.make(
-            v5="DROP TABLE t",
-            v4=lambda db, context: db.execute("INSERT INTO t (name) VALUES (?)", [context.index]),
-            v2="ALTER TABLE t RENAME value TO name",
-        )
-        self.successResultOf(self.upgrade(4))
-        self.assertEqual((self.machine.version, rows(self.machine)), (4, [(1, 9)]))
-
-    def test_foreign_keys_are_off_during_a_migration_and_on_afterwards(self) -> None:
-        rebuild = "CREATE TABLE n (id INTEGER PRIMARY KEY); INSERT INTO n SELECT id FROM t; DROP TABLE t;"
-        self.machine = self.make(v2=f"{rebuild} ALTER TABLE n RENAME TO t")
-        self.apply("INSERT INTO t VALUES (1, 1)", "INSERT INTO child VALUES (1)")
-        self.successResultOf(self.upgrade(2))
-        self.assertEqual(self.apply("SELECT * FROM child"), [(1,)])
-        self.assertEqual(self.apply("DELETE FROM t", "SELECT * FROM child"), [])
-
-    def test_migration_fails_for_a_trigger_that_cannot_run(self) -> None:
-        for event, value in (("INSERT", '"added"'), ("UPDATE OF value", "last_insert_rowid()"), ("DELETE", "new.id")):
-            self.machine = self.make(v2=f"CREATE TRIGGER g AFTER {event} ON t BEGIN SELECT {value}; END")
-            self.assertIn("the trigger g cannot run", self.failureResultOf(self.upgrade(2)).getErrorMessage())
-
-    def test_foreign_key_violation_rolls_back_all_migrations(self) -> None:
-        self.machine = self.make(v2="INSERT INTO t VALUES (1, 1)", v3="INSERT INTO child VALUES (7)")
-        failure = self.failureResultOf(self.upgrade(3), sqlite3.IntegrityError)
-        self.assertEqual(failure.getErrorMessage(), "row 1 of child refers to a row that is missing in t")
-        self.assertEqual(self.successResultOf(self.machine.start_query(lambda db: (db.version, rows(db)))), (1, []))
-
-    def test_reads_see_the_old_tables_until_the_migration_is_reported_as_done(self) -> None:
-        threads = HeldExecutor()
-        self.machine = self.make(threads, v2="DROP TABLE t")
-        upgrade = self.upgrade(2)
-        done, migrate, arguments = threads.calls.popleft()
-        migrate(*arguments)
-        self.assertEqual((self.machine.version, rows(self.machine)), (1, []))
-        done.callback(None)
-        self.successResultOf(upgrade)
-        self.assertEqual(self.machine.version, 2)
-        self.assertRaises(sqlite3.OperationalError, rows, self.machine)
-
-
-class ArgumentTests(SynchronousTestCase):
-    def test_machine_refuses_invalid_constructor_arguments(self) -> None:
-        cases: list[tuple[dict[str, Any], str]] = [
-            ({"apply": lambda db, command: None}, "apply must be a function of"),
-            ({"migrations": ["CREATE TABLE t (a)"]}, "dict by version"),
-            ({"migrations": {0: ""}}, "versions from 1 on"),
-            ({"migrations": {1: lambda db: None}}, r"migrations\[1\] must be"),
-            (
-                {"migrations": {1: "PRAGMA foreign_keys=OFF;\nBEGIN;\n--\nSELECT 1;\nCOMMIT;"}},
-                r"lines 1 .*, 2 .*, 5 \(",
-            ),
-            ({"migrations": {1: "CREATE TABLE a(b);\nCREATE TABLE sqlite_sequence(name,seq);"}}, "delete line 2 "),
-            ({"next_timer": lambda db: None}, "on_timer must be"),
-        ]
-        for arguments, message in cases:
-            with self.assertRaisesRegex((TypeError, ValueError), message):
-                sqlite_application(**{"apply": call, **arguments})

@@ -15,14 +15,13 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
 from tests.testing._totals import RandomTotals, Totals, add, everything
 from zlayer_consensus import Application
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Delete, Put, encode
-from zlayer_consensus.storage import ApplyContext, IExceptionsAreResults, IStateMachine
+from zlayer_consensus.storage import ApplyContext, IStateMachine
 from zlayer_consensus.testing.simulation import Propose, Query, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation import _store as store
 from zlayer_consensus.testing.simulation._checker import Checker, Violation
@@ -32,24 +31,6 @@ from zlayer_consensus.testing.simulation._plan_file import PlanFileError, load_p
 from zlayer_consensus.testing.simulation._replica import Replica
 
 from .. import ROOT
-
-
-@implementer(IExceptionsAreResults)
-class RaisingTotals(Totals):
-    """Raises an exception other than DomainError, and declares that the state is unchanged when it does."""
-
-    def apply(self, command: list[Any], context: ApplyContext) -> Any:
-        if command[1] % 17 == 0:
-            raise ArithmeticError(f"{command[1]} divides by 17")
-        return super().apply(command, context)
-
-
-class HalfDoneTotals(RaisingTotals):
-    """Changes its state before it raises, although it declares that it does not."""
-
-    def apply(self, command: list[Any], context: ApplyContext) -> Any:
-        self.totals.setdefault(command[0], 0)
-        return super().apply(command, context)
 
 
 class UnsavableTotals(Totals):
@@ -198,12 +179,6 @@ class ApplicationTests(SynchronousTestCase):
         assert outcome is not None
         self.assertRegex(outcome.text, r"entry \d+, \['[abc]', \d+\]: the result is .* at node \d, but .* at node \d")
 
-    def test_simulation_fails_if_apply_changes_the_state_before_raising(self) -> None:
-        """With exceptions_are_results, an application passes only if an exception leaves its state unchanged."""
-        self.assertEqual(self.invariant(HalfDoneTotals), "exceptions are results")
-        report = simulate(Scenario(Application(RaisingTotals), commands=add, read=everything), seeds=self.SEEDS)
-        self.assertGreaterEqual(report.verdicts["passed"], 2)
-
     def test_state_that_cannot_be_saved_is_detected(self) -> None:
         failed = self.failure(UnsavableTotals)
         self.assertIn("the state cannot be saved: Object of type set is not JSON serializable", str(failed))
@@ -260,7 +235,7 @@ class ApplicationTests(SynchronousTestCase):
 
     def test_failure_shows_seed_and_trace_and_saves_a_plan_that_reproduces_it(self) -> None:
         path = Path(self.mktemp())
-        scenario = Scenario(Application(HalfDoneTotals), commands=add)
+        scenario = Scenario(Application(ForgetfulTotals), commands=add)
         failed = self.assertRaises(
             SimulationFailed, simulate, scenario, seeds=self.SEEDS, shrink_seconds=2.0, save_plan=path
         )

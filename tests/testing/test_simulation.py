@@ -22,7 +22,7 @@ from zlayer_consensus.testing import simulate
 from zlayer_consensus.testing.linearizability import Operation, VersionedRegister
 from zlayer_consensus.testing.simulation import Scenario, _run, key_value_store
 from zlayer_consensus.testing.simulation._checker import Violation
-from zlayer_consensus.testing.simulation._plan import KINDS, SEPARATE_KINDS, Plan
+from zlayer_consensus.testing.simulation._plan import CLASS_KINDS, KINDS, SEPARATE_KINDS, Plan
 from zlayer_consensus.testing.simulation._plan_file import dump_plan, load_plan
 from zlayer_consensus.testing.simulation._pool import run_many
 from zlayer_consensus.testing.simulation._report import Report
@@ -76,7 +76,8 @@ class ReproducibilityTests(SynchronousTestCase):
         self.assertEqual(one, self.digests("77", self.SEEDS[::-1]))
 
     def test_every_kind_of_fault_in_a_plan_is_implemented(self) -> None:
-        self.assertEqual(set(World(Plan.draw(1), key_value_store()).faults.kinds), {*KINDS, *SEPARATE_KINDS})
+        kinds = World(Plan.draw(1), key_value_store()).faults.kinds
+        self.assertEqual(set(kinds), {*KINDS, *SEPARATE_KINDS, *CLASS_KINDS})
 
     def test_tracing_does_not_change_a_run(self) -> None:
         plan = Plan.draw(3)

@@ -17,11 +17,11 @@ from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response, State
 from ..client import Ending
 from ..daemon import NodeService, node_service
-from ..errors import NodeNotStarted, NodeStopped
+from ..errors import MemberUnfit, NodeNotStarted, NodeStopped
 from ..network import ITransport
 from ..node import Application, Change, ConsensusNode, InitialMember, Leadership, SnapshotRestored
 from ..raft import Membership
-from ..storage import ILogStore, IPlainState, IStateMachineStore
+from ..storage import IEvaluatingMachine, ILogStore, IPlainState, IStateMachineStore
 from .methods import Attribute, bind
 from .reactor import PrivateReactor, private_reactor
 
@@ -115,9 +115,10 @@ class BaseNode(Generic[Request, Response, State]):
         self._exit_trigger = self._reactor.addSystemEventTrigger("before", "shutdown", self._at_exit)
         _ = service.when_stopped().addCallback(self._has_stopped)
         service.startService()
+        wait = service.node.wait
         try:  # the incarnation is known once the data is loaded
-            await service.node.wait.metrics(lambda status: status.ready if self._wait else bool(status.incarnation))
-        except (CancelledError, NodeStopped):
+            await (wait.ready() if self._wait else wait.metrics(lambda status: bool(status.incarnation)))
+        except (CancelledError, NodeStopped, MemberUnfit):
             await self._shutdown()
             raise
 
@@ -144,9 +145,10 @@ class BaseNode(Generic[Request, Response, State]):
             self._reactor.removeSystemEventTrigger(self._exit_trigger)
 
     def _read_state(self, read: Callable[[State], _T], timeout: float | None, **options: Any) -> Deferred[_T]:
-        """Read a copy. The Twisted node leaves that to ``read`` if the state machine is a class."""
+        """Read a copy. The Twisted node leaves that to ``read`` if the state machine is of the user's own class."""
         reading = self._target.read_state(read, timeout, **options)
-        return reading if IPlainState.providedBy(self._target.machine) else reading.addCallback(deepcopy)
+        is_copied = any(each.providedBy(self._target.machine) for each in (IPlainState, IEvaluatingMachine))
+        return reading if is_copied else reading.addCallback(deepcopy)
 
     def _wait_until(self, condition: Any, timeout: float | None) -> Callable[[], Deferred[Any]]:
         """Return the call for the reactor's thread. The result of a function is copied, as by :meth:`_read_state`."""

@@ -41,6 +41,7 @@ class ConsensusConfig:
     :param snapshot_timeout: seconds without progress after which a snapshot transfer fails.
     :param proposal_timeout: seconds after which a proposal fails with an unknown outcome, unless the caller sets a
         timeout.
+    :param method_timeout: seconds after which a command or a timer of a class fails, and so does a query on fields.
     :param max_proposal_bytes: maximum bytes of an encoded request. The default has room for a value of 1.5 MiB with
         its key.
     :param max_pending_proposals: maximum number of proposals that may wait at this node; more are refused with
@@ -60,8 +61,6 @@ class ConsensusConfig:
         are still written. It is capped at an eighth of the file system, as ``snapshot_bytes_since_last`` is;
         ``max_pending_bytes`` is capped at a sixteenth.
     :param quota_bytes: the limit that the application's ``check_command`` is given; see :ref:`quota`.
-    :param accept_changed_code: for emergencies: start with a class whose code has changed without a new version, and
-        let an exception in the replay of the log fail its command, although that may have been acknowledged.
     :param digest_interval: seconds after which the leader compares the members' states again; 0 turns it off.
     """
 
@@ -79,14 +78,14 @@ class ConsensusConfig:
     max_inflight_bytes: Annotated[int, Meta(ge=1, le=_GIB)] = 8 << 20
     rpc_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 5.0
     snapshot_timeout: Annotated[float, Meta(ge=0.001, le=86_400)] = 60.0
-    proposal_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 5.0
+    proposal_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 10.0
+    method_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 5.0
     max_proposal_bytes: Annotated[int, Meta(ge=1, le=16 << 20)] = 1544 << 10
     max_pending_proposals: Annotated[int, Meta(ge=1, le=10_000_000)] = 20_000
     max_pending_bytes: Annotated[int, Meta(ge=1, le=1 << 40)] = 64 << 20
     forward_proposals: bool = True
     replace_lost: bool = False
     hold_feature_levels: bool = False
-    accept_changed_code: bool = False
     session_ttl_ms: Annotated[int, Meta(ge=1, le=1 << 50)] = 3_600_000
     max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
     low_space_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = 128 << 20

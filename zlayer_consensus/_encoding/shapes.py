@@ -66,18 +66,23 @@ class _Comparison:
         before, after = _members(self._old, old), _members(self._new, new)
         lost = before.keys() - after.keys()
         if lost and (len(before) == 1 or any(kind == "other" for kind, _ in lost)):
-            yield Change(f"{path} has changed its type from {_text(self._old, old)} to {_text(self._new, new)}", False)
+            yield self._other_type(old, new, path)
             return
         for member in sorted(before.keys() | after.keys()):
             kind, name = member
             if member not in after:
                 yield Change(f"{path} can no longer be {name}", False)
             elif member not in before:
-                yield Change(f"{path} can now be {_text(self._new, after[member]) if kind == 'other' else name}", True)
+                text = type_text(self._new, after[member]) if kind == "other" else name
+                yield Change(f"{path} can now be {text}", True)
             elif kind == "tag":  # the results of methods can have any type
                 yield from self.types(before[member], after[member], f"{path}.{name}")
             elif kind != "scalar":
                 yield from self._nodes(before[member], after[member], path)
+
+    def _other_type(self, old: int, new: int, path: str) -> Change:
+        before, after = type_text(self._old, old), type_text(self._new, new)
+        return Change(f"{path} has changed its type from {before} to {after}", False)
 
     def _nodes(self, old: int, new: int, path: str) -> Iterator[Change]:
         if (old, new) in self._compared:
@@ -85,7 +90,7 @@ class _Comparison:
         self._compared.add((old, new))
         (kind, *before), (new_kind, *after) = self._old[old], self._new[new]
         if _identity(self._old[old]) != _identity(self._new[new]):
-            yield Change(f"{path} has changed its type from {_text(self._old, old)} to {_text(self._new, new)}", False)
+            yield self._other_type(old, new, path)
         elif kind == "class":
             yield from self._fields(before[0], after[0], path)
         elif kind in ("enum", "flag", "literal"):
@@ -137,18 +142,18 @@ def _identity(node: list[Any]) -> str:
     return f"{node[0]} {node[1] if node[0] == 'custom' else len(node)}"
 
 
-def _text(shape: Shape, position: int) -> str:
+def type_text(shape: Shape, position: int) -> str:
     """Return a human-readable name of a type."""
     kind, *rest = shape[position]
     if kind == "union":
         return " | ".join([*sorted(rest[1]), *rest[0]])
     if kind == "optional":
-        return f"{_text(shape, rest[0])} | None"
+        return f"{type_text(shape, rest[0])} | None"
     if kind == "custom":
         return f"{rest[0]} (converted by hooks)"
     if kind in _NAMES:
         return _NAMES[kind]
-    items = ", ".join(_text(shape, each) for each in rest)
+    items = ", ".join(type_text(shape, each) for each in rest)
     return f"tuple[{items}, ...]" if kind == "tuple" else f"{kind.removeprefix('fixed ')}[{items}]"
 
 

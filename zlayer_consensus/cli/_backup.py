@@ -23,7 +23,7 @@ from .._util.sync import sync_directory_of, sync_file
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
 from ..kv import ConsensusClient
 from ..node import application_of, decode_members
-from ..storage import BACKUP_MAGIC, BackupDamage, BackupFile, DirectoryBackup, DirectorySummary
+from ..storage import BACKUP_MAGIC, BackupFile, DirectoryBackup, DirectorySummary
 from ._cluster._remote import Remote, cluster_command
 from ._exit import CommandFailed
 from ._files import open_regular, standard_input, standard_output
@@ -31,6 +31,7 @@ from ._log._directory import DataDirectory
 from ._log._payload import describe_membership, plain_membership
 from ._options import DIRECTORY, STREAM
 from ._output import Output, at_time, printable
+from ._verified import verified
 
 _TICK = 1.0
 """Seconds between two steps of the progress bar while a node takes its snapshot."""
@@ -208,21 +209,6 @@ def check(path: str, out: Output) -> ExitCode:
             return ExitCode.DATA_DAMAGED
     _show(backup, path, out)
     return ExitCode.OK
-
-
-def verified(file: BinaryIO, source: str, out: Output, doing: str = "verifying") -> BackupFile:
-    """Read and verify a whole backup, and show the progress.
-
-    :param source: where it comes from, for errors.
-    :raises CommandFailed: if it is damaged.
-    """
-    try:
-        backup = BackupFile(file)
-        with out.progress(backup.snapshot_bytes, doing) as advance:
-            backup.verify(advance)
-    except BackupDamage as error:
-        raise CommandFailed(f"{source}: {error}", ExitCode.DATA_DAMAGED) from error
-    return backup
 
 
 def _show(backup: BackupFile, path: str, out: Output) -> None:

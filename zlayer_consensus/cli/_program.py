@@ -10,7 +10,7 @@ import click
 from ._exit import exit_codes
 
 _COMMANDS: Final = {
-    "dev": ("_dev", "Run a temporary cluster on this machine, for development."),
+    "dev": ("_dev", "Run a cluster on this machine, for development."),
     "init": ("_init", "Write the files of a new cluster."),
     "certs": ("_certs", "Create certificates for the nodes of a cluster."),
     "status": ("_cluster._status", "Show all members: who leads, who lags, who is missing."),
@@ -30,6 +30,7 @@ _COMMANDS: Final = {
     "propose": ("_cluster._calls", "Propose a command of your application."),
     "query": ("_cluster._calls", "Send a query to your application."),
     "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),
+    "check": ("_check", "Try a release of your application on the data in a backup."),
     "restore": ("_restore", "Create a new cluster from backups, or from an SQLite file."),
     "export": ("_sqlite", "Write the database in a backup to an SQLite file."),
     "log": ("_log._group", "Inspect the log and the snapshots of a node."),

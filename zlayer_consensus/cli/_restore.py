@@ -12,20 +12,26 @@ from typing import Any, BinaryIO
 
 import click
 
+from .. import daemon  # which imports its modules when they are used
 from .._config.consensus import ConsensusConfig
 from .._util.addresses import address_rule, name_rule
 from .._util.sync import sync_directory_of
 from ..errors import ExitCode
 from ..node import InitialMember, application_of, encode_members
 from ..storage import BackupDamage, BackupFile, NewMember, RealFileSystem, RestorePlan, restore_backup
-from ._backup import backup_fields, left_out, verified
+from ._application import import_application
+from ._backup import backup_fields, left_out
+from ._check import converted, is_of_class, raise_if_failed
 from ._exit import CommandFailed
 from ._files import open_regular
 from ._init import Client, Setup, setup_options
 from ._options import DIRECTORY, FILE, YES, common_options
 from ._output import Output, amount, at_time, confirmed, printable
 from ._sqlite import backup_of_database, is_database
+from ._verified import verified
 
+_NEW_CLUSTER_ID = b"restored"
+"""Differs from the id of every cluster, so that a check runs ``on_new_cluster``."""
 _MOVE_AWAY = (
     "stop every node of the old cluster and move its data directory away before a new node starts. Otherwise, two "
     "clusters could grant the same lock"
@@ -95,6 +101,33 @@ def _warnings(plan: RestorePlan) -> Iterator[str]:
         )
 
 
+# The application
+
+
+def _checked(plan: RestorePlan, path: str, name: str, directory: str, stack: ExitStack, out: Output) -> RestorePlan:
+    """Try an application on the chosen backup; return the plan to follow, which differs if that had to be converted.
+
+    :param directory: where the nodes' files are going to be. Temporary files are kept on its disk.
+    :param stack: removes a converted backup.
+    """
+    application = import_application(name)
+    while not os.path.isdir(directory):
+        directory = os.path.dirname(os.path.abspath(directory))
+    backup = stack.enter_context(converted(application, plan.chosen, path, directory))
+    found = daemon.check_state(application, backup.state(), _NEW_CLUSTER_ID, directory)
+    raise_if_failed(application, found, path)
+    for warning in found.timers:
+        out.note(warning)
+    return plan if backup is plan.chosen else RestorePlan([backup])
+
+
+def _require_no_application(backup: BackupFile, writes_configurations: bool) -> None:
+    """Refuse a backup that cannot be restored without ``--application``."""
+    recorded = application_of(backup.end.membership)
+    if is_of_class(backup) or (writes_configurations and recorded not in ("kv", "")):
+        raise click.UsageError(f"the cluster ran the application {recorded}; name it with --application MODULE:NAME")
+
+
 # Writing the directories
 
 
@@ -110,12 +143,8 @@ def _write_data(plan: RestorePlan, members: Sequence[NewMember], cluster_name: s
         return restore_backup(RealFileSystem(), plan, members, origin, time_ms, os.urandom, advance)
 
 
-def _restore(
-    plan: RestorePlan, members: Sequence[NewMember], setup: Setup | None, cluster_name: str | None, out: Output
-) -> None:
+def _restore(plan: RestorePlan, members: Sequence[NewMember], setup: Setup | None, name: str, out: Output) -> None:
     """Create the data directories, and with a ``setup`` the other files of the nodes."""
-    names = [cluster_name, *(each.header.cluster_name for each in plan.backups), setup.cluster_name if setup else ""]
-    name = next(filter(None, names), ConsensusConfig().cluster_name)
     with ExitStack() as cleanup:
         for folder in map(setup.folder, setup.nodes) if setup else ():
             os.makedirs(folder)
@@ -131,13 +160,12 @@ def _restore(
         out.put("restored", {**fields, "cluster_id": cluster_id.hex(), "cluster_name": name}, text)
 
 
-def _advise(plan: RestorePlan, setup: Setup | None, out: Output) -> None:
+def _advise(plan: RestorePlan, out: Output) -> None:
     """Say how to continue an old cluster."""
     application = application_of(plan.chosen.end.membership)
     if application != "kv":
         known = f", {application}" if application else ""
-        how = ": set node.application in each node.toml" if setup is not None and not setup.application else ""
-        out.note(f"each node has to run the application of the old cluster{known}, with its settings{how}")
+        out.note(f"each node has to run the application of the old cluster{known}, with its settings")
     out.note(_MOVE_AWAY)
 
 
@@ -217,14 +245,15 @@ def restore_command(
     If DIRECTORY is from zconsensus init, its CA and tokens are used again. The store's revision jumps to the current
     time in microseconds. Nodes of the old cluster cannot connect to the new one.
 
-    For a state in SQLite, FILE may also be an ordinary database with the schema that the migrations of --application
-    make. That application is imported then.
+    Name your own application with --application. It is imported, and tried on the data as by zconsensus check, before
+    anything is written. For a state in SQLite, FILE may also be an ordinary database with the schema that its
+    migrations make.
     """
     if bool(nodes) == bool(members):
         raise click.UsageError("name the nodes of the new cluster, either with --node or with --member")
     is_import = any(map(is_database, files))
-    if members and ((application and not is_import) or clients or peer_port or client_port):
-        raise click.UsageError("--application, --token, --peer-port and --client-port need --node")
+    if members and (clients or peer_port or client_port):
+        raise click.UsageError("--token, --peer-port and --client-port need --node")
     setup = Setup(directory, nodes, application, clients, peer_port, client_port, restored=True) if nodes else None
     places = [
         NewMember(m.node_id, m.peer_address, m.client_address, m.name, os.path.join(directory, f"node-{m.node_id}"))
@@ -235,14 +264,17 @@ def restore_command(
     opened: list[AbstractContextManager[BinaryIO]]
     with ExitStack() as stack:
         if is_import:
-            application = setup.application if setup else application
             if len(files) > 1 or not application:
                 raise click.UsageError("an SQLite file is restored alone, and needs --application")
-            opened = [backup_of_database(files[0], application, directory, int(time.time() * 1000))]
+            opened = [backup_of_database(files[0], import_application(application), directory, int(time.time() * 1000))]
         else:
             opened = [open_regular(path) for path in files]
         paths = {verified(stack.enter_context(each), path, out): path for each, path in zip(opened, files, strict=True)}
-        plan = RestorePlan(list(paths))
+        plan = followed = RestorePlan(list(paths))
+        if application:
+            followed = _checked(plan, paths[plan.chosen], application, directory, stack, out)
+        else:
+            _require_no_application(plan.chosen, setup is not None)
         if not is_import:
             _show(plan, paths, out)
             out.flush()
@@ -251,11 +283,12 @@ def restore_command(
         if not confirmed(f"Create a new cluster with {amount(len(places), 'member')}?", yes):
             out.note("nothing was written")
             ctx.exit(ExitCode.CANCELLED)
+        names = [cluster_name, *(each.header.cluster_name for each in paths), setup.cluster_name if setup else ""]
         try:
-            _restore(plan, places, setup, cluster_name, out)
+            _restore(followed, places, setup, next(filter(None, names), ConsensusConfig().cluster_name), out)
         except BackupDamage as error:
             raise CommandFailed(f"{paths[plan.chosen]}: {error}", ExitCode.DATA_DAMAGED) from error
     if not is_import:
-        _advise(plan, setup, out)
+        _advise(plan, out)
     if setup is not None:
         out.text(setup.instructions())

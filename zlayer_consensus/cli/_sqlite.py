@@ -12,15 +12,16 @@ import click
 
 from .._util.sync import sync_directory_of, sync_file
 from ..errors import ExitCode
-from ..node import ApplicationVersion, SessionTable, without_sessions
+from ..node import Application, ApplicationVersion, SessionTable, without_sessions
 from ..raft import LogId, Member, Membership, SnapshotPoint
 from ..sqlite import SQLITE_MAGIC, ordinary_file, snapshot_file
+from ..sqlite import describe_changes as describe_changes  # noqa: PLC0414  # for the log tool
 from ..storage import encode_backup, verify_machine
-from ._backup import verified
 from ._exit import CommandFailed
 from ._files import open_regular
 from ._options import FILE, NEW_FILE, common_options
 from ._output import Output, at_time
+from ._verified import verified
 
 _CHUNK_BYTES = 256 << 10
 
@@ -32,16 +33,12 @@ def is_database(path: str) -> bool:
 
 
 @contextmanager
-def backup_of_database(path: str, name: str, beside: str, time_ms: int) -> Iterator[BinaryIO]:
+def backup_of_database(path: str, application: Application, beside: str, time_ms: int) -> Iterator[BinaryIO]:
     """Return a temporary backup whose state is an ordinary SQLite file.
 
-    :param name: the application, as in ``node.application``.
     :param beside: a directory, which need not exist, on the disk that is to hold temporary files.
     :raises CommandFailed: if the file cannot be the application's state.
     """
-    from ..daemon import application_named  # slow to import
-
-    application = application_named(name, "--application")
     release = ApplicationVersion(application, verify_machine(application.make_machine()))
     stand_in = Member(1, bytes(16), "localhost:1", "localhost:2", "file")  # a restore replaces the members
     point = SnapshotPoint(LogId(1, 1), Membership.initial([stand_in], release.levels, release.schema), time_ms, 0)

@@ -77,7 +77,7 @@ class ApplicationClient(ClusterClient, Generic[Request, Response]):
         """Replicate a command, and apply it at most once; fires with its result.
 
         :raises DomainError: if the command raised it, as its result.
-        :raises CallFailed: if it raised another exception. It may have changed the state, and is not retried.
+        :raises CallFailed: if it raised another exception. It has changed nothing, and is not retried.
         :raises ResultUnavailable: the command was applied, but its result was lost, or does not fit the types.
         :raises OutcomeUnknown: the command may have been applied, or may still be.
         :raises ConsensusError: after any other error, the command is not applied. That includes ``CommandRefused``, a

@@ -14,3 +14,4 @@ from ._node_service import node_service as node_service
 from ._node_service import NodeService as NodeService
 from ._process._descriptors import connection_limits as connection_limits
 from ._run import run as run
+from ._application import check_state as check_state

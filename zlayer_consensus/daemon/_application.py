@@ -5,20 +5,19 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 
 from .._config.file import ConfigFileError
-from ..errors import ConfigError, StorageError
-from ..node import Application, ApplicationVersion, as_application, digest_kind_of, without_sessions
-from ..storage import ApplyContext, RealFileSystem, VerifiedMachine, needed_memberships, newest_chunks, verify_machine
+from ..node import Application, ApplicationVersion, as_application, digest_kind_of, refuse_exceptions, without_sessions
+from ..raft import EntryKind, Membership
+from ..replicated import ClassMachine, ReleaseCheck, StateCopy
+from ..storage import ChangesDiffer, RealFileSystem, SavedState, saved_state, verify_machine
 from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
@@ -35,53 +34,45 @@ def load_application(config: NodeConfig) -> Application:
     return application_named(config.application, config.sources.of("node.application"))
 
 
-def check_application(application: Application, config: NodeConfig) -> None:
-    """Check an application against a node's settings and its data directory, as the start of the node does.
+def check_application(application: Application, config: NodeConfig, cluster_id: bytes) -> ReleaseCheck:
+    """Check an application against a node's settings and its data directory; see :func:`check_state`.
 
-    :raises ConfigError: if the initial state is too large, or the newest snapshot cannot be taken over or converted.
-    :raises WrongApplication, VersionTooOld, ClusterTooOld, TypesChanged, CodeChanged: if it does not fit the cluster.
+    :raises ConfigError: if the initial state is too large.
     :raises StorageFailed: if the data directory cannot be read.
     """
-    files, machine = RealFileSystem(), verify_machine(application.make_machine())
-    release = ApplicationVersion(application, machine, config.consensus.accept_changed_code)
-    release.check_config(config.consensus)
-    memberships = needed_memberships(files, config.data_dir)
-    for each in memberships:
+    ApplicationVersion(application, verify_machine(application.make_machine())).check_config(config.consensus)
+    return check_state(application, saved_state(RealFileSystem(), config.data_dir), cluster_id)
+
+
+def check_state(
+    application: Application, saved: SavedState, cluster_id: bytes, beside: str | None = None
+) -> ReleaseCheck:
+    """Check an application against saved data, as the start of a node does. A class is also tried on a copy of it.
+
+    :param cluster_id: the cluster in which it would run.
+    :param beside: the directory for the copy; None for the temporary one of the system.
+    :raises WrongApplication, VersionTooOld, ClusterTooOld, TypesChanged: if it does not fit the cluster.
+    :raises ConfigError: if the snapshot cannot be taken over with this library.
+    """
+    machine = verify_machine(application.make_machine())
+    release = ApplicationVersion(application, machine)
+    memberships = [] if saved.chunks is None else [saved.point.membership]
+    for each in memberships + [Membership.decode(e.payload) for e in saved.entries if e.kind == EntryKind.CONFIG]:
         release.check_cluster(each)
-    if (chunks := newest_chunks(files, config.data_dir)) is None:
-        return
+    refuse_exceptions(saved.entries, saved.point.last.index)
     try:
-        if machine.trial is not None and memberships[-1].levels.application < release.version:
-            _try_conversion(machine, without_sessions(chunks), release.version)
-        elif machine.library is not None:
-            machine.library.check_snapshot(without_sessions(chunks))
-    except (ConfigError, StorageError):
-        raise
-    except Exception as error:  # the application's conversion may raise anything
-        rule = f"cannot take over the newest snapshot in {config.data_dir}: {_one_line(error)}"
-        raise ConfigError("version", release.version, rule) from error
-
-
-def _try_conversion(verified: VerifiedMachine, chunks: Iterator[bytes], version: int) -> None:
-    """Restore a snapshot into a machine without threads, and convert it to a version."""
-    machine: Any = verified.machine
-
-    async def each() -> AsyncIterator[bytes]:
-        for chunk in chunks:
-            yield chunk
-
-    async def convert() -> None:
-        async with AsyncExitStack() as stack:
-            if verified.has_working_directory:
-                machine.open(stack.enter_context(TemporaryDirectory(prefix="zconsensus-")))
-                stack.push_async_callback(machine.close)
-            await machine.restore(each())
-            await machine.on_version(ApplyContext(0, 0, 0, version))
-
-    failures: list[Failure] = []
-    _ = Deferred.fromCoroutine(convert()).addErrback(failures.append)
-    for failure in failures:
-        failure.raiseException()
+        if isinstance(machine.machine, ClassMachine):
+            with (
+                TemporaryDirectory(".tmp", "zconsensus-", beside) as directory,
+                closing(StateCopy(machine.machine, directory)) as copy,
+            ):
+                copy.load(saved)
+                return copy.check(cluster_id)
+        if machine.library is not None and saved.chunks is not None:
+            machine.library.check_snapshot(without_sessions(saved.chunks))
+    except (ValueError, ChangesDiffer) as error:
+        return ReleaseCheck(f"it cannot load the data: {_one_line(error)}")
+    return ReleaseCheck()
 
 
 def application_named(name: str, source: str) -> Application:

@@ -354,7 +354,8 @@ class NodeService(Service, Generic[Request, Response, State]):
         if joins:
             await node.join(list(config.join))
         if self._application.main is not None:
-            await node.wait.ready()
+            # Unlike ``wait.ready``, this does not fail at an unfit member, which has to go on voting.
+            await node.wait.metrics(lambda status: status.ready)
             if not self._stopping:
                 self._main = Deferred.fromCoroutine(self._run_main(self._application.main)).addErrback(self._fail)
 

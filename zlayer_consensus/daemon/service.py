@@ -53,7 +53,7 @@ class Options(usage.Options):
     longdesc = ""
     optParameters: ClassVar[list[list[Any]]] = [["config", "c", None, "The node's configuration file (TOML)."]]
     optFlags: ClassVar[list[list[Any]]] = [
-        ["check", None, "Check the configuration, show what a start would do, and exit."]
+        ["check", None, "Check the configuration and the data, show what a start would do, and exit."]
     ]
 
     settings: NodeConfig
@@ -126,10 +126,17 @@ class Options(usage.Options):
         application = load_application(self.settings)
         with exit_on_error():
             config, cluster_id, ignored = effective_config(self.settings)
-            check_application(application, config)
+            found = check_application(application, config, cluster_id)
+        if found.error:
+            print_error(f"{application.name} cannot use the data in {config.data_dir}: {found.error}")
+            raise SystemExit(int(ExitCode.APPLICATION_FAILED))
         certificates = [tls.warning for tls in config.certificates.values()]
-        for line in filter(None, (config.exposure, *config.warnings, *certificates)):
+        for line in filter(None, (config.exposure, *config.warnings, *certificates, *found.timers)):
             print_error(f"warning: {line}")
+        for line in found.calls:
+            print(f"changed: {line}")
+        if found.migrations:
+            print(f"pending migrations: {', '.join(found.migrations)}; on a copy they took {found.seconds:.1f} s")
         for line in ignored:
             print(line)
         if overrides := config.sources.overrides():

@@ -39,9 +39,6 @@ from ._messages import MAX_STATUS_BYTES as MAX_STATUS_BYTES
 from ._messages import MAX_TIMEOUT_MS as MAX_TIMEOUT_MS
 from ._messages import OperateReply as OperateReply
 from ._messages import OperateRequest as OperateRequest
-from ._messages import FailureReply as FailureReply
-from ._messages import FailureRequest as FailureRequest
-from ._messages import MAX_FAILURE_TEXT as MAX_FAILURE_TEXT
 from ._messages import ProbeReply as ProbeReply
 from ._messages import ProbeRequest as ProbeRequest
 from ._messages import ProposeReply as ProposeReply

@@ -30,7 +30,8 @@ class Endpoint(NamedTuple):
     reply_limit: int = _SMALL
 
 
-# A stream identifies an RPC by its position here, so a new one goes at the end.
+# A stream identifies an RPC by its position here, so a new one goes at the end. Version 0.2.0 has another RPC at
+# position 13: do not use that number while a member of that version can be in the cluster.
 _ENDPOINTS = (
     Endpoint("vote", "control", raft.VoteRequest, raft.VoteReply),
     Endpoint("heartbeat", "control", raft.HeartbeatRequest, raft.HeartbeatReply),
@@ -83,7 +84,6 @@ _ENDPOINTS = (
         reply_limit=messages.MAX_EVENTS * (4 * 1024 + 32) + messages.MAX_STATUS_BYTES + _SMALL,
     ),
     Endpoint("probe", "probe", messages.ProbeRequest, messages.ProbeReply),
-    Endpoint("failure", "control", messages.FailureRequest, messages.FailureReply),
 )
 
 ENDPOINTS = {endpoint.name: endpoint for endpoint in _ENDPOINTS}

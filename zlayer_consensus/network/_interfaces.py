@@ -19,8 +19,6 @@ from ..raft import NO_RUN_ID, ClusterId, Incarnation, NodeId, OptionalId, Reply,
 from ._messages import (
     DigestReply,
     DigestRequest,
-    FailureReply,
-    FailureRequest,
     IdentifyReply,
     IdentifyRequest,
     OperateReply,
@@ -44,19 +42,10 @@ RpcRequest = (
     | DigestRequest
     | StatusRequest
     | ProbeRequest
-    | FailureRequest
 )
 """Any request between nodes. Requests and replies are immutable."""
 RpcReply = (
-    Reply
-    | SnapshotChunkReply
-    | ProposeReply
-    | OperateReply
-    | IdentifyReply
-    | DigestReply
-    | StatusReply
-    | ProbeReply
-    | FailureReply
+    Reply | SnapshotChunkReply | ProposeReply | OperateReply | IdentifyReply | DigestReply | StatusReply | ProbeReply
 )
 """The reply to an :data:`RpcRequest`: each type of request has one type of reply."""
 Progress = Callable[[int], object]

@@ -17,9 +17,6 @@ from ._problems import ProblemKind as ProblemKind
 from ._problems import TASK_FAILED as TASK_FAILED
 from ._replies import describe as describe
 from ._replies import call_failed as call_failed
-from ._replies import is_of_host as is_of_host
-from ._commands._failures import CallsRaised as CallsRaised
-from ._replies import refusal_for as refusal_for
 from ._state._digests import digest_kind_of as digest_kind_of
 from ._state._recovery import recover as recover
 from ._state._sessions import decode_registration as decode_registration
@@ -33,3 +30,8 @@ from ._upgrades import application_of as application_of
 from ._upgrades import ApplicationVersion as ApplicationVersion
 from ._upgrades import shapes_in as shapes_in
 from ._wait import Wait as Wait
+from ._workers import Worker as Worker
+from ._replies import open_reply as open_reply
+from ._state._recovery import refuse_exceptions as refuse_exceptions
+from ._state._sessions import read_sessions as read_sessions
+from ._events import without_details as without_details

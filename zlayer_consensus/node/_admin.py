@@ -23,6 +23,7 @@ from ..raft import (
     RemoveLearner,
     ReplaceMember,
     Role,
+    schema_id,
 )
 from ..status import Status
 from . import _operations as ops
@@ -33,7 +34,7 @@ from ._driver import Driver
 from ._log_limit import LogLimit
 from ._members._address_book import GENERATION, AddressBook
 from ._observers import Observers
-from ._upgrades import application_of, has_types_of
+from ._upgrades import application_of
 
 
 class _Budget:
@@ -412,11 +413,7 @@ def _check_release(node_id: int, found: IdentifyReply, membership: Membership) -
     except VersionTooOld as error:
         raise MembershipRefused("too_old", f"node {node_id}: {error}") from None
     version = membership.levels.application
-    if (
-        membership.schema
-        and found.levels.application == version
-        and not has_types_of(found.schema_id, membership.schema)
-    ):
+    if membership.schema and found.levels.application == version and found.schema_id != schema_id(membership.schema):
         raise MembershipRefused("invalid", f"node {node_id} has other types than version {version} of the application")
 
 

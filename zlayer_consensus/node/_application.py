@@ -145,7 +145,7 @@ class Application(Generic[Request, Response, State]):
         if described is not None:
             if given := [each for each in _FROM_CLASS if self._arguments[each] is not None]:
                 raise TypeError(f"{' and '.join(given)} cannot be given for a class, which declares that itself")
-            state, name, version, types = described.make_machine, described.name, described.version, described.types
+            state, name, version, types = described.make_machine, described.name, None, described.types
         name, version = "app" if name is None else name, 1 if version is None else version
         if types is not None and not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
@@ -202,13 +202,6 @@ class Application(Generic[Request, Response, State]):
         :raises TypeError, ValueError: as the constructor does.
         """
         return Application(**self._arguments | changes)
-
-    def query_function(self, machine: Any) -> Callable[[Any, Any], object] | None:
-        """Return the function that answers the queries of a node with this machine.
-
-        :meta private:
-        """
-        return self.query if self.description is None else lambda _state, query: machine.answer(query)
 
     def make_machine(self) -> IStateMachine:
         """Return a new state machine in the initial state.

@@ -14,6 +14,7 @@ from ._events import RecentEvents
 from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
 from ._upgrades import ApplicationVersion
+from ._workers import Worker
 
 
 @attrs.frozen(kw_only=True)
@@ -26,6 +27,7 @@ class ChunkSizes:
     :param apply_bytes: bytes of entries that are fetched at once to be applied.
     :param batch_entries: the most proposals that are appended together.
     :param batch_bytes: a batch of proposals is complete when it has this many bytes.
+    :param part_bytes: bytes of a migration's changes in one entry.
     :param session_bytes: bytes of client sessions' replies in one chunk of a snapshot.
     :param encode_step_seconds: if positive, the pause after each step of encoding a ``FunctionStateMachine``. Without
         it, the work would take no time on a simulated clock, and never be interrupted.
@@ -34,6 +36,7 @@ class ChunkSizes:
     apply_bytes: int = 256 << 10
     batch_entries: int = 2048
     batch_bytes: int = 4 << 20
+    part_bytes: int = 1 << 20
     session_bytes: int = 64 << 10
     encode_step_seconds: float = 0.0
 
@@ -46,6 +49,7 @@ class NodeContext:
     :param budget: divides work for clients among the turns of the event loop.
     :param wall_clock: seconds since 1970.
     :param events: keeps the latest lines of ``log``.
+    :param make_worker: returns a new worker with a name, for the application's methods.
     :param check_command: see :class:`~zlayer_consensus.Application`.
     """
 
@@ -59,6 +63,7 @@ class NodeContext:
     events: RecentEvents
     chunk_sizes: ChunkSizes
     release: ApplicationVersion
+    make_worker: Callable[[str], Worker]
     check_command: Callable[[Any, Any, int], object] | None = None
 
 

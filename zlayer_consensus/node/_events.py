@@ -11,6 +11,8 @@ from zope.interface import implementer
 from ..network import MAX_EVENTS, Event
 
 _MAX_TEXT: Final = 1000
+_DETAILS_AFTER: Final = {"unfit": ": ", "slow_method": "; "}
+"""The problems whose texts may contain data, such as an SQL statement, and what precedes that part."""
 
 
 @implementer(ILogObserver)
@@ -25,12 +27,20 @@ class RecentEvents:
         if event["log_level"] is not LogLevel.debug:
             newest = self._events[-1].at_ms if self._events else 0
             at = max(int(event["log_time"] * 1000), newest + 1)
-            self._events.append(Event(at, event["log_level"].name, one_line(formatEvent(event))))
+            shown = event | {"traceback": "see the node's log"}  # clients that may not read get events, too
+            if "problem" in event and "text" in event:
+                shown["text"] = without_details(event["problem"], event["text"])
+            self._events.append(Event(at, event["log_level"].name, one_line(formatEvent(shown))))
         globalLogPublisher(event)
 
     def since(self, at_ms: int) -> tuple[Event, ...]:
         """Return the events after a time, oldest first."""
         return tuple(event for event in self._events if event.at_ms > at_ms)
+
+
+def without_details(kind: str, text: str) -> str:
+    """Return the text of a problem without the part that may contain data."""
+    return text.partition(_DETAILS_AFTER[kind])[0] if kind in _DETAILS_AFTER else text
 
 
 def one_line(text: str) -> str:

@@ -199,7 +199,7 @@ class ForwardServer(Part):
             payload = SessionSettings.of(self._config).encode(owner)
         elif kind == EntryKind.NOOP:
             payload = bytes(len(payload))  # any other content is the note of a restore
-        elif len(payload) <= self._config.max_proposal_bytes:
+        elif len(payload) <= self._config.max_proposal_bytes and self._applied.verified.evaluating is None:
             command = self._types.decode_request(payload)
             self._node.release.check_command(command, self._core.settled_membership)
             self._command_check.check(command, session, sequence)

@@ -191,29 +191,46 @@ CALLS_FAIL: Final = ProblemKind(
     "calls_fail",
     ExitCode.HARMLESS,
     LogLevel.warn,
-    "Callers get CallFailed, a timer is dropped, and the cluster goes on.",
-    "fix the application in a new version; the node's log has the traceback",
+    "Such a call changes nothing.",
+    "fix the application; the traceback is in the log of the node that ran the call, for a command the leader",
 )
-AWAITS_FAILURE: Final = ProblemKind(
-    "awaits_failure",
+TIMERS_FAIL: Final = ProblemKind(
+    "timers_fail",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "They change nothing, and are tried again, after ten minutes at most.",
+    "fix the application; the leader's log has the traceback",
+    ended="no longer has timers of {subject} that fail",
+)
+SLOW_METHOD: Final = ProblemKind(
+    "slow_method",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Commands wait meanwhile, and at method_timeout the call fails.",
+    "let it look at fewer items, or divide the work among several calls",
+)
+METHOD_HANGS: Final = ProblemKind(
+    "method_hangs",
     ExitCode.APPLICATION_FAILED,
     LogLevel.error,
-    "Until then it applies nothing, and serves no reads.",
-    'start the members that are down, and see "An exception in the application" in the troubleshooting guide',
+    "Until it ends, other calls of that method at this node fail at once.",
+    "the node's log says where it was; give what it waits for a timeout, or restart the node",
+    ended="runs calls of {subject} again",
 )
-MEMBER_FAILED: Final = ProblemKind(
-    "member_failed",
+UNFIT: Final = ProblemKind(
+    "unfit",
     ExitCode.APPLICATION_FAILED,
     LogLevel.error,
-    "Starting it again may not be enough.",
-    'its log has the traceback; see "An exception in the application" in the troubleshooting guide',
+    "It still votes and stores entries, but is not ready.",
+    "restart it with a corrected release, or with the former one",
+    ended="runs methods again",
 )
-UPGRADE_FAILS: Final = ProblemKind(
-    "upgrade_fails",
-    ExitCode.APPLICATION_FAILED,
-    LogLevel.error,
-    "The cluster keeps working at its version, and the leader tries again from time to time.",
-    "correct the data with commands, or deploy a corrected release of the new version, or go back to the old one",
+VOID_ENTRY: Final = ProblemKind(
+    "void_entry",
+    ExitCode.BROKEN_INVARIANT,
+    LogLevel.critical,
+    "All members skip it, so its command has done nothing.",
+    "this is a defect of zlayer-consensus: keep the logs, and report it",
 )
 UPGRADE_HELD_BACK: Final = ProblemKind(
     "upgrade_held_back",

@@ -17,9 +17,7 @@ from ..errors import (
     ConsensusError,
     ConversionError,
     DomainError,
-    InvariantBroken,
     ResultUnavailable,
-    StorageError,
 )
 
 NO_ROOM = "there is no room for it in the leader's reply"
@@ -29,8 +27,6 @@ _REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
 _MAX_ERROR_TEXT = 240
 """The maximum length of an error's text. It fits into the space that a leader's reply reserves for each outcome."""
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
-_HOST_ERRORS = (MemoryError, RecursionError, StorageError, InvariantBroken)
-"""Errors that are caused by the host on which a command runs, and not by the command."""
 
 
 class KeptReply(bytes):
@@ -70,6 +66,32 @@ def kept_reply(index: int, value: Any, codec: Codec | None) -> KeptReply:
         return KeptReply(_UNAVAILABLE + _REFUSAL.encode([index, _unavailable(index, error).problem]))
 
 
+def kept_result(result: bytes) -> bytes:
+    """Return the outcome of an evaluated command that has returned an encoded result."""
+    return _OK + result
+
+
+def kept_refusal(error: DomainError) -> bytes:
+    """Return the outcome of an evaluated command that was refused. What cannot be encoded is left out."""
+    try:
+        return _DOMAIN + _REFUSAL.encode(_parts(error))
+    except Exception:  # a subclass may lack the attributes, or have anything in them
+        reason = getattr(error, "reason", None)
+        reason = str.__str__(reason) if isinstance(reason, str) else type(error).__name__
+        return _DOMAIN + _REFUSAL.encode([_bounded(reason), _bounded(_text(error)), {}])
+
+
+def kept_failure(error: BaseException) -> bytes:
+    """Return the outcome of an evaluated command that has failed, in the form that ``for_python`` recognizes."""
+    failed = call_failed(error)
+    return _DOMAIN + _REFUSAL.encode([failed.code, str(failed), failed.attributes()])
+
+
+def open_reply(outcome: bytes) -> tuple[bytes, DomainError | None]:
+    """Return the encoded result of an evaluated command, or else its refusal. A failure has the form of a refusal."""
+    return (outcome[1:], None) if outcome.startswith(_OK) else (b"", DomainError(*_REFUSAL.decode(outcome[1:])))
+
+
 def _read(index: int, reply: KeptReply, wanted: Codec | None) -> Any:
     kind, data = reply[:1], bytes(reply[1:])
     if kind == _DOMAIN:
@@ -101,24 +123,6 @@ def _unavailable(index: int, error: Exception) -> ResultUnavailable:
     return ResultUnavailable(index, describe(error))
 
 
-def is_of_host(error: BaseException, around: BaseException | None, *others: type[BaseException]) -> bool:
-    """Return whether an exception, or one of its causes, comes from this host, and so must stop the node.
-
-    :param around: the exception that was being handled when the application was called. It is not a cause.
-    :param others: further types that count.
-    """
-    seen = {id(None), id(around)}
-    pending: list[Any] = [error]
-    for each in pending:  # the list grows during the loop
-        if id(each) in seen:
-            continue
-        seen.add(id(each))
-        if isinstance(each, _HOST_ERRORS + others) or not isinstance(each, Exception):
-            return True
-        pending += [each.__cause__, each.__context__, *(each.exceptions if isinstance(each, ExceptionGroup) else ())]
-    return False
-
-
 def call_failed(error: BaseException) -> CallFailed:
     """Return the error for the caller of a method that has raised an exception."""
     failed = CallFailed(type(error).__name__, _bounded(_text(error)))
@@ -126,27 +130,21 @@ def call_failed(error: BaseException) -> CallFailed:
     return failed
 
 
-def refusal_for(error: BaseException) -> DomainError:
-    """Return an exception as the result of its command, in the form in which that is sent and kept."""
-    failed = call_failed(error)
-    return DomainError(failed.code, str(failed), failed.attributes())
-
-
-def describe(error: BaseException) -> str:
-    """Return an error as short text that is the same at every node."""
+def describe(error: BaseException, limit: int = _MAX_ERROR_TEXT) -> str:
+    """Return an error as text of about ``limit`` characters at most, which is the same at every node."""
     if isinstance(error, ConversionError):
-        return _bounded(error.problem)
-    return _bounded(f"{type(error).__name__}: {_text(error)}")
+        return _bounded(error.problem, limit)
+    return _bounded(f"{type(error).__name__}: {_text(error)}", limit)
 
 
 def _text(error: BaseException) -> str:
     try:
         return str(error)
-    except Exception:  # the application's exception may have a faulty __str__
+    except BaseException:  # the application's exception may have a faulty __str__
         return "an error that cannot be shown"
 
 
-def _bounded(text: str) -> str:
+def _bounded(text: str, limit: int = _MAX_ERROR_TEXT) -> str:
     text = _ADDRESS.sub("", text).encode(errors="backslashreplace").decode()
     # The end is kept, too: it has the last part of a long path to a value, and the value's type.
-    return text if len(text) <= _MAX_ERROR_TEXT else f"{text[: _MAX_ERROR_TEXT // 2]}...{text[-_MAX_ERROR_TEXT // 2 :]}"
+    return text if len(text) <= limit else f"{text[: limit // 2]}...{text[-limit // 2 :]}"

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.error import TimeoutError as DeferredTimeout
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError, DeadlineExceeded
+from ..errors import ConsensusError, DeadlineExceeded, MemberUnfit
 from ..status import Status
 from ._deadlines import check_timeout
 from ._observers import Observers
@@ -67,8 +67,17 @@ class Wait:
         return self.metrics(lambda m: m.last_applied >= index, timeout, f"{index} to be applied")
 
     def ready(self, timeout: float | None = None) -> Deferred[Status]:
-        """Wait until this node is ready (see :attr:`Status.ready`), so that another one may be stopped."""
-        return self.metrics(lambda m: m.ready, timeout, "the node to be ready")
+        """Wait until this node is ready (see :attr:`Status.ready`), so that another one may be stopped.
+
+        :raises MemberUnfit: if it is unfit, for example because its migration has failed.
+        """
+
+        def is_ready(status: Status) -> bool:
+            if status.release is not None and status.release.unfit:
+                raise MemberUnfit(status.node_id, status.release.unfit)
+            return status.ready
+
+        return self.metrics(is_ready, timeout, "the node to be ready")
 
     def state(self, role: str, timeout: float | None = None) -> Deferred[Status]:
         """Wait until the node has this role."""

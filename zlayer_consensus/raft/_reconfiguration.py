@@ -17,7 +17,7 @@ from ._progress import LeaderState, PendingChange, Progress, ProgressState, Tran
 from ._quorum import majority
 from ._replication import append_local, is_live, live_peers, send_heartbeat, send_round
 from ._state import State
-from ._types import EntryKind, FeatureLevels, NewEntry
+from ._types import CANNOT_LEAD, EntryKind, FeatureLevels, NewEntry
 
 _PROMOTION_TIMEOUTS = 10
 """Stop waiting for a learner's promotion once it has been silent for this many maximum election timeouts."""
@@ -179,10 +179,12 @@ def _resign(s: State, leader: LeaderState) -> None:
     """Step down, since this leader is no longer a voter, and ask another voter to campaign (H-42)."""
     send_round(s, leader)
     targets = [
-        (p.match_index, -peer) for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)
+        (p.match_index, _rank(s, peer), -peer)  # the log comes first, because nobody would complete it
+        for peer, p in leader.peers.items()
+        if peer in s.membership.voters and is_live(s, p)
     ]
     if targets:
-        s.send(-max(targets)[1], TimeoutNowRequest(s.term))
+        s.send(-max(targets)[2], TimeoutNowRequest(s.term))
     s.become_follower(s.term, None, "no_voter")
 
 
@@ -228,19 +230,33 @@ def transfer(s: State, token: Token, target: int | None) -> None:
         leader.transfer.tokens.append(token)
     elif not is_live(s, p):
         s.out.refused += (Refused(token, TransferFailed(target, "it does not respond")),)
+    elif _rank(s, target) < _rank(s, s.node_id):
+        reason = (
+            "it cannot lead now" if _rank(s, target) == CANNOT_LEAD else "it has an older release of the application"
+        )
+        s.out.refused += (Refused(token, TransferFailed(target, reason)),)
     else:
         leader.transfer = Transfer(target, s.now + s.config.election_timeout_max, [token])
         tick_transfer(s, leader, leader.transfer)
 
 
-def _best_transfer_target(s: State, leader: LeaderState, *, needs_space: bool = False) -> int | None:
-    """Return the most up-to-date voter. Voters with full disks come last, or are excluded with ``needs_space``."""
+def _rank(s: State, node_id: int) -> int:
+    return s.ranks.get(node_id, s.ranks.get(s.node_id, 0))
 
-    def key(item: tuple[int, Progress]) -> tuple[bool, int, int]:
-        return (not item[1].full, item[1].match_index, -item[0])
+
+def _best_transfer_target(s: State, leader: LeaderState, *, needs_space: bool = False) -> int | None:
+    """Return the most up-to-date voter of the highest rank.
+
+    Voters with full disks come last. With ``needs_space`` they are excluded, and so are those that cannot lead.
+    """
+
+    def key(item: tuple[int, Progress]) -> tuple[bool, bool, int, int, int]:
+        peer, p = item
+        has_caught_up = p.match_index + s.config.replication_lag_threshold >= s.log.last.index
+        return (not p.full, has_caught_up, _rank(s, peer), p.match_index, -peer)
 
     live = [(peer, p) for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)]
-    eligible = [(peer, p) for peer, p in live if not (needs_space and p.full)]
+    eligible = [(peer, p) for peer, p in live if not (needs_space and (p.full or s.ranks.get(peer) == CANNOT_LEAD))]
     return max(eligible, key=key)[0] if eligible else None
 
 

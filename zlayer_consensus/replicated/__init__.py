@@ -1,4 +1,4 @@
-"""Classes with commands and queries, as a state machine."""
+"""Classes with commands and queries: their definition, running their methods, fields and timers."""
 
 from lazy_loader import attach_stub
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import decimal
 import inspect
 import re
+from collections.abc import Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 from .._encoding.raft_types import Describable
 from .._util.addresses import name_rule
-from ._definition import Definition, Keywords, check_fields, definition_of
+from .._util.functions import check_function
+from ._definition import Definition, check_fields, definition_of
 from ._methods import Method
 from ._running import Timers, running
 
@@ -17,7 +20,7 @@ if TYPE_CHECKING:
     from ..storage import ApplyContext
 
 _RESERVED: Final = ("context", "timers", "db")
-_ATTRIBUTE: Final = re.compile(r"(?!_keywords$|_abc_|migrations$)_?[a-z]\w*")
+_ATTRIBUTE: Final = re.compile(r"(?!_application_name$|_decimal_context$|_abc_|migrations$)_?[a-z]\w*")
 """The name of what may be meant as a field, and not as a constant."""
 
 
@@ -28,39 +31,31 @@ class Replicated(Describable):
     inherited. Every field needs a default, and one of the types that :func:`~zlayer_consensus.declare_raft_types`
     lists. Pass the class itself wherever an :class:`~zlayer_consensus.Application` is expected.
 
-    The class takes keywords, as in ``class Seats(Replicated, name="seats")``. Subclasses do not inherit them.
-
-    :param name: the name of the application; by default that of ``previous``, or else of the class. The log records it.
-    :param version: its version, from 1 on. Every change of a command or of the fields needs a new one.
-    :param previous: the class of an earlier version, which nodes run until all members have this one. The state is then
-        converted: by the class method ``from_previous(old)`` if this class defines it, or else field by field. See
-        :doc:`/upgrades`.
+    :param name: the name of the application, as in ``class Seats(Replicated, name="seats")``; by default that of the
+        class. The log records it. Subclasses do not inherit it.
+    :cvar migrations: by name, functions that change the stored data for a new release. Each gets the stored fields as a
+        dict, and changes that in place. In it, an object is a dict, a member of an enum is its value, and an object in
+        a union is ``{"ClassName": {...}}``. What is left out gets its default. They run once, in order, and those of
+        base classes first. A new cluster starts from the defaults, and only records them. See :doc:`/upgrades`.
     :raises TypeError: for a mistake in the class. Some are found only when a node or a client is created for it.
     """
 
     __slots__ = ()
-    _keywords: ClassVar[Keywords]
+    _application_name: ClassVar[str | None]
+    _decimal_context: ClassVar[decimal.Context]
+    migrations: ClassVar[Mapping[Any, Any]] = {}
 
-    def __init_subclass__(
-        cls,
-        *,
-        name: str | None = None,
-        version: int | None = None,
-        previous: type[Replicated] | None = None,
-        **others: Any,
-    ) -> None:
+    def __init_subclass__(cls, *, name: str | None = None, **others: Any) -> None:
+        if former := " and ".join(f"{each}=" for each in ("version", "previous") if each in others):
+            raise TypeError(f"remove {former} from {cls.__name__}: edit the class itself, and give it migrations")
         if others and cls.__mro__[cls.__mro__.index(Describable) + 1] is object:
-            raise TypeError(
-                f"{cls.__name__} has the unknown keyword {', '.join(others)}; there are name, version and previous"
-            )
+            raise TypeError(f"{cls.__name__} has the unknown keyword {', '.join(others)}; there is only name")
         super().__init_subclass__(**others)
-        if "_keywords" in vars(cls):  # for slots, the class is made a second time, without its keywords
+        if "_application_name" in vars(cls):  # for slots, the class is made a second time, without its keywords
             return
         if name is not None and (rule := name_rule(name)):
             raise TypeError(f"the name of {cls.__name__} {rule}, not {name!r}")
-        if previous is not None and Replicated not in getattr(previous, "__mro__", ()):
-            raise TypeError(f"previous must be the class of an earlier version of {cls.__name__}, not {previous!r}")
-        cls._keywords = Keywords(name, version, previous)
+        cls._application_name, cls._decimal_context = name, decimal.getcontext().copy()
         annotated = inspect.get_annotations(cls)
         for attribute in (*vars(cls), *annotated) if not cls.__module__.startswith("zlayer_consensus.") else ():
             if problem := _problem_with(cls, attribute, attribute in annotated):
@@ -68,7 +63,7 @@ class Replicated(Describable):
 
     @property
     def context(self) -> ApplyContext:
-        """The entry that a command is running for. A command must not read any other clock.
+        """The time of the command that is running, and a number that is unique to it.
 
         :raises RuntimeError: in a query, and on an instance that is not the state of a node.
         """
@@ -87,7 +82,7 @@ class Replicated(Describable):
     def on_new_cluster(self) -> None:
         """Override this to change the state when a cluster was restored from a backup; see :ref:`new-cluster`.
 
-        It runs like a command, before any other. Every exception stops the node.
+        It runs like a migration, before any command.
         """
 
     @classmethod
@@ -100,15 +95,23 @@ class Replicated(Describable):
         check_fields(cls)
 
     @classmethod
-    def _last_version(cls) -> int:
-        """Return the version of a class that names none."""
-        return 1
+    def _check_migration(cls, title: str, migration: Any) -> bytes:
+        """Refuse what cannot be a migration; return a hash by which an edit is noticed, or empty bytes."""
+        check_function(title, migration, "data")
+        return b""
+
+    @classmethod
+    def _shape(cls) -> object:
+        """Return the types of the fields as plain data. They are a part of the release."""
+        from ._fields import shape_of_fields  # a client does not need it
+
+        return shape_of_fields(cls)
 
     @classmethod
     def _make_machine(cls) -> Any:
-        from ._machine import ObjectMachine  # a client does not need it
+        from ._fields import FieldsMachine
 
-        return ObjectMachine(definition_of(cls))
+        return FieldsMachine(definition_of(cls))
 
 
 def _problem_with(cls: type, name: str, is_annotated: bool) -> str:
@@ -117,6 +120,8 @@ def _problem_with(cls: type, name: str, is_annotated: bool) -> str:
     inherited = next((vars(base)[name] for base in cls.__mro__[1:] if name in vars(base)), None)
     if name in _RESERVED and isinstance(inherited, property):
         return f"would hide self.{name}; choose another name"
+    if name == "from_previous":
+        return "would never be called: change the stored data with a function in migrations"
     if isinstance(value, Method):
         if value.name != name:
             return f"is the function {value.name}; a decorator below this one has to use functools.wraps"

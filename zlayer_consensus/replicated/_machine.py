@@ -1,232 +1,180 @@
-"""The state machine of a class whose state is its fields."""
+"""What the state machines of both kinds of class have in common."""
 
 from __future__ import annotations
 
-import struct
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from copy import deepcopy
-from hashlib import sha256
-from itertools import chain, pairwise, takewhile
-from typing import Any, Final
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any, Final, TypeVar
 
-from sortedcontainers import SortedList
-from zope.interface import implementer
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred
 
-from .._encoding import cbor
-from .._encoding.shapes import Shape
-from .._encoding.typed import StateCodec
-from ..storage import (
-    ApplyContext,
-    IExceptionsAreResults,
-    IExecutor,
-    IMeasured,
-    INewCluster,
-    InlineExecutor,
-    IPlainState,
-    IStateMachine,
-    IStateThreads,
-    IStateTimers,
-    IStateTrial,
-)
+from ..errors import ConversionError
+from ..status import ReleaseStatus
+from ..storage import ApplyContext, IDraft, IExecutor, InlineExecutor
 from ._definition import Definition
-from ._executor import Executor
+from ._draft import Draft, Workspace
+from ._records import LEADING, MIGRATION, RELEASE, TIMER, Leading, RecordChange, Records, Timer, split_changes
+from ._running import Running
 
-_VERSION, _TIMERS, _FIELDS = b"V", b"T", b"F"
-"""The kinds of records in a snapshot. The version comes first."""
-_HEAD: Final = struct.Struct("<cI")
-"""The kind and the length of a record. A chunk has whole records."""
-_CHUNK_TIMERS, _CHUNK_BYTES = 1000, 256 << 10
-_DIGEST_BYTES: Final = 16
+T = TypeVar("T")
 
-
-class _TimerTable:
-    """A :class:`~._running.TimerStore` in memory."""
-
-    def __init__(self) -> None:
-        self._deadlines: dict[bytes, int] = {}
-        self.ordered: SortedList[tuple[int, bytes]] = SortedList()
-
-    def set(self, call: bytes, due_ms: int) -> None:
-        self.cancel(call)
-        self._deadlines[call] = due_ms
-        self.ordered.add((due_ms, call))
-
-    def cancel(self, call: bytes) -> bool:
-        due_ms = self._deadlines.pop(call, None)
-        if due_ms is not None:
-            self.ordered.remove((due_ms, call))
-        return due_ms is not None
-
-    def due(self, now_ms: int, limit: int) -> list[bytes]:
-        return [call for _, call in takewhile(lambda timer: timer[0] <= now_ms, self.ordered.islice(0, limit))]
-
-    def chunks(self) -> Iterator[bytes]:
-        batch, size = [], 0
-        for number, timer in enumerate(self.ordered, 1):
-            batch.append(list(timer))
-            size += len(timer[1])
-            if len(batch) == _CHUNK_TIMERS or size >= _CHUNK_BYTES or number == len(self.ordered):
-                yield _record(_TIMERS, cbor.dumps(batch, canonical=False))
-                batch, size = [], 0
+_MANY_RECORDS: Final = 2000
+"""More changes of records than this would block the event loop, so they are made on a copy, in a thread."""
 
 
-@implementer(IStateMachine, IPlainState, IStateTimers, IStateTrial, IStateThreads, INewCluster)
-@implementer(IExceptionsAreResults, IMeasured)
-class ObjectMachine:
-    """An instance of the class, and its timers.
+class ClassMachine(ABC):
+    """The records of a class, and the running of its methods. A subclass keeps the application's data.
 
-    :raises TypeError: if the type of a field cannot be converted.
-    :raises ConversionError: if a default does not have its field's type.
+    It provides ``IStateMachine``, ``IEvaluatingMachine``, ``IStateThreads`` and ``IMeasured``, and declares them. The
+    subclass saves :attr:`records` in its snapshots, includes them in its digests, and replaces them in ``restore``.
     """
 
-    migrations = ()
-
     def __init__(self, definition: Definition) -> None:
-        self._versions = definition.versions
-        self._codecs = {version: StateCodec(each.cls) for version, each in definition.versions.items()}
-        self._version = definition.version
-        self._is_new = True
-        """Whether the state is neither from the cluster's first entry nor from a snapshot."""
-        self._make_executor: Callable[[str], IExecutor] = lambda _name: InlineExecutor()
-        self._executor = Executor(definition)
-        self._timers = _TimerTable()
-        self.state: Any = definition.cls()
-        self.state_shape = self._codecs[self._version].shape
-        self.cluster_shape: Shape | None = None
-        self._initial = b"".join(self.snapshot())
-        self._size = len(self._initial)
-        """The bytes of the state's encoding when it was last hashed or loaded."""
-
-    def apply(self, command: Any, context: ApplyContext) -> Any:
-        """See :meth:`IStateMachine.apply`."""
-        return self._executor.command(self.state, command, context, self._timers)
-
-    def answer(self, query: Any) -> Any:
-        """Return the result of a query."""
-        return self._executor.query(self.state, query)
-
-    def next_timer(self) -> int | None:
-        """See :meth:`IStateTimers.next_timer`."""
-        return self._timers.ordered[0][0] if self._timers.ordered else None
-
-    def on_timer(self, context: ApplyContext) -> Any:
-        """See :meth:`IStateTimers.on_timer`."""
-        return self._executor.timers(self.state, context, self._timers, lambda run: run())
-
-    def on_new_cluster(self, context: ApplyContext) -> None:
-        """See :meth:`INewCluster.on_new_cluster`."""
-        self._executor.new_cluster(self.state, context, self._timers)
-
-    def encode_initial_state(self) -> bytes:
-        """See :meth:`IPlainState.encode_initial_state`."""
-        return self._initial
-
-    def start_from(self, data: bytes) -> None:
-        """See :meth:`IPlainState.start_from`."""
-        loader = _Loader(self._codecs)
-        loader.feed(data)
-        self._version, self.state, self._timers = loader.finish()
-
-    def snapshot(self, version: int = 1) -> Iterator[bytes]:
-        """See :meth:`IStateMachine.snapshot`. The whole state is encoded before the method returns."""
-        return iter([chunk for chunk in self.snapshot_steps() if chunk])
-
-    def snapshot_steps(self) -> Iterator[bytes]:
-        """See :meth:`IPlainState.snapshot_steps`."""
-        yield _record(_VERSION, cbor.dumps(self._version))
-        yield from self._timers.chunks()
-        yield from (chunk and _record(_FIELDS, chunk) for chunk in self._codecs[self._version].chunks(self.state))
-
-    def digest_steps(self) -> Iterator[bytes]:
-        """See :meth:`IPlainState.digest_steps`."""
-        total, size = sha256(), 0
-        for data in chain(self._timers.chunks(), self._codecs[self._version].hashed_parts(self.state)):
-            total.update(data)
-            size += len(data)
-            yield b""
-        self._size = size
-        yield total.digest()[:_DIGEST_BYTES]
-
-    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        """See :meth:`IStateMachine.restore`."""
-        loader = _Loader(self._codecs)
-        async for chunk in chunks:
-            loader.feed(chunk)
-        self._version, self.state, self._timers = loader.finish()
-        self._is_new, self._size = False, loader.size
-
-    def measure(self) -> tuple[int, int]:
-        """See :meth:`IMeasured.measure`."""
-        return len(self._timers.ordered), self._size
-
-    # Versions
+        self.definition = definition
+        self.records = Records()
+        self._release: tuple[object, bytes, ReleaseStatus] | None = None
+        """The latest result of :meth:`release`, after what it depends on."""
+        self.use_threads(lambda _name: InlineExecutor())
 
     def use_threads(self, make_executor: Callable[[str], IExecutor]) -> None:
         """See :meth:`IStateThreads.use_threads`."""
         self._make_executor = make_executor
 
-    async def on_version(self, context: ApplyContext) -> None:
-        """Start with the class of the cluster's first version, or convert the state to a later one."""
-        if self._is_new:
-            self.state = self._versions[context.version].cls()
-        else:
-            self.state = await self._converted(context.version, lambda: None)
-        self._version, self._is_new = context.version, False
+    def _in_thread(self, name: str, function: Callable[[], T]) -> Deferred[T]:
+        """Call a function in a thread that ends with it."""
+        executor = self._make_executor(name)
+        result = executor.run(function)
+        _ = executor.stop()
+        return result
 
-    async def try_version(self, context: ApplyContext, copied: Callable[[], object]) -> None:
-        """See :meth:`IStateTrial.try_version`."""
-        await self._converted(context.version, copied)
+    # For the subclass
 
-    async def _converted(self, version: int, copied: Callable[[], object]) -> Any:
-        executor, first = self._make_executor("conversion"), self._version
-        try:
-            # Not by its encoding: the new version may be the fix for a state that cannot be saved.
-            state = await executor.run(deepcopy, self.state)
-            copied()
-            return await executor.run(self._convert, state, first, version)
-        finally:
-            _ = executor.stop()
+    @abstractmethod
+    def _apply(self, changes: list[bytes], records: list[RecordChange]) -> Deferred[None] | None:
+        """Apply the changes that a workspace has produced, all or none; see :class:`IEvaluatingMachine`.
 
-    def _convert(self, state: Any, first: int, last: int) -> Any:
-        for old, new in pairwise(each for each in self._versions if first <= each <= last):
-            source, definition = self._codecs[old], self._versions[new]
-            if definition.converts_state:
-                source, state = self._codecs[new], definition.cls.from_previous(state)
-            reader = self._codecs[new].reader()  # so that the state is the same as one from a snapshot
-            for chunk in source.chunks(state):
-                reader.feed(chunk)
-            state = reader.finish()
-        return state
+        The changes of a migration come alone. None of the changes is empty.
 
+        :param records: how :attr:`records` is going to change afterwards.
+        """
 
-def _record(kind: bytes, data: bytes) -> bytes:
-    return _HEAD.pack(kind, len(data)) + data
+    @abstractmethod
+    def _workspace(self) -> Workspace:
+        """Return a workspace that starts from the applied data."""
 
+    @abstractmethod
+    def _size(self) -> int:
+        """Return the approximate size of the data in bytes. It must be quick."""
 
-class _Loader:
-    """Builds a state and its timers from the chunks of a snapshot."""
+    def _misfit(self, pending: Mapping[str, Any]) -> str:
+        """Return why the class cannot work with the data, or an empty string. Called when releases have changed.
 
-    def __init__(self, codecs: Mapping[int, StateCodec]) -> None:
-        self._codecs, self._version, self._timers = codecs, 0, _TimerTable()
-        self.size = 0
+        :param pending: the migrations that have not run.
+        """
+        return ""
 
-    def feed(self, chunk: bytes) -> None:
-        end = 0
-        self.size += len(chunk)
-        while end < len(chunk):
-            kind, size = _HEAD.unpack_from(chunk, end)
-            end += _HEAD.size + size
-            data = chunk[end - size : end]
-            if kind == _VERSION:
-                self._version = cbor.loads(data)
-                self._fields = self._codecs[self._version].reader()
-            elif kind == _TIMERS:
-                for due_ms, call in cbor.loads(data):
-                    self._timers.set(call, due_ms)
-            elif kind == _FIELDS:
-                self._fields.feed(data)
-            else:
-                raise ValueError("it was written by another kind of state machine")
+    def _obstacle(self) -> str:
+        """Return why no method can run at the moment, or an empty string. It must be quick."""
+        return ""
 
-    def finish(self) -> tuple[int, Any, _TimerTable]:
-        return self._version, self._fields.finish(), self._timers
+    def _former_records(self, timers: Iterable[tuple[bytes, int, int]], version: int) -> Records:
+        """Return the records for a state that version 0.2.0 has saved.
+
+        :param timers: each a call, its deadline, and the cluster time at which it was set.
+        :param version: of the application. The migrations whose names are numbers up to it have run.
+        """
+        types, hashes = self.definition.types, self.definition.migration_hashes
+        items = {
+            MIGRATION + name.encode(): hashes[name] for name in hashes if name.isdecimal() and int(name) <= version
+        }
+        items[LEADING] = Leading().encode()  # so that ``on_new_cluster`` is pending
+        for key, due_ms, set_ms in timers:
+            try:
+                call = types.encode_stored(types.decode_request(key))  # it lacks the arguments that had their defaults
+            except ConversionError:
+                call = key
+            items[TIMER + key] = Timer(call, due_ms, set_ms).encode()
+        return Records(items.items())
+
+    def _query(self, call: Any, instance: object, db: object, convert: Callable[[Any], T]) -> T:
+        """Run a query, and convert its result. Any thread may call this."""
+        return self.definition.run(call, Running(instance, None, None, db), convert)
+
+    def _read(self, function: Callable[[Any], T], instance: object, db: object) -> T:
+        """Call a function with an instance, as if it were a query."""
+        return self.definition.call(Running(instance, None, None, db), partial(function, instance))
+
+    # For the node
+
+    def apply(self, command: list[bytes], context: ApplyContext) -> Deferred[None] | None:
+        """Apply the changes of consecutive entries; see :class:`IEvaluatingMachine`."""
+        records: list[RecordChange] = []
+        changes = []
+        for each in command:
+            of_records, of_data = split_changes(each)
+            records += of_records
+            if of_data:
+                changes.append(of_data)
+        applying = self._apply(changes, records)
+        return self._update(records) if applying is None else applying.addCallback(lambda _: self._update(records))
+
+    def _update(self, changes: list[RecordChange]) -> Deferred[None] | None:
+        if len(changes) <= _MANY_RECORDS:
+            self.records.update(changes)
+            return None
+
+        def updated() -> Records:
+            records = self.records.copy()
+            records.update(changes)
+            return records
+
+        return self._in_thread("timers", updated).addCallback(partial(setattr, self, "records"))
+
+    def draft(self) -> IDraft:
+        """See :meth:`IEvaluatingMachine.draft`."""
+        return Draft(self.definition, self.records.copy(), self._workspace())
+
+    def release(self, cluster_id: bytes) -> ReleaseStatus:
+        """See :meth:`IEvaluatingMachine.release`."""
+        known = self.records.releases
+        if self._release is None or self._release[0] is not known or self._release[1] != cluster_id:
+            self._release = known, cluster_id, self._compare(known, cluster_id)
+        obstacle = self._obstacle()
+        return replace(self._release[2], unfit=obstacle) if obstacle else self._release[2]
+
+    def _compare(self, known: Mapping[bytes, bytes], cluster_id: bytes) -> ReleaseStatus:
+        definition, leading = self.definition, self.records.leading
+        pending = definition.pending_migrations(known)
+        unfit = self._misfit(pending)
+        for name, digest in definition.migration_hashes.items():
+            recorded = known.get(MIGRATION + name.encode())
+            if recorded and recorded != digest:
+                unfit = f"its migration {name} was edited after it had run; restore its text, and add a new migration"
+        is_restored = LEADING in known and leading.cluster_id != cluster_id
+        return ReleaseStatus(
+            id=definition.release_id,
+            number=int.from_bytes(known.get(RELEASE + definition.release_id.encode(), b"")),
+            leading=leading.number,
+            leading_since=leading.since,
+            pending=(*pending, *(["on_new_cluster"] if is_restored else [])),
+            unfit=unfit,
+        )
+
+    def next_due(self) -> int | None:
+        """See :meth:`IEvaluatingMachine.next_due`."""
+        first = self.records.next_timer()
+        return None if first is None else first[0]
+
+    def failing_calls(self) -> list[tuple[str, int, str]]:
+        """See :meth:`IEvaluatingMachine.failing_calls`."""
+        return self.records.failing()
+
+    def decode_logged(self, call: bytes, result: bytes) -> tuple[Any, Any]:
+        """See :meth:`IEvaluatingMachine.decode_logged`."""
+        return self.definition.types.decode_logged(call, result)
+
+    def measure(self) -> tuple[int, int]:
+        """See :meth:`IMeasured.measure`."""
+        return self.records.count_timers(), self._size()

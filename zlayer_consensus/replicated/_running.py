@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol
 
@@ -11,6 +10,7 @@ from typing_extensions import TypeVar
 
 from .._encoding.raft_types import Command
 from ..errors import DomainError
+from ._records import TIMER, Records, Timer
 
 if TYPE_CHECKING:
     from ..storage import ApplyContext
@@ -20,33 +20,30 @@ _MAX_SECONDS: Final = 10**15
 _MAX_CALL_BYTES: Final = 1 << 20
 
 
-class TimerStore(Protocol):
-    """The pending timers of a state: encoded calls, each with its deadline in cluster time."""
+class _CallTypes(Protocol):
+    """The methods of ``ClassTypes`` that encode stored calls."""
 
-    def set(self, call: bytes, due_ms: int) -> None:
-        """Add a timer, or move it."""
-
-    def cancel(self, call: bytes) -> bool:
-        """Remove a timer; return whether there was one."""
-
-    def due(self, now_ms: int, limit: int) -> list[bytes]:
-        """Return the first calls that are due, ordered by their deadlines, and then by their bytes."""
+    def encode_stored(self, call: Any) -> bytes: ...
+    def key_of(self, call: Any) -> bytes: ...
 
 
 class Timers(Generic[_Owner]):
     """The timers of a :class:`Replicated`: commands that are stored in the state, and run at a later cluster time.
 
-    They run in the order of their deadlines, once, and never early. They can be late, as during an election. If a call
-    is refused, the nodes log that, and drop it.
+    They run in the order of their deadlines, take effect once, and are never early. They can be late, as during an
+    election. A timer whose call is refused is dropped. One that fails stays, and is tried again after a pause that
+    doubles from a second to ten minutes.
 
     Two calls are equal if they have the same method and the same arguments, of the same types.
     """
 
-    def __init__(self, store: TimerStore, encode: Callable[[Any], bytes], now_ms: int) -> None:
-        self._store = store
-        self._encode = encode
-        self._now_ms = now_ms
-        self._changed: set[bytes] = set()
+    def __init__(
+        self, types: _CallTypes, records: Records, changed: dict[bytes, bytes | None], context: ApplyContext
+    ) -> None:
+        self._types = types
+        self._records = records
+        self._changed = changed
+        self._now_ms = context.elapsed_ms
 
     def set(self, call: Command[Any, _Owner], *, after: float) -> None:
         """Store a copy of a call, and run it after so many seconds. This replaces the timer of an equal call.
@@ -56,21 +53,23 @@ class Timers(Generic[_Owner]):
         :raises ConversionError: if it is not a command of this class, or an argument has the wrong type.
         :raises TypeError: if the time is no ``int`` or ``float``.
         """
-        data = self._encode(call)
+        data = self._types.encode_stored(call)
         if not isinstance(after, int | float):
             raise TypeError(f"after must be a number of seconds, such as timedelta.total_seconds(), not {after!r}")
         if not 0 <= after <= _MAX_SECONDS:
             raise DomainError("invalid_timer", f"after must be a number of seconds from 0 to 10^15, not {after!r}")
         if len(data) > _MAX_CALL_BYTES:
             raise DomainError("invalid_timer", f"the call has {len(data)} bytes, and a timer at most {_MAX_CALL_BYTES}")
-        self._changed.add(data)
-        self._store.set(data, self._now_ms + math.ceil(after * 1000))
+        timer = Timer(data, self._now_ms + math.ceil(after * 1000), self._now_ms)
+        self._changed[TIMER + self._types.key_of(call)] = timer.encode()
 
     def cancel(self, call: Command[Any, _Owner]) -> bool:
         """Remove the timer of an equal call; return whether there was one."""
-        data = self._encode(call)
-        self._changed.add(data)
-        return self._store.cancel(data)
+        key = TIMER + self._types.key_of(call)
+        is_set = self._changed.get(key, self._records.items.get(key)) is not None
+        if is_set:
+            self._changed[key] = None
+        return is_set
 
 
 class Running(NamedTuple):

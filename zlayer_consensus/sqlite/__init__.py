@@ -4,5 +4,5 @@ from lazy_loader import attach_stub
 
 __getattr__, _, _ = attach_stub(__name__, __file__)
 
-__all__ = ["Database", "ReplicatedDatabase", "Rows", "SqliteStateMachine"]
+__all__ = ["Database", "ReplicatedDatabase", "Rows"]
 __dir__ = __all__.copy

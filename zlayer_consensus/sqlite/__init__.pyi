@@ -1,7 +1,7 @@
 """What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
 from ._class import ReplicatedDatabase as ReplicatedDatabase
-from ._machine import SqliteStateMachine as SqliteStateMachine
+from ._changes import describe_changes as describe_changes
 from ._database import Database as Database
 from ._database import Rows as Rows
 from ._files import ordinary_file as ordinary_file

@@ -1,61 +1,105 @@
-"""Turns an ordinary SQLite file into one that commands could have made. Everything here blocks."""
+"""Turns an ordinary SQLite file, or the database of an earlier version, into ours. Everything here blocks."""
 
 from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
+from typing import Final, TypeAlias
 
 import apsw
 
+from ..replicated import MIGRATION, Definition, Records, for_new_cluster
 from ..storage import ApplyContext
-from ._connections import LARGEST_ROWID, Writer, as_sqlite3
-from ._contents import damage_in, digest, rebuild_indexes, rowid_names, schema_of, tables_of
-from ._database import Migration, quoted
+from ._connections import RECORDS, as_sqlite3
+from ._contents import create_records, damage_in, digest, rebuild_indexes, records_of, rowid_names, schema_of, tables_of
+from ._database import quoted
+from ._workspace import DatabaseWorkspace, MigrationFailed
+from ._writer import LARGEST_ROWID, Writer
 
-_NAMED = 5
+FormerRecords: TypeAlias = Callable[[Iterable[tuple[bytes, int, int]], int], Records]
+"""Gets the timers and the version of an application of 0.2.0."""
+
+_FORMER_TIMERS: Final = "zconsensus_timers"
+_NAMED: Final = 5
 """How many differences between two schemas an error names."""
 
 
-def adopt(
-    source: str, directory: str, own_tables: str, migrations: Mapping[int, Migration], version: int, then: str
-) -> str:
+def adopt(source: str, directory: str, definition: Definition, former_records: FormerRecords) -> str:
     """Copy a database into a directory, and check the copy; return its path.
 
-    :param version: the version of the application whose tables it must have.
-    :param own_tables: a script that creates the machine's own tables, unless they exist.
-    :param then: a script that runs on the copy at the end.
+    An exported file says which migrations it has run. Any other file must have the tables of all of them.
+
     :raises ValueError: if it is refused.
     :raises sqlite3.Error: if it cannot be read or copied.
     """
     path = os.path.join(directory, "copy.sqlite")
-    with closing(Writer(os.path.join(directory, "empty.sqlite"))) as empty:
-        try:
-            empty.migrate(own_tables, migrations, ApplyContext(1, 0, 0, version))
-        except Exception as error:  # a function may raise anything
-            raise ValueError(f"the application's migrations fail with {type(error).__name__}: {error}") from error
-        expected = schema_of(empty)
     _copy(source, path)
     with closing(Writer(path)) as writer:
-        with writer.transaction(ApplyContext(1, 0, 0, version)):
-            writer.executescript(own_tables)
-        _compare(schema_of(writer), expected)
-        try:
-            rebuild_indexes(writer, version)
-            if damage := damage_in(writer, constraints=True):
-                raise sqlite3.IntegrityError(f"its integrity check fails: {damage}")
-            writer.check_foreign_keys()
-        except sqlite3.IntegrityError as error:
-            raise ValueError(str(error)) from error
-        digest(writer)  # it fails for a value that is too large
-        for table in tables_of(writer):
-            if _has_largest_rowid(writer, table):
-                raise ValueError(f"the table {table} has the largest rowid, {LARGEST_ROWID}, which is not allowed")
-        with writer.transaction(ApplyContext(1, 0, 0, version)):
-            writer.executescript(then)
+        tables = tables_of(writer)
+        if RECORDS in tables:
+            records = records_of(writer).items
+        elif _FORMER_TIMERS in tables:
+            [(version,)] = writer.run("PRAGMA user_version")
+            records = former_records(_former_timers(writer), version).items
+        else:
+            records = {MIGRATION + name.encode(): each for name, each in definition.migration_hashes.items()}
+        replace_records(writer, for_new_cluster(records))
+        _compare(schema_of(writer), _schema_after(definition, records, os.path.join(directory, "empty.sqlite")))
+        _check(writer)
         writer.run("PRAGMA wal_checkpoint(FULL)")
     return path
+
+
+def convert_former(writer: Writer, version: int, former_records: FormerRecords) -> None:
+    """Convert the database of an application of 0.2.0 or earlier, which had that version."""
+    timers = _former_timers(writer) if _FORMER_TIMERS in tables_of(writer) else []
+    replace_records(writer, former_records(timers, version).items)
+
+
+def _former_timers(writer: Writer) -> list[tuple[bytes, int, int]]:
+    return writer.run(f"SELECT call, due_ms, set_ms FROM {_FORMER_TIMERS}")
+
+
+def replace_records(writer: Writer, records: Mapping[bytes, bytes]) -> None:
+    """Give a database our own table with these rows, in place of what it has of ours."""
+    with writer.transaction():
+        for table in (_FORMER_TIMERS, RECORDS):
+            writer.control(f"DROP TABLE IF EXISTS {table}")
+        writer.control("PRAGMA user_version = 0")
+        create_records(writer)
+        writer.write_records(records.items())
+
+
+def _schema_after(definition: Definition, records: Mapping[bytes, bytes], path: str) -> dict[str, list[str]]:
+    """Return the schema that the recorded migrations make in a new database."""
+    pending = definition.pending_migrations(records)
+    migrations = {name: each for name, each in definition.migrations.items() if name not in pending}
+    with closing(Writer(path)) as writer:
+        replace_records(writer, {})
+        with closing(DatabaseWorkspace(path, definition.cls, lambda closed: closed.release(bool))) as workspace:
+            try:
+                changes = definition.call(None, lambda: workspace.migrate(migrations, None, ApplyContext(1, 0, 0)))
+            except MigrationFailed as error:
+                raise ValueError(f"the application's migrations fail in an empty database: {error}") from error
+        writer.apply([changes], [])
+        return schema_of(writer)
+
+
+def _check(writer: Writer) -> None:
+    """Refuse rows that commands could not have written."""
+    try:
+        rebuild_indexes(writer)
+        if damage := damage_in(writer, constraints=True):
+            raise sqlite3.IntegrityError(f"its integrity check fails: {damage}")
+        writer.check_foreign_keys()
+    except sqlite3.IntegrityError as error:
+        raise ValueError(str(error)) from error
+    digest(writer)  # it fails for a value that is too large
+    for table in tables_of(writer):
+        if _has_largest_rowid(writer, table):
+            raise ValueError(f"the table {table} has the largest rowid, {LARGEST_ROWID}, which is not allowed")
 
 
 def _copy(source: str, path: str) -> None:

@@ -1,46 +1,25 @@
-"""The connections to the database: one that writes, and any number that read."""
+"""What all connections to the database have in common, and those that read."""
 
 from __future__ import annotations
 
-import datetime as dt
-import os
-import re
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
-from decimal import Decimal
-from enum import Enum
 from functools import lru_cache, partial
 from itertools import islice, pairwise
 from secrets import token_hex
 from typing import Any, Final
-from uuid import UUID
 
 import apsw
 
-from ..errors import DomainError, StorageFailed, StorageFull
-from ..storage import ApplyContext
-from ._database import (
-    SCHEMA_PRAGMAS,
-    Database,
-    InvalidValue,
-    Migration,
-    Parameters,
-    Rows,
-    quoted,
-    statements_of,
-    words_of,
-)
-from ._functions import LOCAL, MAX_ARGUMENTS, UNSAFE, Functions
-from ._library import LIBRARY_ID, WriterVfs, translated
+from ._database import SCHEMA_PRAGMAS, Database, InvalidValue, Parameters, Rows, as_text, statements_of, words_of
+from ._functions import MAX_ARGUMENTS, UNSAFE
+from ._library import WriterVfs, translated
 
-LARGEST_ROWID: Final = 2**63 - 1
-"""Once a table has it, SQLite chooses rowids at random, so members would differ."""
+RECORDS: Final = "zconsensus_records"
+"""Our table. The application cannot use it: a command would see it change at different moments on each member."""
 MAX_ROW_BYTES: Final = 64 << 20
-_BUILDS_JSON: Final = re.compile("jsonb?_(array|array_insert|insert|object|quote|replace|set)")
-_SHOWN: Final = 80
-_CACHE_KIB: Final = 16 << 10
 _STEPS_PER_CHECK: Final = 100_000
 """How many instructions SQLite executes between two checks for an interruption that came just before its statement."""
 _MARK: Final = f" -- {token_hex(8)}"
@@ -48,7 +27,7 @@ _MARK: Final = f" -- {token_hex(8)}"
 
 _ERRORS_OF_VALUES: Final = (apsw.Error, sqlite3.Error, ArithmeticError, LookupError, TypeError, ValueError, BufferError)
 """What a statement can raise, also for its parameters and its results."""
-_STATEMENT_ERRORS: Final = {
+STATEMENT_ERRORS: Final = {
     apsw.SQLITE_AUTH,
     apsw.SQLITE_CONSTRAINT,
     apsw.SQLITE_ERROR,
@@ -65,7 +44,7 @@ _FORBIDDEN: Final = {
 }
 
 
-class _Connection(Database):
+class Connection(Database):
     """A connection that refuses what is not a part of the replicated state. One thread at a time may use it."""
 
     _refused_functions = UNSAFE
@@ -88,10 +67,10 @@ class _Connection(Database):
             raw.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)
             raw.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, MAX_ARGUMENTS)
             raw.drop_modules(None)  # tables such as dbstat, which describe the file; those for JSON stay
-            raw.convert_binding = _as_text
+            raw.convert_binding = lambda _cursor, position, value: as_text(position, value)
             for setting in ("synchronous = OFF", *settings):
                 self.run(f"PRAGMA {setting}")
-            self.read_version()
+            self.read_schema()
         except BaseException:
             raw.close()
             raise
@@ -104,23 +83,33 @@ class _Connection(Database):
         with self._closing, suppress(apsw.ConnectionClosedError):  # SQLite must not be interrupted while it closes
             self.raw.interrupt()
 
-    def read_version(self) -> None:
-        """Update ``version`` from the database."""
-        [(self.version,)] = self.run("PRAGMA user_version")
+    def read_schema(self) -> None:
+        """Read from the file, which fails if that is no database."""
+        self.run("SELECT 1 FROM sqlite_master LIMIT 1")
 
-    def run(self, sql: str) -> list[Any]:
+    def run(self, sql: str, parameters: Parameters = ()) -> list[Any]:
         """Run a statement of our own, to which no restrictions apply; return its rows."""
         self._trusted = True
         try:
-            return self.raw.execute(sql + _MARK).fetchall()
+            return self.raw.execute(sql + _MARK, parameters).fetchall()
         except apsw.Error as error:
             raise translated(error) from None
         finally:
             self._trusted = False
 
+    @contextmanager
+    def scan(self, sql: str) -> Iterator[Iterator[Any]]:
+        """Like :meth:`run`, but the block fetches the rows one by one."""
+        self._trusted = True
+        try:
+            with as_sqlite3(), closing(self.raw.execute(sql + _MARK)) as rows:
+                yield rows
+        finally:
+            self._trusted = False
+
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
         """See :meth:`Database.execute`."""
-        sql, _ = _single(sql)
+        sql, _ = single_statement(sql)
         return Rows(*self._start(sql, parameters))
 
     def _start(self, sql: str, parameters: Parameters) -> tuple[Iterable[Any], Callable[[], list[str]]]:
@@ -131,7 +120,7 @@ class _Connection(Database):
         try:
             cursor = self.raw.execute(sql, parameters)
             try:
-                columns = [name for name, _ in cursor.get_description()].copy
+                columns = partial(_names_in, cursor.get_description())
             except apsw.ExecutionCompleteError:  # it has no rows
                 return (), partial(self._columns_of, sql, parameters)
             return self._fetch(cursor, sql, parameters), columns
@@ -139,8 +128,10 @@ class _Connection(Database):
             raise self._error(error, sql, parameters) from None
 
     def _fetch(self, cursor: apsw.Cursor, sql: str, parameters: Parameters) -> Iterable[Any]:
-        with closing(cursor):  # an unfinished statement would keep its transaction open
+        try:
             return cursor.fetchall()
+        finally:
+            cursor.close()  # an unfinished statement would keep its transaction open
 
     def _columns_of(self, sql: str, parameters: Parameters) -> list[str]:
         with suppress(*_ERRORS_OF_VALUES):  # a statement that has changed the schema may no longer be valid
@@ -155,7 +146,7 @@ class _Connection(Database):
         columns: list[str] = []
 
         def inspect(cursor: apsw.Cursor, *_: object) -> bool:
-            columns.extend(name for name, _ in cursor.get_description())
+            columns.extend(_names_in(cursor.get_description()))
             return False
 
         with closing(self.raw.cursor()) as cursor, suppress(apsw.ExecTraceAbort):
@@ -165,7 +156,9 @@ class _Connection(Database):
 
     def _error(self, error: Exception, sql: str, parameters: Parameters) -> Exception:
         """Return the exception for the application. It tells a wrong statement from a wrong value."""
-        if isinstance(error, apsw.Error) and getattr(error, "result", apsw.SQLITE_ERROR) not in _STATEMENT_ERRORS:
+        if isinstance(error, apsw.Error) and getattr(error, "result", apsw.SQLITE_ERROR) not in STATEMENT_ERRORS:
+            return translated(error)
+        if isinstance(error, apsw.ConstraintError):  # it has run, and OR ROLLBACK may have undone its table since
             return translated(error)
         compiles = True
         try:
@@ -197,6 +190,8 @@ class _Connection(Database):
         """Return a description of an action if it is forbidden, or else an empty string."""
         if action == apsw.SQLITE_PRAGMA and name not in SCHEMA_PRAGMAS:
             return f"PRAGMA {name}"
+        if name == RECORDS:
+            return f"using the table {RECORDS}"
         if action == apsw.SQLITE_FUNCTION and name in self._refused_functions:
             return f"{name}()"
         if action == apsw.SQLITE_INSERT and schema == "temp":
@@ -209,7 +204,7 @@ class _Connection(Database):
             self.raw.close(True)
 
 
-class Reader(_Connection):
+class Reader(Connection):
     """A connection that cannot write."""
 
     def __init__(self, path: str) -> None:
@@ -232,15 +227,22 @@ class Reader(_Connection):
         return super()._forbidden(action, name, schema)
 
     def begin(self) -> None:
-        """Keep seeing the current state until :meth:`end`."""
+        """Keep seeing the current state until the transaction ends."""
         self.run("BEGIN")
-        self.read_version()  # the transaction begins with its first read
+        self.read_schema()  # the transaction begins with its first read
 
-    def end(self) -> None:
-        """See the newest state again."""
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Let all statements of the block see the same state."""
         if self.raw.in_transaction:
-            self.run("ROLLBACK")
-        self.read_version()
+            yield
+            return
+        try:
+            self.begin()
+            yield
+        finally:
+            if self.raw.in_transaction:
+                self.run("ROLLBACK")
 
 
 class ThreadReader(Reader):
@@ -272,184 +274,8 @@ class ThreadReader(Reader):
             yield row
 
 
-class Writer(_Connection):
-    """The connection that applies the log. It never copies the write-ahead log into the database by itself."""
-
-    _refused_functions = LOCAL
-
-    def __init__(self, path: str) -> None:
-        self._vfs = WriterVfs(os.path.dirname(path))
-        settings = ("journal_mode = WAL", "foreign_keys = ON", f"cache_size = -{_CACHE_KIB}")
-        try:
-            super().__init__(path, *settings, vfs=self._vfs)
-        except BaseException:
-            self._vfs.unregister()
-            raise
-        self.log_pages = 0
-        """The length of the write-ahead log."""
-        self.copied_pages = 0
-        """How much of it is known to be in the database."""
-        [(self.page_bytes,)] = self.run("PRAGMA page_size")
-        self._functions = Functions(self.raw, self._vfs)
-        self._failure: Exception | None = None
-        """The failure of this machine, if there was one. The application cannot suppress it."""
-        self._aborted: Exception | None = None
-        """The error that has ended the current transaction, as ``OR ROLLBACK`` does."""
-        self.raw.set_update_hook(self._row_changed)
-        self.raw.set_wal_hook(self._committed)
-
-    def _row_changed(self, _action: int, _schema: str, table: str, rowid: int) -> None:
-        if rowid == LARGEST_ROWID:  # the statement goes on, and may differ, so the whole transaction has to end
-            self._aborted = self._aborted or sqlite3.IntegrityError(f"the largest rowid is not allowed in {table}")
-
-    def _committed(self, _connection: apsw.Connection, _schema: str, pages: int) -> int:
-        if pages <= self.log_pages:  # it has started over
-            self.copied_pages = 0
-        self.log_pages = pages
-        return apsw.SQLITE_OK
-
-    def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
-        """See :meth:`Database.execute`."""
-        self._check()
-        sql, keyword = _single(sql)
-        if keyword in ("create", "alter"):
-            _check_definition(sql)
-        self.raw.set_last_insert_rowid(LARGEST_ROWID)  # stands for none
-        try:
-            rows, columns = self._start(sql, parameters)
-        except (sqlite3.Error, MemoryError) as error:
-            self._record(error)
-            self._check()
-            raise
-        self._check()
-        if keyword not in ("insert", "replace", "update", "delete"):
-            return Rows(rows, columns)
-        rowid = self.raw.last_insert_rowid()
-        return Rows(rows, columns, self.raw.changes(), None if rowid == LARGEST_ROWID else rowid)
-
-    def _record(self, error: BaseException) -> None:
-        if self._failure is not None:
-            return
-        code = getattr(error, "sqlite_errorcode", apsw.SQLITE_ERROR) & 0xFF
-        if isinstance(error, MemoryError):
-            self._failure = error
-        elif code == apsw.SQLITE_FULL and not self._vfs.is_disk_full:
-            self._aborted = self._aborted or sqlite3.IntegrityError("a table with AUTOINCREMENT has used up its rowids")
-        elif code not in _STATEMENT_ERRORS:
-            kind = StorageFull if code == apsw.SQLITE_FULL else StorageFailed
-            self._failure = kind("an update", self.path, str(error))
-        elif isinstance(error, sqlite3.Error) and not self.raw.in_transaction:
-            self._aborted = self._aborted or error
-
-    def _check(self) -> None:
-        if error := self._failure or self._aborted:
-            raise error
-        if not self.raw.in_transaction:
-            raise sqlite3.ProgrammingError("the database is used after the function that got it has returned")
-
-    @contextmanager
-    def transaction(self, context: ApplyContext) -> Iterator[None]:
-        """Commit the statements of the block, or roll them back if it raises.
-
-        :raises StorageFailed: if SQLite has failed for a reason other than a statement, even if the block caught that.
-        """
-        self._functions.start(context)
-        self._aborted, self._vfs.is_disk_full = None, False  # a checkpoint may have found it full
-        try:
-            self.run("BEGIN")
-            yield
-            self._check()
-            self.run("COMMIT")
-        except BaseException as error:
-            self._record(error)
-            if self._failure is not None and self._failure is not error:
-                raise self._failure from error
-            raise
-        finally:
-            self._aborted = None
-            if self.raw.in_transaction:
-                self._roll_back()
-
-    def _roll_back(self) -> None:
-        try:
-            self.run("ROLLBACK")
-        except sqlite3.Error as error:
-            self._failure = self._failure or StorageFailed("a rollback", self.path, str(error))
-            raise self._failure from error
-
-    def apply(self, apply: Callable[[Database, Any, ApplyContext], Any], command: Any, context: ApplyContext) -> Any:
-        """Apply a command in a transaction; return its result.
-
-        :raises DomainError: if ``apply`` raises one, breaks a constraint, or has a value that SQLite cannot use.
-        """
-        try:
-            with self.transaction(context):
-                return apply(self, command, context)
-        except sqlite3.IntegrityError as error:
-            raise DomainError("constraint", str(error)) from error
-        except sqlite3.DataError as error:
-            raise DomainError("invalid_value", str(error)) from error
-
-    def migrate(self, own_tables: str, migrations: Mapping[int, Migration], context: ApplyContext) -> None:
-        """Run a script, and the migrations that are missing for the version of ``context``, in one transaction."""
-        self.run("PRAGMA foreign_keys = OFF")  # so that tables can be rebuilt; it has no effect within a transaction
-        with self.transaction(context):
-            self.executescript(own_tables)
-            for version in sorted(each for each in migrations if self.version < each <= context.version):
-                self._run_migration(version, migrations[version], context)
-                self.version = version
-            self.check_foreign_keys()
-            self._check_triggers()
-            self.mark(context.version)
-        self.version = context.version
-        self.run("PRAGMA foreign_keys = ON")
-
-    def _run_migration(self, version: int, migration: Migration, context: ApplyContext) -> None:
-        where = f"migration {version}"
-        try:
-            if not isinstance(migration, str):
-                migration(self, context)
-                return
-            for line, statement in statements_of(migration):
-                where = f"migration {version}, line {line} ({' '.join(statement.split())[:_SHOWN]})"
-                self.execute(statement)
-        except sqlite3.Error as error:
-            error.args = (f"{where}: {error}",)
-            raise
-
-    def _check_triggers(self) -> None:
-        """Compile each trigger. SQLite would notice a mistake in one only when a command needs it."""
-        for name, table, sql in self.run("SELECT name, tbl_name, sql FROM sqlite_master WHERE type = 'trigger'"):
-            columns = [quoted(row[1]) for row in self.run(f"PRAGMA table_info({quoted(table)})")]
-            statements = {
-                "insert": f"INSERT INTO {quoted(table)} DEFAULT VALUES",
-                "delete": f"DELETE FROM {quoted(table)}",
-                "update": f"UPDATE {quoted(table)} SET {', '.join(f'{each} = {each}' for each in columns)}",
-            }
-            self._explanation = ""
-            try:
-                self._compile(next(statements[word] for word in words_of(sql) if word in statements), ())
-            except apsw.Error as error:
-                raise sqlite3.OperationalError(f"the trigger {name} cannot run: {self._explanation or error}") from None
-
-    def check_foreign_keys(self) -> None:
-        """Check all foreign keys.
-
-        :raises sqlite3.IntegrityError: if one is broken.
-        """
-        for table, rowid, parent, _ in self.run("SELECT * FROM pragma_foreign_key_check LIMIT 1"):
-            raise sqlite3.IntegrityError(f"row {rowid} of {table} refers to a row that is missing in {parent}")
-
-    def mark(self, version: int) -> None:
-        """Record in the database the version of its tables, and that this library has computed its indexes."""
-        self.run(f"PRAGMA user_version = {version}")
-        self.run(f"PRAGMA application_id = {LIBRARY_ID}")
-
-    def close(self) -> None:
-        """Close the connection. Idempotent."""
-        self._functions.close()
-        super().close()
-        self._vfs.unregister()
+def _names_in(description: Iterable[tuple[str, str]]) -> list[str]:
+    return [name for name, _ in description]
 
 
 @contextmanager
@@ -462,7 +288,7 @@ def as_sqlite3() -> Iterator[None]:
 
 
 @lru_cache(maxsize=256)
-def _single(sql: str) -> tuple[str, str]:
+def single_statement(sql: str) -> tuple[str, str]:
     """Return the one statement in a text, and the keyword that says what it does. APSW would run several."""
     statements = [statement for _, statement in islice(statements_of(sql), 2)] if ";" in sql else [sql]
     if len(statements) > 1:
@@ -476,25 +302,3 @@ def _single(sql: str) -> tuple[str, str]:
             if word == ")" and not depth and following not in (",", "as"):
                 return statement, following
     return statement, keyword
-
-
-def _check_definition(sql: str) -> None:
-    """Refuse a table or an index that computes JSON from its columns.
-
-    Whether such a function takes a text for JSON depends on where the value comes from, which SQLite forgets when it
-    stores the row. So an index would not match its table.
-    """
-    words = list(words_of(sql))
-    if {"index", "table"} & set(words[:3]) and "select" not in words:
-        for default, _, function, bracket in zip(words, words[1:], words[2:], words[3:], strict=False):
-            if bracket == "(" and default != "default" and _BUILDS_JSON.fullmatch(function):
-                raise sqlite3.NotSupportedError(f"{function}() is not allowed in an index, a constraint or a column")
-
-
-def _as_text(_cursor: apsw.Cursor, position: int, value: object) -> str:
-    """Convert a parameter of a type that SQLite lacks."""
-    if isinstance(value, Enum):
-        return str(value.value)
-    if isinstance(value, Decimal | UUID | dt.date | dt.time):
-        return str(value)  # a datetime has a space between date and time, as in SQLite's functions
-    raise InvalidValue(f"parameter {position} is of type {type(value).__qualname__}, which SQLite cannot store")

@@ -14,12 +14,13 @@ from msgspec.msgpack import encode
 
 from .._util.sync import sync_data
 from ..errors import ConfigError, StorageFailed, StorageFull
-from ..storage import ApplyContext
-from ._connections import Reader, Writer, as_sqlite3
+from ..replicated import Records
+from ._connections import RECORDS, Connection, Reader, as_sqlite3
 from ._database import quoted, words_of
 from ._library import LIBRARY, LIBRARY_ID
+from ._writer import Writer
 
-DIGEST_KIND: Final = "sqlite rows 2"
+DIGEST_KIND: Final = "sqlite rows 3"
 CHUNK_BYTES: Final = 256 << 10
 CHECKPOINT_PAGES: Final = 1000
 """The length of the write-ahead log at which it is copied into the database, which takes a few milliseconds."""
@@ -55,7 +56,23 @@ _KEYWORDS: Final = frozenset(
 _VIRTUAL_COLUMN, _EXPRESSION = 2, -2
 
 
-def schema_of(database: Reader | Writer) -> dict[str, list[str]]:
+def create_records(writer: Writer) -> None:
+    """Create our own table, within a transaction."""
+    writer.control(f"CREATE TABLE {RECORDS} (key BLOB PRIMARY KEY, value BLOB NOT NULL) STRICT, WITHOUT ROWID")
+
+
+def records_of(database: Connection) -> Records:
+    """Load the timers, migrations and releases.
+
+    :raises ValueError: if the database has no table for them.
+    """
+    if RECORDS not in tables_of(database):
+        raise ValueError(f"the database lacks the table {RECORDS}")
+    with database.scan(f"SELECT key, value FROM {RECORDS}") as rows:
+        return Records(rows)
+
+
+def schema_of(database: Connection) -> dict[str, list[str]]:
     """Return the definitions of tables, indexes, views and triggers, by kind and name, however they are spelt."""
     rows = database.run(
         "SELECT format('%s', type), format('%s', name), format('%s', sql) FROM sqlite_master "
@@ -65,14 +82,14 @@ def schema_of(database: Reader | Writer) -> dict[str, list[str]]:
     return {name: list(words_of(sql, _KEYWORDS)) for name, sql in sorted(named)}
 
 
-def tables_of(database: Reader | Writer) -> list[str]:
+def tables_of(database: Connection) -> list[str]:
     """Return the names of all tables, in order."""
     return [name for (name,) in database.run("SELECT name || '' FROM sqlite_master WHERE type = 'table' ORDER BY 1")]
 
 
-def digest(reader: Reader | Writer) -> bytes:
-    """Hash the version, the schema, and all rows with their rowids. Short hashes of these parts follow."""
-    parts = [sha256(encode([reader.version, schema_of(reader)])), *(sha256() for _ in range(_TABLE_GROUPS))]
+def digest(reader: Connection) -> bytes:
+    """Hash the schema, and all rows with their rowids. Short hashes of these parts follow."""
+    parts = [sha256(encode(schema_of(reader))), *(sha256() for _ in range(_TABLE_GROUPS))]
     for number, table in enumerate(tables_of(reader)):
         part, (values, ending) = parts[1 + number % _TABLE_GROUPS], _select(reader, table)
         for start in range(0, len(values), _COLUMNS_PER_SELECT):
@@ -99,15 +116,15 @@ def explain(tables: list[str], one: bytes, other: bytes) -> str:
     )
 
 
-def _hash_rows(reader: Reader | Writer, values: list[str], ending: str) -> bytes:
+def _hash_rows(reader: Connection, values: list[str], ending: str) -> bytes:
     total = sha256()
-    with as_sqlite3(), closing(reader.raw.execute(f"SELECT {', '.join(values)} {ending}")) as rows:
+    with reader.scan(f"SELECT {', '.join(values)} {ending}") as rows:
         for row in rows:
             total.update(encode(row))
     return total.digest()
 
 
-def _select(reader: Reader | Writer, table: str) -> tuple[list[str], str]:
+def _select(reader: Connection, table: str) -> tuple[list[str], str]:
     """Return the stored columns of a table, and the rest of a statement that reads them in the order of its key."""
     if table == "sqlite_sequence":
         return ["name", "seq"], "FROM sqlite_sequence ORDER BY name, seq"
@@ -124,13 +141,13 @@ def _select(reader: Reader | Writer, table: str) -> tuple[list[str], str]:
     return values, f"FROM {quoted(table)} " + (f"ORDER BY {', '.join(order)}" if order else "NOT INDEXED")
 
 
-def rowid_names(database: Reader | Writer, table: str) -> list[str]:
+def rowid_names(database: Connection, table: str) -> list[str]:
     """Return the names of the rowid that no column of a table hides."""
     taken = {name.lower() for _, name, *_ in database.run(f"PRAGMA table_xinfo({quoted(table)})")}
     return [name for name in ("rowid", "_rowid_", "oid") if name not in taken]
 
 
-def size_of(database: Reader | Writer) -> int:
+def size_of(database: Connection) -> int:
     """Return the size of the database in bytes."""
     return int(database.run("PRAGMA page_count")[0][0] * database.run("PRAGMA page_size")[0][0])
 
@@ -153,7 +170,7 @@ def copy_pages(path: str, reader: Reader) -> None:
                 sync_data(file.fileno())
 
 
-def damage_in(database: Reader | Writer, *, constraints: bool = False) -> str:
+def damage_in(database: Connection, *, constraints: bool = False) -> str:
     """Check all pages and indexes; return the first damage, or an empty string.
 
     :param constraints: also check those with ``CHECK``, which another library may have judged differently.
@@ -205,7 +222,7 @@ def take_over(writer: Writer) -> None:
     if writer.run("PRAGMA application_id") == [(LIBRARY_ID,)]:
         return
     try:
-        rebuild_indexes(writer, writer.version)
+        rebuild_indexes(writer)
     except sqlite3.IntegrityError as error:
         rule = (
             f"differs from the library that has written the data: {error}. "
@@ -216,18 +233,18 @@ def take_over(writer: Writer) -> None:
         raise ValueError(f"the database is damaged: {damage}")
 
 
-def rebuild_indexes(writer: Writer, version: int) -> None:
+def rebuild_indexes(writer: Writer) -> None:
     """Compute the indexes that depend on the library, and mark the database as ours.
 
     :raises sqlite3.IntegrityError: if one cannot be built.
     """
-    with writer.transaction(ApplyContext(0, 0, 0)):
+    with writer.transaction():
         for index in _computed_indexes(writer):
             try:
                 writer.execute(f"REINDEX main.{quoted(index)}")
             except (sqlite3.IntegrityError, sqlite3.DataError) as error:
                 raise sqlite3.IntegrityError(f"the index {index} cannot be rebuilt ({error})") from error
-        writer.mark(version)
+        writer.mark()
 
 
 def _computed_indexes(writer: Writer) -> list[str]:
@@ -242,7 +259,7 @@ def _computed_indexes(writer: Writer) -> list[str]:
     return found
 
 
-def checkpoint(database: Reader | Writer, mode: str = "PASSIVE") -> tuple[int, int]:
+def checkpoint(database: Connection, mode: str = "PASSIVE") -> tuple[int, int]:
     """Copy the write-ahead log into the database as far as no reader needs the old pages.
 
     :return: the length of the log, and how much of it is copied, in pages; zeros if the attempt has failed.

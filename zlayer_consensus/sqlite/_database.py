@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import re
 import sqlite3
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from decimal import Decimal
+from enum import Enum
 from functools import cached_property
+from hashlib import sha256
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias
+from uuid import UUID
 
 import msgspec
 from typing_extensions import TypeVar
@@ -17,11 +23,13 @@ from .._util.functions import check_function
 
 if TYPE_CHECKING:
     from ..storage import ApplyContext
+    from ._changes import Values
 
 Parameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
 _Row = TypeVar("_Row", default=Any)
 _T = TypeVar("_T")
 
+STATE_KIND: Final = "sqlite"
 APPLICATION_ID: Final = slice(68, 72)
 """The place of ``PRAGMA application_id`` in a database file."""
 SCHEMA_PRAGMAS: Final = {"foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_xinfo"}
@@ -32,6 +40,10 @@ _TOKEN: Final = re.compile(
 """A comment, or a token of SQL in the first group."""
 _LOWER_CASE: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
 """As in SQLite. For other letters, the result would depend on the version of Python."""
+_PARAMETER: Final = re.compile(r"[:@$?]([\w$\x80-\U0010ffff]+)", re.ASCII)
+_PLAIN: Final = frozenset([type(None), int, float, str, bytes])
+_SHOWN: Final = 80
+_HASH_BYTES: Final = 16
 
 
 class InvalidValue(sqlite3.DataError, sqlite3.OperationalError):
@@ -41,6 +53,46 @@ class InvalidValue(sqlite3.DataError, sqlite3.OperationalError):
 def quoted(name: str) -> str:
     """Return a name as an identifier of SQL."""
     return '"' + name.replace('"', '""') + '"'
+
+
+def shortened(sql: str) -> str:
+    """Return the beginning of a statement on one line, for a message."""
+    line = " ".join(sql.split(maxsplit=_SHOWN)[:_SHOWN])
+    return line if len(line) <= _SHOWN else f"{line[:_SHOWN]}..."
+
+
+def as_text(position: int | str, value: object) -> str:
+    """Convert a parameter of a type that SQLite lacks."""
+    if isinstance(value, Enum):
+        return str(value.value)
+    if isinstance(value, Decimal | UUID | dt.date | dt.time):
+        return str(value)  # a datetime has a space between date and time, as in SQLite's functions
+    raise InvalidValue(f"parameter {position} is of type {type(value).__qualname__}, which SQLite cannot store")
+
+
+def plain_values(sql: str, parameters: Parameters) -> Values:
+    """Return a copy of the parameters of a statement with only the types of SQLite, which the log can carry."""
+    if not isinstance(parameters, Mapping):
+        return [each if type(each) in _PLAIN else _plain(at, each) for at, each in enumerate(parameters, 1)]
+    values = {}
+    for name in _PARAMETER.findall(sql):  # a mapping may have further items, of any type
+        with suppress(KeyError):
+            values[name] = _plain(name, parameters[name])
+    return values
+
+
+def _plain(position: int | str, value: Any) -> object:
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, int):
+        return int.__int__(value)
+    if isinstance(value, float):
+        return float.__float__(value)
+    if isinstance(value, str):
+        return str.__str__(value)
+    with suppress(TypeError):
+        return memoryview(value).tobytes()
+    return str.__str__(as_text(position, value))
 
 
 def words_of(sql: str, keywords: Container[str] = ()) -> Iterator[str]:
@@ -149,11 +201,7 @@ class Database:
     """The database, as commands, migrations and queries get it. Do not use it after the function has returned.
 
     The methods raise the exceptions of :mod:`sqlite3`. Statements that are not allowed raise ``NotSupportedError``.
-
-    :ivar version: the version of the application whose tables the database has; 0 before the cluster's first entry.
     """
-
-    version: int = 0
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
         """Run one statement. All its rows are fetched at once, except in a query.
@@ -178,21 +226,17 @@ class Database:
 Migration: TypeAlias = str | Callable[[Database, "ApplyContext"], object]
 
 
-def checked_migrations(migrations: object) -> dict[int, Migration]:
-    """Return a copy of the migrations of an application.
+def check_migration(title: str, migration: Any) -> bytes:
+    """Return a hash of a script that does not depend on white space, comments and case; empty bytes for a function.
 
-    :raises TypeError, ValueError: if they are not scripts or functions by version, or have lines such as ``BEGIN``.
+    :raises TypeError: if it is neither, or has lines such as ``BEGIN``.
     """
-    if not isinstance(migrations, Mapping):
-        raise TypeError(f"migrations must be a dict by version, such as {{1: 'CREATE ...'}}, not {migrations!r}")
-    for number, migration in migrations.items():
-        if type(number) is not int or number < 1:
-            raise ValueError(f"the keys of migrations must be versions from 1 on, not {number!r}")
-        if not isinstance(migration, str):
-            check_function(f"migrations[{number}]", migration, "db", "context")
-            continue
-        try:
-            check_script(migration)
-        except sqlite3.NotSupportedError as error:
-            raise ValueError(f"migrations[{number}]: {error}") from None
-    return dict(migrations)
+    if not isinstance(migration, str):
+        check_function(title, migration, "db", "context")
+        return b""
+    try:
+        check_script(migration)
+    except sqlite3.NotSupportedError as error:
+        raise TypeError(f"{title}: {error}") from None
+    words = [list(words_of(statement)) for _, statement in statements_of(migration)]
+    return sha256(msgspec.msgpack.encode(words)).digest()[:_HASH_BYTES]

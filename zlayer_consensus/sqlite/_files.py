@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, cast
 
 from ..node import Application
-from ._database import APPLICATION_ID, Database
+from ._database import APPLICATION_ID, STATE_KIND
 
 if TYPE_CHECKING:
-    from ._machine import SqliteStateMachine
+    from ._machine import DatabaseMachine
 
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
 """The first bytes of a database file."""
@@ -37,9 +37,9 @@ def snapshot_file(application: Application, source: str, directory: str) -> str:
     :raises ValueError: if it cannot be the application's state, or cannot be read or copied.
     """
     machine: object = application.make_machine()
-    if not isinstance(machine, Database):
+    if getattr(machine, "state_kind", "") != STATE_KIND:
         raise ValueError(f"the state of the application {application.name} is not in SQLite")
     try:
-        return cast("SqliteStateMachine", machine).adopt(source, directory, application.version)
+        return cast("DatabaseMachine", machine).adopt(source, directory)
     except sqlite3.Error as error:
         raise ValueError(f"SQLite cannot read or copy it: {error}") from error

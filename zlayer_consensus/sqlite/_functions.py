@@ -10,7 +10,6 @@ from typing import Any, Final, NoReturn, cast
 
 import apsw
 
-from ..storage import ApplyContext
 from ._database import InvalidValue
 from ._library import WriterVfs
 
@@ -32,7 +31,7 @@ class NotAllowed(sqlite3.NotSupportedError, InvalidValue):
 
 
 class Functions:
-    """Takes the time and random numbers of a connection from the entry that is applied.
+    """Takes the time and random numbers of a connection from the changes in the log.
 
     Without modifiers, the date functions are SQLite's own. With them, they pass through here, because nothing else can
     keep a value from selecting the machine's time zone. They are not declared deterministic, so SQLite refuses them in
@@ -43,7 +42,7 @@ class Functions:
         self._vfs = vfs
         self._original = apsw.Connection(":memory:", vfs=vfs.name)
         self._max_bytes = connection.limit(apsw.SQLITE_LIMIT_LENGTH)
-        self._context, self._draws = ApplyContext(0, 0, 0), 0
+        self._seed = self._statement = self._draws = 0
         # A function must have the same numbers of arguments as SQLite's own. Otherwise a schema could be valid here,
         # and invalid for every reader.
         define: Callable[[str, Any, int], None] = connection.create_scalar_function
@@ -56,11 +55,13 @@ class Functions:
         define("random", lambda: int.from_bytes(self._random(8), signed=True), 0)
         define("randomblob", self._random, 1)
 
-    def start(self, context: ApplyContext) -> None:
-        """Use the time and the index of an entry from now on."""
-        if context is not self._context:  # the timers of one entry have a transaction each
-            self._context, self._draws = context, 0
-        self._vfs.time_ms = context.time_ms
+    def start(self, seed: int, time_ms: int) -> None:
+        """Use the seed and the time of a command or a migration from now on."""
+        self._seed, self._vfs.time_ms = seed, time_ms
+
+    def seed(self, statement: int) -> None:
+        """Start the random numbers of a statement. They do not depend on those that earlier ones have drawn."""
+        self._statement, self._draws = statement, 0
 
     def close(self) -> None:
         """Release the connection that has SQLite's own functions."""
@@ -72,7 +73,8 @@ class Functions:
         if size > self._max_bytes:
             raise InvalidValue("string or blob too big")
         self._draws += 1
-        return shake_256(b"%d %d %d" % (self._context.index, self._context.time_ms, self._draws)).digest(max(1, size))
+        source = b"%d %d %d %d" % (self._seed, self._vfs.time_ms, self._statement, self._draws)
+        return shake_256(source).digest(max(1, size))
 
     def _date(self, function: str, *arguments: Any) -> Any:
         for modifier in arguments[_FIRST_MODIFIER[function] :]:

@@ -13,15 +13,18 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import closing
 from math import inf
+from threading import Lock, Thread, current_thread
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from .._util.threads import interrupt
 from ..errors import NodeStopped, Overloaded, RequestRefused
 from ..storage import IExecutor
-from ._connections import Reader, ThreadReader, Writer
+from ._connections import Reader, ThreadReader
 from ._contents import CHECKPOINT_PAGES, checkpoint
+from ._writer import Writer
 
 T = TypeVar("T")
 
@@ -42,7 +45,7 @@ class _Job(Deferred[Any]):
     """Work with a connection of its own. Cancelling it interrupts the work."""
 
     def __init__(self, work: Callable[[Reader], object]) -> None:
-        super().__init__(_Job.interrupt)  # type: ignore[arg-type]  # the canceller gets this object
+        super().__init__(type(self).interrupt)  # type: ignore[arg-type]  # the canceller gets this object
         self.work = work
         self.reader: Reader | None = None
 
@@ -54,16 +57,56 @@ class _Job(Deferred[Any]):
             self.errback(error)
 
 
+class _Query(_Job):
+    """A job that runs code of the application, which may never return by itself.
+
+    :param on_interrupt: called when an exception was raised in its thread.
+    """
+
+    def __init__(self, read: Callable[[Reader], object], on_interrupt: Callable[[_Query], object]) -> None:
+        super().__init__(self._read_in_thread)
+        self._read, self._on_interrupt = read, on_interrupt
+        self._thread: Thread | None = None
+        self._leaving = Lock()
+        """Ensures that the exception is raised during this job, and not in the executor."""
+
+    def _read_in_thread(self, reader: Reader) -> object:
+        try:
+            self._thread, reader.may_be_abandoned = current_thread(), True
+            if reader.is_interrupted:
+                raise sqlite3.OperationalError("interrupted")
+            return self._read(reader)
+        finally:
+            with self._leaving:
+                self._thread = None
+
+    def interrupt(self, error: Exception | None = None) -> None:
+        super().interrupt()
+        with self._leaving:
+            thread, self._thread = self._thread, None
+            if thread is current_thread():  # without threads, it is interrupted from within
+                thread = None
+            if thread is not None:
+                interrupt(thread)
+        if error is not None and not self.called:
+            self.errback(error)
+        if thread is not None:
+            self._on_interrupt(self)
+
+
 class Jobs:
     """The threads that read the database of a state machine.
 
     :ivar path: the file of the current database.
-    :ivar writer: its connection; None while a thread uses that.
+    :ivar writer: its connection; None once it is closed.
+    :ivar applying: how many batches a thread has yet to apply with that connection.
     """
 
     def __init__(self, make_executor: Callable[[str], IExecutor]) -> None:
         self.path = ""
         self.writer: Writer | None = None
+        self.applying = 0
+        self._make_executor = make_executor
         self._checkpoints = make_executor("sqlite checkpoints")
         self._query_threads = [make_executor("sqlite queries") for _ in range(_QUERY_THREADS)]
         self._waiting = deque[_Job]()
@@ -91,28 +134,35 @@ class Jobs:
         self._waiting = deque(job for job in self._waiting if not job.called)
         if len(self._waiting) + len(self._queries()) >= _MAX_QUERIES:
             raise Overloaded("queries", _MAX_QUERIES)
-        job = _Job(read)
+        job = _Query(read, self._replace_thread)
         self._waiting.append(job)
         self._regulate_queries()
         return job
 
-    def committed(self, is_command: bool = True) -> None:
-        """Note that the log has grown, by a command or by work in a thread."""
-        if self.writer is not None and self.writer.log_pages >= CHECKPOINT_PAGES:
-            if not self._reading():
-                self._shorten_log(before=0 if is_command else inf)
+    def _replace_thread(self, query: _Query) -> None:
+        """Let other queries go on, even if an interrupted one is in a long call of C code. It counts until it ends."""
+        if not self._closed:
+            executor = self._running[query]
+            self._query_threads[self._query_threads.index(executor)] = self._make_executor("sqlite queries")
+            _ = executor.stop()
             self._regulate_queries()
+
+    def committed(self, is_command: bool = True) -> None:
+        """Note that the log has grown, by commands or by a restore."""
+        if self.writer is not None and self.writer.log_pages >= CHECKPOINT_PAGES and not self._reading():
+            self.shorten_log(before=0 if is_command else inf)
+        self._regulate_queries()
 
     async def close(self) -> None:
         """Interrupt all jobs, and wait for the threads that are started here."""
         self._closed, self.writer = True, None
-        # A query that has outlasted its timeout may be in a call that cannot be interrupted, and last for hours.
-        stuck = [self._running[job] for job in self._queries() if job.called]
+        # A query may be in a call that cannot be interrupted, and last for hours.
+        busy = [self._running[job] for job in self._queries()]
         for job in (*self._waiting, *self._running):
             job.interrupt(NodeStopped(None) if self._running.get(job) is not self._checkpoints else None)
         for executor in (self._checkpoints, *self._query_threads):
             stopped = executor.stop()
-            if executor not in stuck:
+            if executor not in busy:
                 await stopped
 
     def _run(self, job: _Job, executor: IExecutor, connect: Callable[[], Reader]) -> None:
@@ -128,10 +178,11 @@ class Jobs:
 
         def ended(result: object) -> None:
             del self._running[job]
+            reader.close()  # an interruption may have kept the thread from doing so
             if not job.called:
                 job.callback(result)
             if executor is not self._checkpoints:
-                self._shorten_log()
+                self.shorten_log()
             self._regulate_queries()
 
         self._running[job] = executor
@@ -142,13 +193,14 @@ class Jobs:
         return any(job.reader is not None and not job.reader.is_abandoned for job in self._running)
 
     def _queries(self) -> list[_Job]:
-        return [job for job, executor in self._running.items() if executor in self._query_threads]
+        return [job for job in self._running if isinstance(job, _Query)]
 
     def _regulate_queries(self) -> None:
         """Start waiting queries, unless the log is too long; interrupt running ones if it would fill the disk."""
         writer, queries = self.writer, self._queries()
-        others = [each for each in self._running.values() if each not in (self._checkpoints, *self._query_threads)]
-        if writer is not None and writer.log_pages >= CHECKPOINT_PAGES and self._reading() and not others:
+        others = [job for job, each in self._running.items() if each is not self._checkpoints and job not in queries]
+        is_held = self._reading() or (self.applying and self._waiting)  # no checkpoint starts while changes are applied
+        if writer is not None and writer.log_pages >= CHECKPOINT_PAGES and is_held and not others:
             length, room = writer.log_pages * writer.page_bytes, self._room()
             if length > _INTERRUPT_SHARE * room:
                 message = "the query was interrupted, because the changes since its start would have filled the disk"
@@ -160,13 +212,13 @@ class Jobs:
             if not (job := self._waiting.popleft()).called:
                 self._run(job, idle[0], lambda: ThreadReader(self.path))
 
-    def _shorten_log(self, before: float = inf) -> None:
+    def shorten_log(self, before: float = inf) -> None:
         """Copy the log into the database. A thread does that, except for a rest, after which the log is empty.
 
         :param before: how many pages were left before the last attempt in a thread.
         """
         writer = self.writer
-        if writer is None or self._checkpoints in self._running.values():
+        if writer is None or self.applying or self._checkpoints in self._running.values():
             return
         left = writer.log_pages - writer.copied_pages
         # If commands write as fast as the thread copies, it never gets to the end. They have to wait then.
@@ -195,7 +247,7 @@ class Jobs:
             if has_advanced:
                 writer.copied_pages = copied
             if has_advanced or (work is None and not isinstance(result, Failure)):
-                self._shorten_log(left or inf)
+                self.shorten_log(left or inf)
 
         left = writer.log_pages - writer.copied_pages
         job = _Job(work or (lambda _reader: (0, 0)))

@@ -51,7 +51,7 @@ def translated(error: apsw.Error, kind: type[sqlite3.Error] | None = None) -> sq
 
 
 class WriterVfs(apsw.VFS):
-    """The operating system as the writer sees it: its clock is that of the entry, and all its files are in one place.
+    """The operating system as the writer sees it: its clock is that of the command, and all its files are in one place.
 
     Readers do without it, because each access to a file would wait for the interpreter's lock.
 
@@ -69,7 +69,7 @@ class WriterVfs(apsw.VFS):
         super().__init__(self.name, "")
 
     def xCurrentTimeInt64(self) -> int:
-        """Return the time of the entry, in milliseconds since the start of the Julian period."""
+        """Return the time of the command, in milliseconds since the start of the Julian period."""
         return _JULIAN_1970_MS + self.time_ms
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:

@@ -1,12 +1,13 @@
-"""The state machine. It decides in which thread each piece of work runs."""
+"""The state machine of a class whose state is a database. It decides in which thread each piece of work runs."""
 
 from __future__ import annotations
 
 import os
 import sqlite3
 import weakref
-from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import closing
+from copy import deepcopy
 from functools import partial
 from itertools import chain, count
 from tempfile import TemporaryDirectory
@@ -15,101 +16,61 @@ from typing import Any, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
-from zope.interface import alsoProvides, implementer
+from zope.interface import implementer
 
 from .._encoding.raft_types import ThreadedQuery
-from .._util.functions import check_function
+from ..errors import NodeStopped, StorageFailed
+from ..replicated import ClassMachine, Definition, RecordChange, Records, Workspace
 from ..storage import (
-    ApplyContext,
-    IExceptionsAreResults,
+    IEvaluatingMachine,
     IExecutor,
     IExplainsDigests,
-    InlineExecutor,
+    IMeasured,
     IStateLibrary,
     IStateMachine,
     IStateThreads,
-    IStateTimers,
-    IStateTrial,
     IWorkingDirectory,
 )
 
 from ._library import LIBRARY, LIBRARY_ID  # isort: skip  # first, for its error if the extra is missing
 from . import _contents
-from ._adoption import adopt
-from ._connections import Reader, Writer
-from ._database import APPLICATION_ID, Database, Migration, Parameters, Rows, checked_migrations
+from ._adoption import adopt, convert_former
+from ._connections import Reader
+from ._database import APPLICATION_ID, STATE_KIND
 from ._jobs import Jobs
+from ._workspace import DatabaseWorkspace
+from ._writer import Writer
 
 T = TypeVar("T")
 
 
-@implementer(IStateMachine, IExplainsDigests, IStateLibrary, IStateThreads, IStateTrial, IWorkingDirectory)
-class SqliteStateMachine(Database):
-    """A state machine that consists of an SQLite database and a function. :class:`ReplicatedDatabase` is built on it.
+@implementer(
+    IStateMachine, IEvaluatingMachine, IExplainsDigests, IMeasured, IStateLibrary, IStateThreads, IWorkingDirectory
+)
+class DatabaseMachine(ClassMachine):
+    """Keeps the state of a :class:`ReplicatedDatabase` in a working copy, with its records in a table of their own."""
 
-    Reads get the machine, which is a :class:`Database` that cannot write.
-
-    :param apply: ``apply(db, command, context)`` changes the :class:`Database`, and returns the command's result. It
-        runs in one transaction, as the command of a class does.
-    :param migrations: as for a class. Give the ``Application`` at least the version of the last one.
-    :param next_timer: ``next_timer(db)`` returns the cluster time in ms at which ``on_timer`` is to be called, or None.
-    :param on_timer: ``on_timer(db, context)`` executes the timers that are due, in one transaction.
-    :param exceptions_are_results: whether the machine provides
-        :class:`~zlayer_consensus.storage.IExceptionsAreResults`. Otherwise an exception stops the node.
-    :raises TypeError: if a function does not take these arguments, or only one of the two for timers is given.
-    :raises ValueError: if a migration is not for a version, or has lines such as ``BEGIN``.
-    """
-
+    state_kind = STATE_KIND
+    one_batch_at_a_time = True
+    """A database has one writer at a time, so pending changes cannot stay in a transaction while others are applied."""
     digest_kind = _contents.DIGEST_KIND
     library = LIBRARY
-    first_toolkit_level = 3
-    """Before, Python's own ``sqlite3`` has applied the commands."""
     _log = Logger()
 
-    _own_tables = ""
-    """A script that runs before the migrations, and on an ordinary file that is taken over."""
-
-    def __init__(
-        self,
-        apply: Callable[[Database, Any, ApplyContext], Any],
-        *,
-        migrations: Mapping[int, Migration] | None = None,
-        next_timer: Callable[[Database], int | None] | None = None,
-        on_timer: Callable[[Database, ApplyContext], object] | None = None,
-        exceptions_are_results: bool = False,
-    ) -> None:
-        check_function("apply", apply, "db", "command", "context")
-        self._apply = apply
-        self._migrations = checked_migrations({} if migrations is None else migrations)
-        self.migrations = sorted(self._migrations)
-        if next_timer is not None or on_timer is not None:
-            self._add_timers(next_timer, on_timer)
-        if exceptions_are_results:
-            alsoProvides(self, IExceptionsAreResults)
+    def __init__(self, definition: Definition) -> None:
+        super().__init__(definition)
         self._numbers = count(1)
         self._restoring: Writer | None = None
         """The connection to a snapshot that is being made ready."""
-        self._trying: Writer | None = None
-        """The connection to the copy on which migrations are tried."""
+        self._workspaces: list[DatabaseWorkspace] = []
+        """Those that still have their connections."""
         self._closed = False
-        self.use_threads(lambda name: InlineExecutor())
-
-    def _add_timers(self, next_timer: Any, on_timer: Any) -> None:
-        def run(context: ApplyContext) -> Any:
-            with self._writer.transaction(context):
-                result = on_timer(self._writer, context)
-            self._jobs.committed()
-            return result
-
-        check_function("next_timer", next_timer, "db")
-        check_function("on_timer", on_timer, "db", "context")
-        vars(self).update(next_timer=lambda: next_timer(self) if self.version else None, on_timer=run)
-        alsoProvides(self, IStateTimers)
 
     # Opening and closing
 
     def use_threads(self, make_executor: Callable[[str], IExecutor]) -> None:
         """See :meth:`IStateThreads.use_threads`."""
+        super().use_threads(make_executor)
         self._changes = make_executor("sqlite changes")
         self._snapshots = make_executor("sqlite snapshots")
         self._digests = make_executor("sqlite digests")
@@ -119,6 +80,9 @@ class SqliteStateMachine(Database):
         """See :meth:`IWorkingDirectory.open`."""
         self._directory = directory
         self._connect(Writer(self._new_path()))
+        with self._writer.transaction():
+            _contents.create_records(self._writer)
+            self._writer.mark()
 
     def _new_path(self) -> str:
         return os.path.join(self._directory, f"{next(self._numbers)}.sqlite")
@@ -126,7 +90,6 @@ class SqliteStateMachine(Database):
     def _connect(self, writer: Writer) -> None:
         self._writer, self._reader = writer, Reader(writer.path)
         self._jobs.path, self._jobs.writer = writer.path, writer
-        self.version = self._reader.version
         # A simulated crash does not close the machine.
         self._disconnect = weakref.finalize(self, _disconnect, self._writer, self._reader)
         self._disconnect.atexit = False
@@ -134,8 +97,9 @@ class SqliteStateMachine(Database):
     async def close(self) -> None:
         """See :meth:`IWorkingDirectory.close`. Statements that run in threads are interrupted."""
         self._closed = True
-        for writer in filter(None, (self._writer, self._restoring, self._trying)):
+        for writer in filter(None, (self._writer, self._restoring)):
             writer.interrupt()
+        self._close_workspaces()
         await self._jobs.close()
         for executor in (self._snapshots, self._digests):
             await executor.stop()
@@ -146,56 +110,80 @@ class SqliteStateMachine(Database):
 
     # Changes
 
-    def apply(self, command: Any, context: ApplyContext) -> Any:
-        """See :meth:`IStateMachine.apply`."""
-        result = self._writer.apply(self._apply, command, context)
-        self._jobs.committed()
-        return result
-
-    async def on_version(self, context: ApplyContext) -> None:
-        """Run the missing migrations in a thread. Reads see the old tables until this returns."""
-        self._reader.begin()
-        self._jobs.writer = None
-        await self._changes.run(self._writer.migrate, self._own_tables, self._migrations, context)
-        if not self._closed:
-            self._reader.end()
-            self.version = self._reader.version
-            self._jobs.writer = self._writer
-            self._jobs.committed(is_command=False)
-
-    async def try_version(self, context: ApplyContext, copied: Callable[[], object]) -> None:
-        """See :meth:`IStateTrial.try_version`."""
-        if not any(self.version < each <= context.version for each in self.migrations):
-            return
-        path = self._new_path()
+    def _workspace(self) -> Workspace:
         try:
-            copying = self._jobs.start(self._snapshots, partial(_contents.copy_pages, path))
-            copied()  # its transaction has begun
-            await copying
-            writer = self._trying = Writer(path)
-            await self._snapshots.run(writer.migrate, self._own_tables, self._migrations, context)
-        finally:
-            tried, self._trying = self._trying, None
-            self._clean_up(self._snapshots, partial(_discard, path, bool if tried is None else tried.close))
+            workspace = DatabaseWorkspace(self._writer.path, self.definition.cls, self._release_workspace)
+        except sqlite3.Error as error:
+            raise StorageFailed("the opening", self._writer.path, str(error)) from error
+        self._workspaces.append(workspace)
+        return workspace
+
+    def _close_workspaces(self) -> None:
+        for workspace in self._workspaces.copy():
+            workspace.close()
+
+    def _release_workspace(self, workspace: DatabaseWorkspace) -> None:
+        """Free the database in the thread that applies changes, so that later ones wait for that."""
+
+        def released(_result: None) -> None:
+            self._workspaces.remove(workspace)
+            self._jobs.shorten_log()  # a statement that was rolled back may have left a long file
+
+        releasing = self._changes.run(workspace.release, lambda: not self._closed)
+        _ = releasing.addCallback(released).addErrback(self._cleaning_failed)
+
+    def _obstacle(self) -> str:
+        for workspace in self._workspaces:
+            if workspace.is_stuck:
+                return f"a method that was interrupted still holds the database; {workspace.progress()}"
+        return ""
+
+    def _apply(self, changes: list[bytes], records: list[RecordChange]) -> Deferred[None] | None:
+        def ended(result: Failure | None) -> Failure | None:
+            self._jobs.applying -= 1
+            if self._closed and result is not None:  # it was interrupted, which is no failure of the disk
+                raise NodeStopped(None)
+            self._jobs.committed()
+            return result
+
+        if not changes and not records:
+            return None
+        self._jobs.applying += 1
+        return self._changes.run(self._writer.apply, changes, records).addBoth(ended)
 
     # Reads
 
-    def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
-        """See :meth:`Database.execute`."""
-        return self._reader.execute(sql, parameters)
+    def answer(self, query: Any) -> object:
+        """See :meth:`IEvaluatingMachine.answer`. Cancelling the query's Deferred interrupts it."""
 
-    def in_thread(self, read: Callable[[Database, Any], object], query: object) -> object:
-        """Answer a query with ``read(db, query)`` in a thread; the application's ``query`` function returns this."""
-        return ThreadedQuery(lambda convert: self.start_query(lambda db: convert(read(db, query))))
+        def start(convert: Callable[[object], object]) -> Deferred[object]:
+            return self._jobs.query(lambda db: self._query(query, self.definition.cls(), db, convert))
 
-    def start_query(self, read: Callable[[Database], T]) -> Deferred[T]:
-        """Call ``read`` in a thread, with the current state or a later one. Cancelling the Deferred interrupts it."""
+        return ThreadedQuery(start)
 
-        def run(reader: Reader) -> T:
-            reader.may_be_abandoned = True
-            return read(reader)
+    def read(self, function: Callable[[Any], T]) -> T:
+        """See :meth:`IEvaluatingMachine.read`.
 
-        return self._jobs.query(run)
+        :raises TypeError: if the result cannot be copied.
+        """
+        with self._reader.transaction():
+            result = self._read(function, self.definition.cls(), self._reader)
+        try:
+            return deepcopy(result)
+        except Exception as error:
+            rule = "return plain values, such as those of fetchall()"
+            raise TypeError(f"the result of a read cannot be copied ({error}): {rule}") from None
+
+    def _size(self) -> int:
+        return _contents.size_of(self._reader)
+
+    def verify(self) -> None:
+        """Check all pages and indexes. It blocks.
+
+        :raises ValueError: if the database is damaged.
+        """
+        if damage := _contents.damage_in(self._reader):
+            raise ValueError(f"the database is damaged: {damage}")
 
     def state_digest(self) -> Deferred[bytes]:
         """See :meth:`IStateDigest.state_digest`."""
@@ -207,7 +195,7 @@ class SqliteStateMachine(Database):
 
     # Snapshots
 
-    def snapshot(self, version: int) -> Iterator[Any]:
+    def snapshot(self, version: int = 1) -> Iterator[Any]:
         """See :meth:`IStateMachine.snapshot`. The chunks form a database file."""
         chunks = self._chunks()
         next(chunks)  # begins the transaction, and makes close() effective
@@ -244,11 +232,7 @@ class SqliteStateMachine(Database):
                 await self._changes.run(_contents.append_chunk, path, chunk)
                 size += len(chunk)
             writer = self._restoring = Writer(path)
-            if not size or size != _contents.size_of(writer):
-                raise ValueError(f"its {size} bytes are not a complete database")
-            await self._changes.run(_contents.take_over, writer)
-            discard_old = partial(_discard, self._reader.path, self._disconnect)
-            self._connect(writer)
+            self._replace(writer, await self._changes.run(_load, writer, size))
         except BaseException:
             if writer is not None:
                 writer.interrupt()
@@ -256,8 +240,34 @@ class SqliteStateMachine(Database):
             raise
         finally:
             self._restoring = None
-        self._clean_up(self._changes, discard_old)  # running jobs keep their open files
         self._jobs.committed(is_command=False)
+
+    def _replace(self, writer: Writer, records: Records) -> None:
+        """Use another database from now on."""
+        self._close_workspaces()
+        discard_old = partial(_discard, self._reader.path, self._disconnect)
+        self._connect(writer)
+        self.records = records
+        self._clean_up(self._changes, discard_old)  # running jobs keep their open files
+
+    def import_former(self, chunks: Iterator[bytes], version: int) -> None:
+        """Load a snapshot that version 0.2.0 or an earlier one has written. It blocks.
+
+        :param version: the version of the application in that snapshot.
+        :raises ValueError: if it is not a complete database.
+        """
+        path, size = self._new_path(), 0
+        for chunk in chunks:
+            _contents.append_chunk(path, chunk)
+            size += len(chunk)
+        try:
+            with closing(Writer(path)) as writer:
+                _take_over(writer, size)
+                convert_former(writer, version, self._former_records)
+        except sqlite3.Error as error:
+            raise ValueError(f"SQLite cannot read it: {error}") from error
+        writer = Writer(path)
+        self._replace(writer, _contents.records_of(writer))
 
     def check_snapshot(self, chunks: Iterator[bytes]) -> None:
         """See :meth:`IStateLibrary.check_snapshot`."""
@@ -271,15 +281,28 @@ class SqliteStateMachine(Database):
             with closing(Writer(path)) as writer:
                 _contents.take_over(writer)
 
-    def adopt(self, source: str, directory: str, version: int, then: str = "") -> str:
+    def adopt(self, source: str, directory: str) -> str:
         """Make a snapshot out of an ordinary file; see :func:`~._adoption.adopt`."""
-        return adopt(source, directory, self._own_tables, self._migrations, version, then)
+        return adopt(source, directory, self.definition, self._former_records)
 
     def _clean_up(self, executor: IExecutor, call: Callable[[], object]) -> None:
         if not self._closed:  # the store deletes the whole directory then
-            _ = executor.run(call).addErrback(
-                lambda failure: self._log.failure("Cleaning up the database's files failed", failure)
-            )
+            _ = executor.run(call).addErrback(self._cleaning_failed)
+
+    def _cleaning_failed(self, failure: Failure) -> None:
+        self._log.failure("Cleaning up the database's files failed", failure)
+
+
+def _take_over(writer: Writer, size: int) -> None:
+    """Check that a snapshot of that size is complete, and make it usable with this library."""
+    if not size or size != _contents.size_of(writer):
+        raise ValueError(f"its {size} bytes are not a complete database")
+    _contents.take_over(writer)
+
+
+def _load(writer: Writer, size: int) -> Records:
+    _take_over(writer, size)
+    return _contents.records_of(writer)
 
 
 def _disconnect(writer: Writer, reader: Reader) -> None:

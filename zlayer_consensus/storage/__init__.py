@@ -10,7 +10,6 @@ __all__ = [
     "FileLogStore",
     "FileStateMachine",
     "FunctionStateMachine",
-    "IExceptionsAreResults",
     "IExecutor",
     "IFile",
     "IFileLock",

@@ -3,6 +3,12 @@
 from ._consistency import check_node as check_node
 from ._consistency import check_owner as check_owner
 from ._consistency import log_needs_reset as log_needs_reset
+from ._evaluation import ChangesDiffer as ChangesDiffer
+from ._evaluation import ChangesTooLarge as ChangesTooLarge
+from ._evaluation import Evaluation as Evaluation
+from ._evaluation import IDraft as IDraft
+from ._evaluation import IEvaluatingMachine as IEvaluatingMachine
+from ._evaluation import IStoredCall as IStoredCall
 from ._executor import IExecutor as IExecutor
 from ._executor import InlineExecutor as InlineExecutor
 from ._executor import ThreadExecutor as ThreadExecutor
@@ -14,7 +20,6 @@ from ._files import RealFileSystem as RealFileSystem
 from ._function_machine import FunctionStateMachine as FunctionStateMachine
 from ._interfaces import ApplyContext as ApplyContext
 from ._interfaces import Identity as Identity
-from ._interfaces import IExceptionsAreResults as IExceptionsAreResults
 from ._interfaces import ILogStore as ILogStore
 from ._interfaces import INewCluster as INewCluster
 from ._interfaces import IPlainState as IPlainState
@@ -25,7 +30,6 @@ from ._interfaces import ISnapshotWriter as ISnapshotWriter
 from ._interfaces import IStateDigest as IStateDigest
 from ._interfaces import IExplainsDigests as IExplainsDigests
 from ._interfaces import IMeasured as IMeasured
-from ._interfaces import IStateTrial as IStateTrial
 from ._interfaces import IStateLibrary as IStateLibrary
 from ._interfaces import IStateMachine as IStateMachine
 from ._interfaces import IStateMachineStore as IStateMachineStore
@@ -77,8 +81,8 @@ from ._offline.inspect_log import ScannedRecord as ScannedRecord
 from ._offline.inspect_log import SegmentFile as SegmentFile
 from ._offline.inspect_log import start_of as start_of
 from ._offline.backup import encode_backup as encode_backup
-from ._offline.inspect_snapshots import newest_chunks as newest_chunks
-from ._offline.inspect_membership import needed_memberships as needed_memberships
+from ._offline.backup import SavedState as SavedState
+from ._offline.inspect_state import saved_state as saved_state
 from ._offline.inspect_snapshots import list_snapshots as list_snapshots
 from ._offline.inspect_snapshots import SnapshotFile as SnapshotFile
 from ._offline.inspect_snapshots import verify_parts as verify_parts
@@ -91,3 +95,4 @@ from ._snapshots.format import decode_manifest as decode_manifest
 from ._snapshots.format import encode_manifest as encode_manifest
 from ._verified import VerifiedMachine as VerifiedMachine
 from ._verified import verify_machine as verify_machine
+from ._offline.inspect_state import any_membership as any_membership

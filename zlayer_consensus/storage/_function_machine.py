@@ -12,7 +12,7 @@ from zope.interface import alsoProvides, implementer
 from .._encoding.shapes import Shape
 from .._encoding.typed import StateCodec, is_class_type
 from .._util.functions import check_function
-from ._interfaces import ApplyContext, IExceptionsAreResults, IPlainState, IStateMachine, IStateTimers
+from ._interfaces import ApplyContext, IPlainState, IStateMachine, IStateTimers
 from ._verified import verify_machine
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
@@ -22,7 +22,7 @@ _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 class FunctionStateMachine:
     """A state machine that consists of a state and a function, which changes the state in place.
 
-    A node encodes the state in slices, and applies no commands meanwhile; see :ref:`large-state` for the cost. A
+    A node encodes the state in slices, and applies no commands meanwhile; see :doc:`/state-machines`. A
     mutable object may appear only once in the state: a snapshot would restore it as two objects, which could then
     diverge.
 
@@ -32,8 +32,6 @@ class FunctionStateMachine:
         :class:`~zlayer_consensus.storage.ApplyContext`; changes ``state`` in place and returns the command's result.
         It must be deterministic: the same state and command must have the same effect on every replica.
     :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
-    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception then fails
-        its call with :class:`~zlayer_consensus.errors.CallFailed`. By default, it stops the node.
     :param next_timer: ``next_timer(state)`` returns the cluster time of the earliest timer in ms, or None. With it, the
         machine provides :class:`~zlayer_consensus.storage.IStateTimers`, which documents the rules.
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due. Give both functions, or neither.
@@ -47,7 +45,6 @@ class FunctionStateMachine:
         apply: Callable[..., Any],
         *,
         state_type: Any = None,
-        exceptions_are_results: bool = False,
         next_timer: Callable[[Any], int | None] | None = None,
         on_timer: Callable[[Any, ApplyContext], object] | None = None,
     ) -> None:
@@ -60,10 +57,8 @@ class FunctionStateMachine:
             )
         self._takes_context = _takes_context(apply)
         self._function = apply
-        if exceptions_are_results:
-            alsoProvides(self, IExceptionsAreResults)
         self._arguments = (copy.deepcopy(initial_state), apply)
-        self._named = {"state_type": state_type, "exceptions_are_results": exceptions_are_results}
+        self._named = {"state_type": state_type}
         if next_timer is not None or on_timer is not None:
             self._add_timers(next_timer, on_timer)
         self._codec = _state_codec(initial_state, state_type)

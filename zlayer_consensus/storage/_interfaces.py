@@ -6,8 +6,9 @@ Deferred that these methods return only stops waiting for the result; the operat
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred
@@ -57,20 +58,26 @@ class Manifest:
 
 
 class ApplyContext(NamedTuple):
-    """Log position and time of a command, equal on every replica. ``apply`` must not read any other clock.
+    """Log position and time of a command. The ``apply`` of a state machine must not read any other clock.
 
-    :param index: the entry's log index.
-    :param time_ms: the leader's wall clock in ms since 1970, for display only. It may jump, also backwards.
+    :param index: the entry's log index. For a class, a number that is unique, rises from command to command, and is
+        never above that index.
+    :param time_ms: the leader's wall clock in ms since 1970. It may jump, also backwards.
     :param elapsed_ms: the cluster time in ms; use it for expiry. It never goes back. Between two entries it advances by
         no more than the real time between them (plus 1 ms), and by less across an election or an outage.
     :param version: the version of the application that the cluster was using at this entry. A later version of
-        ``apply`` must behave like the earlier one as long as this is lower than its own; see :doc:`/upgrades`.
+        ``apply`` must behave like the earlier one as long as this is lower than its own (:ref:`machine-versions`).
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
     time_ms: int
     elapsed_ms: int
     version: int = 1
+
+    @property
+    def now(self) -> datetime:
+        """The leader's wall clock, in UTC."""
+        return datetime.fromtimestamp(self.time_ms / 1000, UTC)
 
 
 class ILogStore(Interface):
@@ -153,10 +160,10 @@ class IStateMachine(Interface):
     """The application's state machine. It must be deterministic and do no I/O; it runs on the reactor's thread.
 
     Whatever else a machine offers, it declares with further interfaces: :class:`IStateTimers`, :class:`IStateDigest`,
-    :class:`IStopsIfDiverged`, :class:`IStateVersions`, :class:`INewCluster`, :class:`IExceptionsAreResults`,
-    :class:`IRestoresInPlace`, :class:`IStateLibrary`, :class:`IStateThreads` and :class:`IWorkingDirectory`. A node
-    verifies them when it is created. It refuses a machine that lacks a method of an interface that it declares, or that
-    has a method of one that it does not declare, even a misspelt one.
+    :class:`IStopsIfDiverged`, :class:`IStateVersions`, :class:`INewCluster`, :class:`IRestoresInPlace`,
+    :class:`IStateLibrary`, :class:`IStateThreads` and :class:`IWorkingDirectory`. A node verifies them when it is
+    created. It refuses a machine that lacks a method of an interface that it declares, or that has a method of one that
+    it does not declare, even a misspelt one.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:
@@ -164,8 +171,7 @@ class IStateMachine(Interface):
 
         Called once per entry, in log order. Callers get copies of the result. A
         :class:`~zlayer_consensus.errors.DomainError` is a result, too, and must leave the same state on every replica.
-        Any other exception stops the node before ``last_applied`` advances, except with
-        :class:`IExceptionsAreResults`. ``MemoryError``, ``RecursionError`` and storage errors always stop the node.
+        Any other exception stops the node before ``last_applied`` advances.
         """
 
     def snapshot(version: int) -> Iterator[Any]:
@@ -248,14 +254,6 @@ class INewCluster(Interface):
         """
 
 
-class IExceptionsAreResults(Interface):
-    """Declares that ``apply`` changes nothing when it raises. Optional, provided in addition to :class:`IStateMachine`.
-
-    If a majority meets such an exception, the caller gets :class:`~zlayer_consensus.errors.CallFailed`, and no member
-    stops; see :ref:`application-failed`.
-    """
-
-
 class IRestoresInPlace(Interface):
     """Declares that ``restore`` drops the old state when it starts. Optional, in addition to :class:`IStateMachine`.
 
@@ -270,27 +268,11 @@ class IStateLibrary(Interface):
     """
 
     library: str = Attribute("Its name and version, for operators.")
-    first_toolkit_level: int = Attribute(
-        "The lowest toolkit level of a cluster whose commands this machine applies as its members did; usually 1. "
-        "A node refuses a cluster at a lower level."
-    )
 
     def check_snapshot(chunks: Iterator[bytes]) -> None:
         """Raise the exception that ``restore`` would, if this library cannot take over a snapshot. May block.
 
         ``twistd zconsensus --check`` calls this with the newest snapshot, on a machine that no node uses.
-        """
-
-
-class IStateTrial(IStateVersions):
-    """A state machine that can try ``on_version`` on a copy. The leader raises the version only after that."""
-
-    migrations: Sequence[int] = Attribute("The versions that have a migration, in order. The log records them.")
-
-    def try_version(context: ApplyContext, copied: Callable[[], object]) -> Awaitable[None]:
-        """Convert a copy of the state in a thread, and check that the result can be saved; raise what that raises.
-
-        :param copied: to be called when the state may change again. Nothing is applied until then.
         """
 
 

@@ -12,8 +12,8 @@ from zope.interface.exceptions import Invalid
 from zope.interface.interfaces import IMethod
 from zope.interface.verify import verifyObject
 
+from ._evaluation import IEvaluatingMachine
 from ._interfaces import (
-    IExceptionsAreResults,
     IExplainsDigests,
     IMeasured,
     INewCluster,
@@ -24,7 +24,6 @@ from ._interfaces import (
     IStateMachine,
     IStateThreads,
     IStateTimers,
-    IStateTrial,
     IStateVersions,
     IStopsIfDiverged,
     IWorkingDirectory,
@@ -40,6 +39,7 @@ _WITH_METHODS: Final = (
     IWorkingDirectory,
     IStateLibrary,
     IPlainState,
+    IEvaluatingMachine,
 )
 _SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cluster", "use_threads")
 """The methods whose result nobody awaits."""
@@ -47,7 +47,7 @@ _ITERATORS: Final = ("snapshot", "snapshot_steps", "digest_steps")
 _SIMILARITY: Final = 0.9
 """From this ratio of ``difflib`` on, a name counts as misspelt: ``on_verison`` does, and ``version`` does not."""
 _FORMER_ATTRIBUTES: Final = {
-    "exceptions_are_results": "add IExceptionsAreResults to @implementer",
+    "exceptions_are_results": "raise DomainError in apply, or write a Replicated class",
     "restores_in_place": "add IRestoresInPlace to @implementer",
     "stops_if_diverged": "add IStopsIfDiverged to @implementer",
     "application_name": "pass it as name to Application",
@@ -65,13 +65,12 @@ class VerifiedMachine:
     versions: IStateVersions | None
     new_cluster: INewCluster | None
     library: IStateLibrary | None
-    trial: IStateTrial | None
+    evaluating: IEvaluatingMachine | None
     explains: IExplainsDigests | None
     measured: IMeasured | None
     plain: IPlainState | None
     has_working_directory: bool
     stops_if_diverged: bool
-    exceptions_are_results: bool
     restores_in_place: bool
 
 
@@ -112,12 +111,11 @@ def verify_machine(machine: Any) -> VerifiedMachine:
         new_cluster=provided(INewCluster),
         library=provided(IStateLibrary),
         has_working_directory=IWorkingDirectory.providedBy(machine),
-        trial=provided(IStateTrial),
+        evaluating=provided(IEvaluatingMachine),
         explains=provided(IExplainsDigests),
         measured=provided(IMeasured),
         plain=provided(IPlainState),
         stops_if_diverged=IStopsIfDiverged.providedBy(machine),
-        exceptions_are_results=IExceptionsAreResults.providedBy(machine),
         restores_in_place=IRestoresInPlace.providedBy(machine),
     )
 
@@ -126,7 +124,7 @@ def _meant_for(contract: Any, machine: object) -> list[str]:
     """Return the methods of a machine that have the names of those of a contract, also if they are misspelt."""
     wanted = [name for name in contract.names() if IMethod.providedBy(contract[name])]
     methods = [name for name in dir(machine) if callable(inspect.getattr_static(machine, name, None))]
-    if contract in (IWorkingDirectory, IPlainState):  # their names are common ones
+    if contract in (IWorkingDirectory, IPlainState, IEvaluatingMachine):  # their names are common ones
         return [] if _problem_with(contract, machine) else wanted
     return [found for name in wanted for found in get_close_matches(name, methods, 1, _SIMILARITY)]
 

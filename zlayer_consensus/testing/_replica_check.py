@@ -10,7 +10,7 @@ from typing import Any, Final
 from twisted.internet.defer import maybeDeferred
 
 from .._encoding.raft_types import RaftTypes
-from ..errors import CallFailed, ConversionError
+from ..errors import ConversionError, DomainError
 from ..node import CommandApplied, ConsensusNode, TimerFired
 from ..storage import IPlainState, IStateDigest
 from ._difference import difference
@@ -46,7 +46,7 @@ class ReplicaCheck:
                 self._compare_state(node, change)
 
         def checked(answer: Any, state: object, query: Any) -> object:
-            self._queries[kind := getattr(query, "method", type(query))] += 1
+            self._queries[kind := type(query)] += 1
             if not self.is_enabled or self._queries[kind] > _CHECKED or not IPlainState.providedBy(node.machine):
                 return answer(state, query)
             before = _digest(node)
@@ -62,8 +62,8 @@ class ReplicaCheck:
     def _compare_outcome(self, node_id: int, change: CommandApplied, types: RaftTypes) -> None:
         error, shown = change.error, repr(change.error or change.result)[:200]
         outcome = (
-            getattr(error, "reason", CallFailed)
-            if error
+            error.reason
+            if isinstance(error, DomainError)
             else types.response_codec(change.command).encode(change.result)
         )
         first_id, first, first_shown = self._outcomes.setdefault(change.index, (node_id, outcome, shown))

@@ -36,7 +36,7 @@ from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
 from zlayer_consensus.kv import ConsensusClient, Revoke, encode
 from zlayer_consensus.raft import LogId, Membership
-from zlayer_consensus.status import DigestStatus, LogPosition, Problem, Status
+from zlayer_consensus.status import DigestStatus, LogPosition, Problem, ReleaseStatus, Status
 from zlayer_consensus.tls import CertificateAuthority
 
 
@@ -337,14 +337,14 @@ class ClusterCommandTests(RemoteTestCase):
                 self.assertEqual(self.run_program("status", "--wait").stderr, "")
             self.node.digest = restarted
             notes = self.run_program("status", "--wait").stderr
-            self.assertEqual(notes, "note: waiting for the next comparison of the members' states\n")
+            self.assertEqual(notes, "waiting for the next comparison of the members' states\n")
         self.assertEqual(steps, [])
 
-    def test_status_waits_until_the_new_version_is_applied_and_then_names_the_class_that_can_be_deleted(self) -> None:
+    def test_status_waits_until_the_new_version_is_applied(self) -> None:
         self.node.membership = Membership.initial([member(1)])
         status = structs.replace(self.node.metrics(), name="node-1", application_version=2, applied_version=1)
         risen = structs.replace(status, cluster_version=2)
-        steps = [structs.replace(risen, applied_version=2, unused_versions=(1,)), risen, status]
+        steps = [structs.replace(risen, applied_version=2), risen, status]
 
         async def later(*_: object) -> None:
             steps.pop()
@@ -352,7 +352,55 @@ class ClusterCommandTests(RemoteTestCase):
         with patch.object(_status, "deferLater", later), patch.object(self.node, "metrics", lambda: steps[-1]):
             found = self.run_program("status", "--wait")
         self.assertRegex(found.stderr, "raise the version to 2\n.*waiting for node-1 to convert the state\n$")
-        self.assertIn("no longer need the class of version 1", found.stdout)
+
+    def wait_through(self, *steps: dict[str, Any], exit_code: int = 0) -> Result:
+        """Run ``status --wait`` at a single member, which has to go through all these changes of its status."""
+        self.node.membership = Membership.initial([member(1)])
+        first = structs.replace(self.node.metrics(), name="node-1")
+        left = [structs.replace(first, **each) for each in steps]
+
+        async def later(*_: object) -> None:
+            del left[0]
+
+        with patch.object(_status, "deferLater", later), patch.object(self.node, "metrics", lambda: left[0]):
+            found = self.run_program("status", "--wait", exit_code=exit_code)
+        self.assertEqual(len(left), 1)
+        return found
+
+    def test_status_waits_for_a_migration_but_not_for_a_comparison_of_a_class(self) -> None:
+        digest = DigestStatus("kind", 0, 0, "", 0, started_after=7, compared=7)
+        migrating = ReleaseStatus("abc", 0, 1, pending=("priority",), is_migrating=True)
+        found = self.wait_through(
+            {"release": migrating, "ready": False, "not_ready": "it migrates"},
+            {"release": ReleaseStatus("abc", 2, 2), "digest": digest},
+        )
+        self.assertEqual(found.stderr, "waiting for node-1: it migrates\n")
+        self.assertRegex(found.stdout, r"(?s), release 2\n.* RELEASE .* 2 \(abc\) ")
+
+    def test_status_does_not_wait_for_an_unfit_member(self) -> None:
+        release = ReleaseStatus("abc", 0, 1, pending=("priority",), unfit="no such table")
+        problem = Problem("unfit", "error", "runs no methods: no such table", "", "", "", 9)
+        step = {"release": release, "ready": False, "not_ready": "it is unfit", "problems": (problem,)}
+        self.assertRegex(self.wait_through(step, exit_code=9).stdout, r"(?s)new \(abc\), unfit.*no such table")
+
+    def test_status_waits_for_the_comparison_that_may_end_an_earlier_alarm_but_reports_a_new_one_at_once(self) -> None:
+        alarm = {"problems": (Problem("states_differ", "error", "differs", "", "", "", 7),)}
+        restarted = DigestStatus("kind", 0, 0, "", 0, started_after=7, compared=7)
+        compared = {"digest": structs.replace(restarted, index=8, compared=8)}
+        for release in (None, ReleaseStatus("abc", 1, 1)):
+            before = alarm | {"digest": restarted, "release": release}
+            self.wait_through(before, compared)
+            self.wait_through(before, alarm | compared, exit_code=7)
+        self.wait_through({"digest": restarted}, alarm | {"ready": False, "not_ready": "it stops"}, exit_code=7)
+
+    def test_status_and_doctor_name_pending_and_running_migrations(self) -> None:
+        self.node.membership = Membership.initial([member(1)])
+        for is_migrating, text in ((False, "has pending migrations: a, b"), (True, "runs the migrations a, b")):
+            release = ReleaseStatus("abc", 0, 1, pending=("a", "b"), is_migrating=is_migrating)
+            status = structs.replace(self.node.metrics(), release=release)
+            with patch.object(self.node, "metrics", return_value=status):
+                self.assertIn(text, self.run_program("status").stdout)
+                self.assertIn(text, self.run_program("doctor", exit_code=1).stdout)
 
     def test_status_stops_waiting_at_its_timeout_and_says_for_what(self) -> None:
         self.node.not_ready = "its log lacks entries"

@@ -37,9 +37,12 @@ class HostTestCase(AccessTestCase):
         config = zc.ConsensusConfig(**settings)
         self.cluster = cluster = Cluster(application, config=config)
         self.addCleanup(cluster.close)
-        follower = cluster.node(cluster.leader() % 3 + 1)
-        self.host = host_of(follower, application, cluster.clock, config=config, clients=self.clients)
-        follower.add_check(partial(find_problems, self.host.listener.components))
+        self.serve(cluster.leader() % 3 + 1, application, config)
+
+    def serve(self, node_id: int, application: zc.Application, config: zc.ConsensusConfig) -> None:
+        node = self.cluster.node(node_id)
+        self.host = host_of(node, application, self.cluster.clock, config=config, clients=self.clients)
+        node.add_check(partial(find_problems, self.host.listener.components))
         self.http: Any = StubTreq(client_resource(self.host))
 
     def start_with(self, setup: Callable[[zc.Host], None]) -> None:
@@ -215,7 +218,6 @@ class ReportTests(HostTestCase):
 class UnusedArgumentTests(HostTestCase):
     def test_replace_refuses_what_it_cannot_change_and_functions_that_cannot_be_called(self) -> None:
         cases: list[tuple[str, Any]] = [
-            ("exceptions_are_results", False),
             ("apply", list.append),
             ("on_timer", None),
             ("check_command", lambda command: None),

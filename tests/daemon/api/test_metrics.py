@@ -37,7 +37,7 @@ from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Compact, Grant, KeyValueMachine, Put, Watch
 from zlayer_consensus.network import Traffic
-from zlayer_consensus.status import CallStatus, DigestStatus, LoopStatus, MethodStatus, Problem
+from zlayer_consensus.status import CallStatus, DigestStatus, LoopStatus, MethodStatus, Problem, ReleaseStatus
 
 PAGE = DOCS / "metrics.rst"
 TABLE = """\
@@ -205,6 +205,7 @@ def families() -> list[Metric]:
         methods={"add": MethodStatus(1, failed=1)},
         pending_timers=0,
         state_bytes=0,
+        release=ReleaseStatus("id", pending=("first",)),
     )
     site = client_site(parse(BOOTSTRAP), clock, 400, TimeBudget(clock))
     site.requests["get", "ok"] = times
@@ -227,7 +228,9 @@ def families() -> list[Metric]:
         ),
     )
     collector = NodeCollector(node, host.listener.components)
-    return [*collector.collect(), *MetricsApi(collector, clock)._process.collect()]
+    reports: Any = host.listener.components.reports
+    of_store = reports.metrics(structs.replace(present, release=None), set())  # none while a migration is pending
+    return [*collector.collect(), *of_store, *MetricsApi(collector, clock)._process.collect()]
 
 
 def table() -> str:

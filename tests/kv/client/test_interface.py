@@ -572,7 +572,7 @@ class InProcessClientTests(StoreTestCase):
         lines = log_lines(self)
         collect(self.result(self.client.watch(b"a", progress_seconds=1).start()))
         self.cluster.isolate(self.home)
-        self.wait(20)
+        self.wait(40)
         self.assertEqual(sum("the watch of b'a' keeps failing" in each for each in lines), 1)
 
     def test_local_client_is_closed_when_its_node_stops(self) -> None:

@@ -491,11 +491,10 @@ class ForwardingTests(NodeTestCase):
         cluster.bootstrap(1, 2, 3)
         follower = cluster.followers()[0]
         found = cluster.result(follower.propose_many([1, 1, 1, 1]))
-        parts(follower).applied.holds += 1  # as while it encodes its state
+        resume = parts(follower).pauses.pause()  # as while it encodes its state
         late = follower.propose_many([1, 1, 1, 1])
         cluster.run(2)
-        parts(follower).applied.holds -= 1
-        parts(follower).applier.pump()
+        resume()
         self.assertTrue(found + cluster.result(late) == [str(n) * size for n in range(1, 9)], "a result is wrong")
 
     def test_leader_limits_concurrent_forwarded_operations(self) -> None:
@@ -575,7 +574,7 @@ class PipelineTests(NodeTestCase):
         self.spy.respond = lambda _: Deferred()
         waiting = self.propose(120)
         self.assertEqual(self.spy.peak, 32)
-        _ = outcomes(self.cluster, waiting)
+        _ = outcomes(self.cluster, waiting, 50)
 
     def test_no_batch_is_sent_while_a_large_one_is_in_flight(self) -> None:
         large = self.node.propose(["set", "y", "v" * 100_000])
@@ -650,4 +649,4 @@ class PipelineTests(NodeTestCase):
         self.cluster.result(self.leader.transfer_leadership(target.node_id))
         self.cluster.run(0.2)
         self.cluster.result(self.node.propose(["set", "x", 1]), 0.25)
-        self.cluster.error(stuck, OutcomeUnknown)
+        self.cluster.error(stuck, OutcomeUnknown, 50)

@@ -11,7 +11,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import (
     ApplyFailed,
-    CallFailed,
     ConsensusError,
     DomainError,
     OutcomeUnknown,
@@ -63,24 +62,15 @@ def apply(state: dict[str, Any], command: Any) -> Any:
             return state[key]
         case ["environment", kind]:
             raise {"memory": MemoryError, "deep": RecursionError}[kind]
-        case ["hidden environment"]:
-            try:
-                raise MemoryError
-            except MemoryError as error:
-                raise KeyError("x") from error
     raise AssertionError(command)
 
 
 class ResultTestCase(SynchronousTestCase):
     """Three nodes, and every way to propose a command."""
 
-    exceptions_are_results = False
-
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
-        self.cluster.make_machine = lambda: MemStateMachine(
-            FunctionStateMachine({}, apply, exceptions_are_results=self.exceptions_are_results)
-        )
+        self.cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply))
         self.leader = self.cluster.bootstrap(1, 2, 3)
         self.follower = self.cluster.followers()[0]
 
@@ -220,48 +210,24 @@ class ConversionTests(ResultTestCase):
         self.assert_healthy()
 
 
-class ExceptionsAreResultsTests(ResultTestCase):
-    """With ``exceptions_are_results``, the application promises that ``apply`` changes nothing when it raises."""
+class ExceptionTests(SynchronousTestCase):
+    """Other nodes may have executed the command, so an exception cannot be its result."""
 
-    exceptions_are_results = True
-
-    def test_exception_in_apply_fails_its_call(self) -> None:
-        """The error is the same on every node and in sessions."""
-        for propose in self.ways():
-            error = self.cluster.error(propose(["look up", "nothing"]), CallFailed)
-            self.assertEqual((error.exception, error.text), ("KeyError", "'nothing'"))
-        self.assertTrue(self.flushLoggedErrors(KeyError))
-        self.assert_healthy()
-
-    def test_resource_error_in_apply_stops_node(self) -> None:
-        """Other nodes may have had enough memory, and executed the command."""
-        for command in (["environment", "memory"], ["environment", "deep"], ["hidden environment"]):
+    def test_exception_in_apply_stops_node(self) -> None:
+        for command in (["look up", "nothing"], ["environment", "memory"], ["environment", "deep"]):
             with self.subTest(command):
                 cluster = NodeCluster(self)
-                cluster.make_machine = lambda: MemStateMachine(
-                    FunctionStateMachine({}, apply, exceptions_are_results=True)
-                )
+                cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply))
                 node = cluster.bootstrap(1)
                 session = cluster.result(node.register_session())
                 cluster.error(node.propose(command, session=session, sequence=1), OutcomeUnknown)
                 self.assertIsInstance(cluster.result(node.when_stopped()), ApplyFailed)
                 self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-    def test_apply_error_does_not_stop_node_if_its_context_is_an_unrelated_memory_error(self) -> None:
-        """``apply`` may run inside an unrelated ``except`` block, whose exception becomes the ``__context__``."""
-        cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply, exceptions_are_results=True))
-        node = cluster.bootstrap(1)
-        try:
-            raise MemoryError
-        except MemoryError:
-            error = cluster.error(node.propose(["look up", "nothing"]), CallFailed)
-        self.assertEqual((error.exception, len(self.flushLoggedErrors(KeyError))), ("KeyError", 1))
-
     def test_undecodable_command_stops_node(self) -> None:
         """A decoding error cannot be the command's result, because a node of another version may decode the command."""
         cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply, exceptions_are_results=True))
+        cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply))
         node = cluster.bootstrap(1)
         self.patch(node._types, "decode_request", lambda data: 1 / 0)
         cluster.error(node.propose(["all"]), OutcomeUnknown)

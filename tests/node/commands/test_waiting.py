@@ -85,7 +85,7 @@ class WaitForLeaderTests(NodeTestCase):
         self.cluster.isolate(node)
         self.cluster.until(lambda: node.leader_id is None)
         self.cluster.error(count(node, 1, forward=False)[0], NotLeader, seconds=0.01)
-        [write] = count(node, 1)
+        [write] = count(node, 1, timeout=5)
         self.cluster.run(4.9)
         self.assertNoResult(write)
         self.cluster.error(write, NotLeader, seconds=0.2)

@@ -104,7 +104,7 @@ class WaitingTests(ClassTestCase):
         waits = [self.follower.wait_until(Queue.matching(str(number))) for number in range(20)]
         started = self.cluster.clock.seconds()
         while self.cluster.clock.seconds() < started + 5:
-            self.propose(Queue.put([]))
+            self.propose(Queue.put([f"at {self.cluster.clock.seconds()}"]))
         self.assertIn(self.evaluations(), range(40, 53))
         self.propose(Queue.put([str(number) for number in range(20)]))
         for each in waits:

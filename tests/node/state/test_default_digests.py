@@ -188,7 +188,7 @@ class SlowDigestTests(DigestCase):
         run_by_turns(self.cluster.clock, lambda: node.machine.busy)
         stopped = node.shutdown()
         run_by_turns(self.cluster.clock, lambda: stopped.called)
-        self.assertEqual(parts(node).applied.holds, 0)
+        self.assertFalse(parts(node).pauses.is_paused)
 
 
 class AlarmTests(DigestCase):

@@ -97,7 +97,7 @@ class PauseTests(SynchronousTestCase):
         stopped = leader.shutdown()
         run_by_turns(self.cluster.clock, lambda: stopped.called)
         self.assertLess(self.cluster.clock.seconds() - started, 10)
-        self.assertEqual(parts(leader).applied.holds, 0)
+        self.assertFalse(parts(leader).pauses.is_paused)
 
     def test_snapshot_from_leader_cancels_slow_local_snapshot(self) -> None:
         leader = self.start_cluster(1, 2, 3, max_in_snapshot_log_to_keep=0)
@@ -139,6 +139,6 @@ class PauseTests(SynchronousTestCase):
         for leader.machine.seconds in (0.8, 1.2, 1.6, 2.6):
             self.write(1)
             self.cluster.result(leader.trigger("snapshot"))
-        first, second = (line for line in self.lines if "use zlayer_consensus.sqlite" in line)
+        first, second = (line for line in self.lines if "use a Replicated class" in line)
         self.assertIn("node 1 applied no commands for 1.2 s, while it encoded the state for a snapshot", first)
         self.assertIn("2.6 s", second)

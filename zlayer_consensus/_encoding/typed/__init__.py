@@ -8,28 +8,56 @@ and for declared types. A state has :class:`StateCodec`, which works in slices.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, Protocol
 
 from ...errors import ConversionError
 from .. import cbor
 from ..plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
 from ..shapes import Shape
-from ._declared import Configure, declared_name, form_of, is_class_type, members_of
-from ._forms import ANY, Form, Union, form_of_shape, path_of_problem, shape_of, type_name
+from ._declared import Configure, declared_name, field_names, form_of, is_class_type, members_of
+from ._forms import (
+    ANY,
+    OMITTED,
+    Choice,
+    Container,
+    Default,
+    FixedTuple,
+    Flags,
+    Form,
+    Optional,
+    Record,
+    Union,
+    form_of_shape,
+    path_of_problem,
+    shape_of,
+    type_name,
+)
 from ._json import from_json, to_json
 from ._state import StateCodec
 from .compare import compare
 
 __all__ = [
+    "ANY",
+    "OMITTED",
+    "Choice",
     "Codec",
     "Configure",
+    "Container",
+    "Default",
+    "FixedTuple",
+    "Flags",
+    "Form",
+    "Optional",
+    "Record",
     "StateCodec",
     "TypedCodec",
+    "Union",
     "codec_for",
+    "field_names",
+    "form_of",
     "is_class_type",
     "members_of",
-    "shape_of_union",
+    "shape_of",
 ]
 
 _RAW: Shape = [["raw"]]
@@ -146,6 +174,7 @@ class TypedCodec(_WithForm):
     :param configure: registers further hooks.
     :param tagged: whether a single class is written with its name, so that the type can grow into a union.
     :param lenient: whether decoding ignores unknown fields, which a later version may have added to a result.
+    :param explicit: whether fields that have their constant default are written, too.
     :raises TypeError: if the type, or one that it contains, cannot be converted.
     """
 
@@ -159,12 +188,13 @@ class TypedCodec(_WithForm):
         configure: Configure | None,
         tagged: bool = True,
         lenient: bool = False,
+        explicit: bool = False,
     ) -> None:
         self._name = declared_name(kind)
         self._what = what
         self._max_items = max_items
         self._max_depth = max_depth
-        self.form = form_of(kind, tagged=tagged, configure=configure, lenient=lenient)
+        self.form = form_of(kind, tagged=tagged, configure=configure, lenient=lenient, explicit=explicit)
         self.shape = shape_of(self.form)
 
     def encode(self, value: Any) -> bytes:
@@ -227,11 +257,6 @@ class TypedCodec(_WithForm):
 
     def _error(self, problem: str) -> ConversionError:
         return ConversionError(self._what, self._name, problem)
-
-
-def shape_of_union(members: Mapping[str, TypedCodec]) -> Shape:
-    """Return the shape of a union of the types of some codecs, with these tags."""
-    return shape_of(Union([], {type(tag, (), {}): codec.form for tag, codec in members.items()}))
 
 
 def _find_incompatibility(data: bytes, old_shape: Shape, what: str) -> str:

@@ -12,7 +12,7 @@ from uuid import UUID
 import msgspec
 
 from ..plain import CONTAINERS, MAPPINGS, Problem, Walk, make_container, shown
-from ._forms import ANY, Choice, Container, FixedTuple, Flags, Form, Optional, Record, Union
+from ._forms import ANY, OMITTED, Choice, Container, FixedTuple, Flags, Form, Optional, Record, Union
 
 _AS_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, UUID, Decimal, bytes)
 """Types that JSON lacks, in the order in which they are tried. Times are in ISO 8601, and bytes in base64."""
@@ -75,7 +75,8 @@ def to_json(form: Form, value: Any) -> Any:
         tag, member = form.classes[type(value)]
         return {tag: to_json(member, value)}
     if isinstance(form, Record):
-        return {name: to_json(each.form, getattr(value, name)) for name, each in form.fields.items()}
+        fields = ((name, each.form, getattr(value, name)) for name, each in form.fields.items())
+        return {name: to_json(each, item) for name, each, item in fields if item is not OMITTED}
     if isinstance(form, FixedTuple):
         return list(map(to_json, form.items, value))
     if type(value) not in CONTAINERS:

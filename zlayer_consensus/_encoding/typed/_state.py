@@ -85,15 +85,11 @@ class StateCodec:
         :raises ConversionError: if the state cannot be encoded.
         """
         hasher = sha256()
-        for encoding in self.hashed_parts(state):
-            hasher.update(encoding)
-            yield b""
-        yield hasher.digest()[:_DIGEST_BYTES]
-
-    def hashed_parts(self, state: Any) -> Iterator[bytes]:
-        """Yield what :meth:`digest` hashes."""
         with _converting(self._name):
-            yield from (encoding for _, encoding in Writer(checks=False).steps(self._form, state))
+            for _, encoding in Writer(checks=False).steps(self._form, state):
+                hasher.update(encoding)
+                yield b""
+        yield hasher.digest()[:_DIGEST_BYTES]
 
     def reader(self) -> StateReader:
         """Return an object that builds a state from the chunks of a snapshot."""

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ..plain import MAPPINGS, SCALARS, Problem, shown
+from ..plain import MAPPINGS, SCALARS, Problem, StandIn, real, shown
 from ._declared import field_names, is_class_type
 from ._forms import slot_names, type_name
 
@@ -27,6 +27,9 @@ def _compare(before: Any, after: Any, active: set[int]) -> Iterator[None]:
     yield
     kind = type(before)
     if kind is not type(after):
+        if isinstance(before, StandIn):
+            yield from _compare(real(before), after, active)
+            return
         raise Problem(f"{type_name(kind)} would come back as {type_name(type(after))}")
     if kind in (list, tuple, deque, set, frozenset, *MAPPINGS) and len(before) != len(after):
         raise Problem(f"{len(before)} items would come back as {len(after)}")

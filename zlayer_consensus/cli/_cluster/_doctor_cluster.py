@@ -357,18 +357,17 @@ def _libraries(cluster: _ClusterState) -> Iterator[Finding]:
         )
 
 
-def _unused_versions(cluster: _ClusterState) -> Iterator[Finding]:
-    """Report the predecessors of a class that no member needs any more."""
-    statuses = cluster.reports | cluster.responding
-    unused = [set(statuses[each.id].unused_versions if each.id in statuses else ()) for each in cluster.best.members]
-    if unused and (versions := set.intersection(*unused)):
-        yield Finding(
-            ExitCode.OK,
-            "The members",
-            f"no longer need the class of version {', '.join(map(str, sorted(versions)))}",
-            "Backups from before the upgrade still need it.",
-            "take a backup; you can then delete the keyword previous, and that file unless the class inherits from it",
-        )
+def _migrations(cluster: _ClusterState) -> Iterator[Finding]:
+    """Report migrations that run or are pending. One that has failed is a problem of its member."""
+    for node_id, status in sorted((cluster.reports | cluster.responding).items()):
+        if (release := status.release) is None or not release.pending or release.unfit:
+            continue
+        name, migrations = cluster.name(node_id), ", ".join(release.pending)
+        if release.is_migrating:
+            yield Finding(ExitCode.OK, name, f"runs the migrations {migrations}", "Commands wait meanwhile.", "wait")
+        else:
+            remedy = "wait until a voter with its release leads, and runs them"
+            yield Finding(ExitCode.OK, name, f"has pending migrations: {migrations}", "It is not ready.", remedy)
 
 
 def _few_voters(cluster: _ClusterState) -> Iterator[Finding]:
@@ -412,7 +411,7 @@ _CHECKS: Final[Sequence[Callable[[_ClusterState], Iterator[Finding]]]] = (
     _revocations,
     _versions,
     _libraries,
-    _unused_versions,
+    _migrations,
     _few_voters,
     _clocks,
 )

@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 
 from ...errors import ConsensusError, ExitCode, RequestRefused, WrongCluster
 from ...kv import ConsensusClient
-from ...status import Status
+from ...status import ReleaseStatus, Status
 from .._exit import CommandFailed
 from .._output import Output, printable, size
 from ._doctor_cluster import examine_cluster
@@ -22,7 +22,7 @@ from ._survey import Response, best_informed, peer_reports, query_members
 _POLL_INTERVAL: Final = 1.0
 """Seconds between two polls, with ``--watch`` and ``--wait``."""
 _CLEAR: Final = "\x1b[H\x1b[J"
-_HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", "LINK", "APP", "VERSION")
+_HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", "LINK")
 
 
 @click.command("status")
@@ -30,7 +30,7 @@ _HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", 
 @click.option(
     "--wait",
     is_flag=True,
-    help="First wait until all members are ready, compared and upgraded, for --timeout at most if it is given.",
+    help="First wait until all members are ready, as after a restart; for --timeout at most if it is given.",
 )
 @cluster_command
 @click.pass_context
@@ -38,8 +38,9 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
     """Show all members of the cluster: who leads, who lags, what is wrong.
 
     LAG is the number of committed entries that a member has not applied yet. LOG shows its first and last entry, and
-    SNAPSHOT the entry up to which it has saved its state. LINK is the transport by which the leader reaches it. If this
-    machine cannot reach a member, its row shows the status that it reported to its peers.
+    SNAPSHOT the entry up to which it has saved its state. LINK is the transport by which the leader reaches it. RELEASE
+    is that of its class, and APP the version of any other application. If this machine cannot reach a member, its row
+    shows the status that it reported to its peers.
 
     Below are the problems that the members report, and those of the cluster as a whole.
 
@@ -49,16 +50,16 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
 
     async def report(client: ConsensusClient) -> None:
         nonlocal code
-        if wait:
-            await _all_ready(client, remote, out)
+        responses = await (_all_ready if wait else query_members)(client, remote)
         while watch:
             try:
-                code = await _poll(client, remote, out, clear=out.is_terminal)
+                code = _report(responses, out, clear=out.is_terminal)
             except ConsensusError as error:
                 code = error.exit_code
                 out.note(str(error))
             await deferLater(client.clock, _POLL_INTERVAL)
-        code = await _poll(client, remote, out)
+            responses = await query_members(client, remote)
+        code = _report(responses, out)
 
     try:
         remote.ask(report)
@@ -68,13 +69,12 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
     ctx.exit(code)
 
 
-async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: bool = False) -> int:
-    """Query all members, and print their status; return the exit code.
+def _report(responses: Sequence[Response], out: Output, *, clear: bool = False) -> int:
+    """Print the status of all members; return the exit code.
 
     :param clear: whether to clear the terminal first.
     :raises ConsensusError: if no member responds.
     """
-    responses = await query_members(client, remote)
     best = best_informed(responses)
     if best is None:
         raise next(each.error for each in responses if each.error)
@@ -87,8 +87,8 @@ async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: 
     return first_error(findings)
 
 
-async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> None:
-    """Wait until all members are ready, and restarted and new ones have been compared. Print what is missing.
+async def _all_ready(client: ConsensusClient, remote: Remote) -> Sequence[Response]:
+    """Wait until all members are ready or unfit, and return their responses. Print what is missing.
 
     Each member has to report that itself: the others may not have noticed yet that it was restarted.
 
@@ -96,7 +96,7 @@ async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> No
     :raises WrongCluster: if all addresses lead to another cluster.
     :raises CommandFailed: after ``--timeout``.
     """
-    noted, started = "", client.clock.seconds()
+    shown, started, had_no_alarm = "", client.clock.seconds(), False
     while True:
         responses = await query_members(client, remote)
         for each in responses:
@@ -104,27 +104,34 @@ async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> No
                 raise each.error
         if all(isinstance(each.error, WrongCluster) for each in responses):
             raise WrongCluster(client.cluster_id)
-        awaited = _awaited(responses) or _not_upgraded(responses) or _not_compared(responses)
-        problems = {problem.kind for status in _statuses(responses).values() for problem in status.problems}
-        if not awaited or problems & {"upgrade_fails", "states_differ"}:  # the status reports these as errors
-            return
+        statuses = _statuses(responses).values()
+        has_alarm = any(problem.kind == "states_differ" for status in statuses for problem in status.problems)
+        awaited = _awaited(responses) or ("" if has_alarm else _not_upgraded(responses))
+        awaited = awaited or _not_compared(responses, has_alarm)
+        # An alarm from before the restart may end with the next comparison. A new one is a result of the restart.
+        if not awaited or (has_alarm and had_no_alarm):
+            return responses
+        had_no_alarm |= not has_alarm and any(status.role == "leader" for status in statuses)
         if remote.timeout and client.clock.seconds() - started > remote.timeout:
             raise CommandFailed(f"still waiting after {remote.timeout:g} s for {awaited}", ExitCode.UNAVAILABLE)
-        if awaited != noted:
-            out.note(f"waiting for {awaited}")
-        noted = awaited
+        if awaited != shown:
+            click.echo(printable(f"waiting for {awaited}"), err=True)
+        shown = awaited
         await deferLater(client.clock, _POLL_INTERVAL)
 
 
 def _awaited(responses: Sequence[Response]) -> str:
-    """Return which members are not ready, and why; an empty string if all are."""
+    """Return which members are not ready, and why; an empty string if all are, or waiting would not help."""
     best = best_informed(responses)
     if best is None:
         return f"a response: {responses[0].error}"
     if not best.members:
         reasons = (problem.text for problem in best.problems if problem.kind == "release_differs")
         return f"{best.name}: {next(reasons, best.not_ready)}"
-    problems = {node_id: status.not_ready for node_id, status in _statuses(responses).items()}
+    problems = {
+        node_id: "" if status.release and status.release.unfit else status.not_ready
+        for node_id, status in _statuses(responses).items()
+    }
     errors = {each.address: each.error for each in responses}
     found = {
         member.name: problems.get(member.id, errors.get(member.client_address) or "it does not respond")
@@ -141,18 +148,21 @@ def _not_upgraded(responses: Sequence[Response]) -> str:
         return ""
     behind = [status for status in statuses if 0 < status.applied_version < status.application_version]
     if any(status.cluster_version < status.application_version for status in behind):
-        return f"the leader to compare the members, try the conversion, and raise the version to {versions.pop()}"
+        return f"the leader to compare the members, and raise the version to {versions.pop()}"
     return f"{', '.join(status.name for status in behind)} to convert the state" if behind else ""
 
 
-def _not_compared(responses: Sequence[Response]) -> str:
-    """Return what to wait for until every member has been compared since its start; else an empty string."""
+def _not_compared(responses: Sequence[Response], has_alarm: bool) -> str:
+    """Return what to wait for until every member has been compared since its start; else an empty string.
+
+    A new release of a class cannot make members differ, so there a comparison is awaited only to end an alarm.
+    """
     statuses = _statuses(responses).values()
     leaders = [status for status in statuses if status.role == "leader"]
     leader = max(leaders, key=lambda status: status.term, default=None)
     if leader is None:
         return "a leader"
-    if leader.digest is None or (compared := leader.digest.compared) is None:
+    if (leader.release and not has_alarm) or leader.digest is None or (compared := leader.digest.compared) is None:
         return ""
     members = {member.id for member in leader.members}
     pending = any(
@@ -183,9 +193,11 @@ def _show(responses: Sequence[Response], best: Status, out: Output) -> None:
         out.put("member", {"id": member.id, "name": member.name, **msgspec.to_builtins(status or {})})
         cells = _cells(status, best.commit_index, links.get(member.id, "?"), out)
         rows.append([str(member.id), printable(member.name), *cells])
-    application = f"{printable(best.application)}, application version {best.cluster_version}"
-    out.text(f"{out.heading('cluster')}  {best.cluster_id}, {application}")
-    out.table(_HEAD, rows)
+    version = f"application version {best.cluster_version}"
+    if best.release is not None:
+        version = f"release {best.release.leading}" if best.release.leading else "no release has led yet"
+    out.text(f"{out.heading('cluster')}  {best.cluster_id}, {printable(best.application)}, {version}")
+    out.table((*_HEAD, "APP" if best.release is None else "RELEASE", "VERSION"), rows)
 
 
 def _cells(status: Status | None, commit: int, link: str, out: Output) -> list[str]:
@@ -203,6 +215,11 @@ def _cells(status: Status | None, commit: int, link: str, out: Output) -> list[s
         f"{snapshot.index:,}" if snapshot else "none",
         out.bad(free) if status.full else free,
         "-" if role == "leader" else printable(link),
-        str(status.application_version),
+        str(status.application_version) if status.release is None else _release(status.release, out),
         printable(status.version),
     ]
+
+
+def _release(release: ReleaseStatus, out: Output) -> str:
+    text = f"{release.number or 'new'} ({printable(release.id)})"
+    return out.bad(f"{text}, unfit") if release.unfit else text

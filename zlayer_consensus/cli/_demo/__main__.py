@@ -24,7 +24,7 @@ import click
 from ..._config.consensus import ConsensusConfig
 from ...blocking import Client
 from ...errors import ExitCode
-from ._class import FIRST_VERSION, show_class
+from ._class import APPLICATION, show_class
 from ._local_cluster import (
     TIMEOUT,
     ClusterFailed,
@@ -149,7 +149,7 @@ def _show_store(directory: str, nodes: list[Node]) -> None:
 
 if __name__ == "__main__":
     print("Part 1: a replicated class")
-    if code := run_with_cluster(show_class, FIRST_VERSION):
+    if code := run_with_cluster(show_class, APPLICATION):
         sys.exit(code)
     print("\nPart 2: the key-value store")
     sys.exit(run_with_cluster(_show_store))

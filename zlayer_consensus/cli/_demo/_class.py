@@ -1,4 +1,4 @@
-"""The first part of the demo: a replicated class survives a killed leader, a bug, and an upgrade under load."""
+"""The first part of the demo: a replicated class survives a killed leader, a bug, and a deploy under load."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Final
 
 from ...blocking import ApplicationClient
 from ...errors import CallFailed
-from . import _tickets_1, _tickets_2
+from . import _tickets
 from ._local_cluster import TIMEOUT, ClusterFailed, Node, leader_of, stop_processes, wait_for
-from ._tickets_2 import Tickets
+from ._tickets import Tickets
 
-FIRST_VERSION: Final = f"{_tickets_1.__name__}:Tickets"
+APPLICATION: Final = f"{_tickets.__name__}:Tickets"
+_BUG, _FIX = "self.sold.pop(customer)", "self.sold.pop(customer, 0)"
 _CUSTOMERS: Final = ("anna", "bert", "carl", "dora")
 
 
@@ -53,20 +55,21 @@ def _meet_the_bug(client: ApplicationClient[Tickets]) -> None:
     print(f"  the cluster goes on; the next ticket is number {client.propose(Tickets.sell('anna'))}")
 
 
-def _upgrade(nodes: list[Node]) -> None:
+def _deploy_the_fix(nodes: list[Node]) -> None:
+    edited = Path(_tickets.__file__).read_text("utf-8").replace(_BUG, _FIX)
     for node in nodes:
+        node.log.with_name("tickets.py").write_text(edited, "utf-8")  # a node imports from its own folder
+        node.application = "tickets:Tickets"
         stop_processes([node.process])
-        node.application = f"{_tickets_2.__name__}:Tickets"
         node.start()
         leader_of(nodes)
-        print(f"  node {node.id} runs the new release", flush=True)
-    wait_for("version 2", lambda: all(node.status().get("applied_version") == 2 for node in nodes))
+        print(f"  node {node.id} runs the edited class", flush=True)
 
 
 def show_class(_directory: str, nodes: list[Node]) -> None:
-    """Call the class of :data:`FIRST_VERSION`, kill its leader, meet its bug, and deploy the fix."""
+    """Call the class of :data:`APPLICATION`, kill its leader, meet its bug, and deploy the fix."""
     with ApplicationClient(Tickets, [node.client_address for node in nodes], timeout=TIMEOUT) as client:
-        print(f"Calling the class in {_tickets_1.__file__}")
+        print(f"Calling the class in {_tickets.__file__}")
         for customer in _CUSTOMERS[:2]:
             print(f'  client.propose(Tickets.sell("{customer}")) returns', client.propose(Tickets.sell(customer)))
         print("Killing the leader under load", flush=True)
@@ -77,8 +80,9 @@ def show_class(_directory: str, nodes: list[Node]) -> None:
             killed.start()
             print(f"  killed node {killed.id} with SIGKILL, and started it again; node {leader_of(nodes).id} leads")
         _meet_the_bug(client)
-        print("Deploying version 2, which fixes it, to one node after the other, under load", flush=True)
+        print(f"Changing {_BUG} to {_FIX}")
+        print("Restarting one node after the other, under load", flush=True)
         with _selling(client):
-            _upgrade(nodes)
+            _deploy_the_fix(nodes)
         client.propose(Tickets.close_account("nobody"))
-        print('  the cluster works at version 2, and Tickets.close_account("nobody") succeeds')
+        print('  Tickets.close_account("nobody") now succeeds')

@@ -9,6 +9,7 @@ from .._output import Output
 from ._diff import diff
 from ._directory import DataDirectory
 from ._dump import TYPES, Selection, dump, first_of_newest
+from ._evaluated import EvaluatedEntries, state_kind_of
 from ._payload import MODES, Payloads
 from ._stat import stat
 from ._verify import verify
@@ -23,14 +24,17 @@ _APPLICATION = click.option(
     "--application",
     metavar="NAME",
     help="Decode payloads with the types of this application, named as in the node's configuration: kv, or "
-    "package.module:attribute. By default, --payload decoded tries those of the key-value store.",
+    "package.module:attribute. --payload decoded needs none for a class, or for the key-value store.",
 )
+_CHANGES = click.option("--changes", is_flag=True, help="For a class: decode commands, and show what each has changed.")
 
 
-def _payloads(mode: str | None, application: str | None) -> Payloads:
-    if application is not None and mode not in (None, "decoded"):
-        raise click.UsageError("--application works with --payload decoded only")
-    return Payloads(mode, application)
+def _payloads(directory: DataDirectory, mode: str | None, application: str | None, changes: bool) -> Payloads:
+    if (application is not None or changes) and mode not in (None, "decoded"):
+        raise click.UsageError("--application and --changes work with --payload decoded only")
+    kind = state_kind_of(directory)
+    evaluated = EvaluatedEntries(kind, changes) if kind else None
+    return Payloads("decoded" if changes else mode, application, evaluated)
 
 
 @click.group()
@@ -64,6 +68,7 @@ def log_command() -> None:
 )
 @_PAYLOAD
 @_APPLICATION
+@_CHANGES
 @common_options
 @click.pass_context
 def dump_command(
@@ -76,6 +81,7 @@ def dump_command(
     types: tuple[str, ...],
     payload: str | None,
     application: str | None,
+    changes: bool,
     out: Output,
 ) -> None:
     """Show every record with its content."""
@@ -84,8 +90,8 @@ def dump_command(
         raise click.UsageError("--last cannot be combined with --from or --to")
     if first is not None and last is not None and last < first:
         raise click.UsageError(f"--to {last} is less than --from {first}")
-    payloads = _payloads(payload, application)
     found = DataDirectory(directory)
+    payloads = _payloads(found, payload, application, changes)
     if newest is not None:
         first = first_of_newest(found, newest)
     selection = Selection(first, last, frozenset(terms), frozenset(types))
@@ -117,10 +123,17 @@ def stat_command(ctx: click.Context, directory: str, out: Output) -> None:
 @click.argument("second", metavar="B", type=DIRECTORY)
 @_PAYLOAD
 @_APPLICATION
+@_CHANGES
 @common_options
 @click.pass_context
 def diff_command(
-    ctx: click.Context, first: str, second: str, payload: str | None, application: str | None, out: Output
+    ctx: click.Context,
+    first: str,
+    second: str,
+    payload: str | None,
+    application: str | None,
+    changes: bool,
+    out: Output,
 ) -> None:
     """Find the first index at which the logs of two nodes differ.
 
@@ -128,5 +141,5 @@ def diff_command(
     that are not committed on both, 7 the logs diverge, 4 there is nothing to compare.
     """
 
-    payloads = _payloads(payload, application)
-    ctx.exit(diff(DataDirectory(first), DataDirectory(second), out, payloads))
+    one, other = DataDirectory(first), DataDirectory(second)
+    ctx.exit(diff(one, other, out, _payloads(one, payload, application, changes)))

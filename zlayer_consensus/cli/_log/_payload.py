@@ -10,13 +10,17 @@ from ..._encoding import cbor
 from ..._encoding.raft_types import Command
 from ...node import decode_registration
 from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, decode_failure, schema_id
+from .._application import import_application
 from .._output import plain, printable
+from ._evaluated import EvaluatedEntries
 
 MODES = ("masked", "none", "hex", "text", "decoded")
 _DIGEST_DIGITS = 12
 """Enough to distinguish payloads."""
 _SHOWN = 160
 """The maximum number of characters of a payload in text output. JSON output has the whole payload."""
+_CHANGE = "\n" + " " * 16
+"""Precedes each change of an entry."""
 
 
 def kind_name(entry: Entry) -> str:
@@ -66,18 +70,20 @@ class Payloads:
     :param mode: one of :data:`MODES`. None stands for ``decoded`` if there is an application, and otherwise for
         ``masked``.
     :param application: its name, as in a node's configuration. None tries the types of the key-value store.
+    :param evaluated: shows the commands if the log is that of a class.
     """
 
-    def __init__(self, mode: str | None, application: str | None) -> None:
+    def __init__(self, mode: str | None, application: str | None, evaluated: EvaluatedEntries | None = None) -> None:
         if mode is None:
             # The types do not show which fields are secret, so all are masked by default.
             mode = "masked" if application is None else "decoded"
         self._mode = mode
+        self._evaluated = evaluated
         self._reads_own = mode in ("masked", "decoded")
         self.hidden = mode == "none"
         """Whether payloads are hidden completely, without even a digest."""
         self._guess = application is None
-        self._decode = _decoder(application or "kv") if mode == "decoded" else None
+        self._decode = _decoder(application) if mode == "decoded" and evaluated is None else None
 
     def show(self, entry: Entry) -> tuple[dict[str, Any], str]:
         """Return an entry's payload as JSON fields and as text."""
@@ -95,6 +101,8 @@ class Payloads:
             return {"failure": {"index": index, "exception": kind}}, _cut(f"FAILURE of entry {index} with {kind}")
         if entry.kind == EntryKind.NOOP and self._reads_own:
             return _shown(payload, _restore_note, dict, _describe_restore, "restore")
+        if entry.kind == EntryKind.COMMAND and self._reads_own and self._evaluated is not None:
+            return self._show_evaluated(self._evaluated, payload)
         if self._mode == "masked":
             return _masked(payload)
         if self._mode == "hex":
@@ -108,6 +116,17 @@ class Payloads:
             # The application is unknown, and is not the key-value store.
             return _text(payload) if _is_text(payload) else _hex(payload)
         return fields, text
+
+    def _show_evaluated(self, entries: EvaluatedEntries, payload: bytes) -> tuple[dict[str, Any], str]:
+        try:
+            fields, (line, *changes) = entries.show(payload, self._mode == "decoded")
+        except Exception as error:  # the payload may be anything
+            fields, text = _masked(payload) if self._mode == "masked" else _hex(payload)
+            return fields | {"payload_error": type(error).__name__}, f"{text} (cannot be decoded)"
+        if self._mode == "masked":
+            digest, text = _masked(payload)
+            fields, line = fields | digest, f"{line}  {text}".lstrip()
+        return fields, _CHANGE.join(map(_cut, (line, *changes)))
 
 
 def _shown(
@@ -178,11 +197,9 @@ def _describe_restore(note: Mapping[str, str]) -> str:
     return f"RESTORE from a backup of cluster {note['old_cluster']}"
 
 
-def _decoder(application: str) -> Callable[[bytes], Any]:
-    if application == "kv":
+def _decoder(application: str | None) -> Callable[[bytes], Any]:
+    if application in (None, "kv"):
         from ...kv import decode
 
         return decode
-    from ...daemon import application_named
-
-    return application_named(application, "--application").types.decode_request
+    return import_application(str(application)).types.decode_request

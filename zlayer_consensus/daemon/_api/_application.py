@@ -36,7 +36,7 @@ class ApplicationCalls:
         """Propose an encoded command; fires with the index of its entry, and its encoded result."""
         try:
             need(client, Right.WRITE, "propose commands")
-            command = _decode(self._types.client_command_codec.decode, data, "command")
+            command = self._decode(self._types.client_command_codec.decode, data, "command")
             frees_space = self._check(client, command)
         except ConsensusError as error:
             return fail(error)
@@ -79,9 +79,20 @@ class ApplicationCalls:
 
         try:
             need(client, Right.READ, "send queries")
-            return ask(_decode(self._types.client_query_codec.decode, data, "query")).addErrback(failed)
+            return ask(self._decode(self._types.client_query_codec.decode, data, "query")).addErrback(failed)
         except ConsensusError as error:
             return fail(error)
+
+    def _decode(self, decode: Callable[[bytes], Any], data: bytes, what: str) -> Any:
+        """Decode a call. A member that does not know one of a class sends the client to the leader, which may."""
+        try:
+            return decode(data)
+        except ConversionError as error:
+            if (unknown := self._types.unknown_call(data, error)) is None:
+                raise
+            raise self._node.redirection() or unknown from None
+        except Exception as error:  # the codecs are made for data that one of them has encoded
+            raise ConversionError(what, "declared", describe(error)) from error
 
     def _check_failed(self, client: Principal, call: Any, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""
@@ -102,12 +113,3 @@ def need(client: Principal, right: Right, action: str) -> None:
     if not client.may(right):
         message = f'the client {client.name} may not {action}; that needs {right.value} = [""]'
         raise RequestRefused("forbidden", message, {"right": right.value})
-
-
-def _decode(decode: Callable[[bytes], Any], data: bytes, what: str) -> Any:
-    try:
-        return decode(data)
-    except ConversionError:
-        raise
-    except Exception as error:  # the codecs are made for data that one of them has encoded
-        raise ConversionError(what, "declared", describe(error)) from error

@@ -25,7 +25,7 @@ from ..._util.histogram import BOUNDS, Histogram
 from ...network import Traffic
 from ...node import ConsensusNode
 from ...raft import Role
-from ...status import Status
+from ...status import ReleaseStatus, Status
 from .._backups import ScheduledBackups
 from .._process._gc import CollectorStats
 from .._threads import in_thread
@@ -122,6 +122,8 @@ class NodeCollector:
         yield from _loop(now, self._components.collector_stats)
         yield from _agreement(now)
         yield from _application(now)
+        if now.release is not None:
+            yield from _release(now.release)
         if self._components.site is not None:
             yield from _requests(self._components.site)
         if self._components.errors is not None:
@@ -362,10 +364,10 @@ def _agreement(m: Status) -> Iterator[Metric]:
 
 
 def _application(m: Status) -> Iterator[Metric]:
-    """Yield what the application does. Every node runs all commands, and only the queries that it is sent."""
+    """Yield what the application does. Every node applies all commands, and runs only the queries that it is sent."""
     for name, text, attribute in (
-        ("calls", "Calls of a method that the node has run: commands, timers and queries.", "calls"),
-        ("seconds", "The time that the calls of a method have taken.", "seconds"),
+        ("calls", "Commands and timers of a method that the node has applied, and queries that it has run.", "calls"),
+        ("seconds", "The time for which a method has run at the node. Commands run at the leader.", "seconds"),
         ("refusals", "Calls of a method that have raised a DomainError.", "refused"),
         ("failures", "Calls of a method that have raised another exception, which is a bug.", "failed"),
     ):
@@ -384,8 +386,26 @@ def _application(m: Status) -> Iterator[Metric]:
     yield _gauge("zconsensus_queries_waiting", "Calls of wait_until that wait at the node.", m.waiting_queries)
     if m.pending_timers is not None and m.state_bytes is not None:
         yield _gauge("zconsensus_timers_pending", "The timers that the application's class has set.", m.pending_timers)
-        text = "The size of the class's database, or of its encoded fields when they were last hashed."
+        text = "The size of the class's database, or of its encoded fields."
         yield _gauge("zconsensus_state_bytes", text, m.state_bytes)
+
+
+def _release(release: ReleaseStatus) -> Iterator[Metric]:
+    yield _gauges(
+        "zconsensus_release",
+        "The number of the release of the node's class, with its id; 0 if it has not led yet.",
+        ("id",),
+        {(release.id,): release.number},
+    )
+    yield _gauge("zconsensus_leading_release", "The number of the release that runs commands.", release.leading)
+    state = "failed" if release.unfit else "running" if release.is_migrating else "pending"
+    yield _gauges(
+        "zconsensus_migration",
+        "1 for each migration of the node's class that has not run. Its state is pending, running, or failed if the "
+        "node is unfit.",
+        ("name", "state"),
+        {(name, state): 1 for name in release.pending},
+    )
 
 
 def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:

@@ -13,7 +13,6 @@ from ..._http import to_json
 from ..._util.rights import Principal
 from ...node import TASK_FAILED, ConsensusNode, Found, describe
 from ...status import Problem, Status
-from ...storage import IPlainState
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
@@ -80,9 +79,15 @@ class Reports:
         """Return what a function yields for the state; nothing if it fails, or if the node has no state now."""
         if not status.incarnation or status.replacing or status.stopped:
             return []
-        machine = self._node.machine
+        if (release := status.release) is not None and (release.pending or release.unfit or not release.number):
+            return []
+        found: list[_T] = []
+
+        def read(state: Any) -> None:
+            found[:] = function(state)  # a result would be copied, and the log level of a problem cannot be
+
         try:
-            found = list(function(machine.state if IPlainState.providedBy(machine) else machine))
+            self._node.read_now(read)
         except Exception as error:  # an operator needs the rest of the status most when something is wrong
             self._failures[task] = Found(TASK_FAILED, f"fails at {task}: {describe(error)}", task, failure=Failure())
             return []

@@ -14,7 +14,7 @@ from twisted.logger import LogLevel
 from ..._config.clients import Clients
 from ..._util.rights import Principal, Right
 from ...errors import ExitCode
-from ...node import ConsensusNode, Found, ProblemKind
+from ...node import ConsensusNode, Found, ProblemKind, without_details
 from ...status import BackupStatus, CertificateStatus, ClientsStatus, ClusterStatus, CollectorStatus, Status
 from ._components import Components
 
@@ -22,6 +22,7 @@ _NEARLY: Final = 0.8
 """The fraction of a limit above which there is a warning."""
 _OVERLOAD_SECONDS: Final = 60.0
 """How long a refused request is shown as a problem."""
+_HIDDEN: Final = "only a client that may read sees the reason"
 
 CERTIFICATE_EXPIRES: Final = ProblemKind(
     "certificate_expires",
@@ -72,8 +73,14 @@ def full_status(node: ConsensusNode, components: Components, clients: Clients, c
 
 
 def without_texts(status: Status) -> Status:
-    """Return a status without the texts of exceptions, which may contain data."""
-    return replace(status, methods={name: replace(each, text="") for name, each in status.methods.items()})
+    """Return a status without the texts of exceptions and SQL statements, which may contain data."""
+    release = status.release
+    return replace(
+        status,
+        methods={name: replace(each, text="") for name, each in status.methods.items()},
+        release=replace(release, unfit=_HIDDEN) if release is not None and release.unfit else release,
+        problems=tuple(replace(each, text=without_details(each.kind, each.text)) for each in status.problems),
+    )
 
 
 def application_status(components: Components, status: Status, caller: Principal) -> dict[str, Any]:

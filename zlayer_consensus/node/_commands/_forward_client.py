@@ -42,7 +42,7 @@ from ...network import (
     RpcReply,
     decode_forwarded_error,
 )
-from ...raft import Entry, EntryKind, RaftCore
+from ...raft import EntryKind, RaftCore
 from .._clock import Timer
 from .._context import NodeContext, Part
 from .._driver import Driver
@@ -372,20 +372,21 @@ class ForwardClient(Part):
                 self._missing[each.index] = sent.results.get(each.index)
         self._end(sent, outcomes, reply.term, reply.commit)
 
-    def applied(self, entry: Entry, value: Any, codec: Codec | None) -> None:
+    def applied(self, index: int, command: bytes, value: Any, codec: Codec | None) -> None:
         """Keep the result of a command that this node may have forwarded, in case the leader cannot send it.
 
+        :param command: as it was proposed.
         :param value, codec: the outcome of the entry; see :func:`~.for_caller`.
         """
-        keepers = [self._missing] if entry.index in self._missing else []
+        keepers = [self._missing] if index in self._missing else []
         for sent in self._in_flight:
-            if entry.payload in sent.payloads and len(sent.results) < 2 * MAX_FORWARDED:
+            if command in sent.payloads and len(sent.results) < 2 * MAX_FORWARDED:
                 keepers.append(sent.results)
         if keepers:
             with suppress(ConsensusError):  # the leader reports that
-                if len(result := for_caller(entry.index, value, codec, None)) > _SMALL_RESULT_BYTES:
+                if len(result := for_caller(index, value, codec, None)) > _SMALL_RESULT_BYTES:
                     for each in keepers:
-                        each[entry.index] = result
+                        each[index] = result
 
     def _settle(self, proposal: Proposal, outcome: _Outcome) -> None:
         if isinstance(outcome, ResultUnavailable) and (own := self._missing.pop(outcome.index, None)):

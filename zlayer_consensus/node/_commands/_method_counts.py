@@ -1,23 +1,29 @@
-"""Counts the calls of an application's methods, and reports those that raise exceptions."""
+"""Counts the calls of an application's methods, and reports those that fail or are slow."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from traceback import FrameSummary, StackSummary, TracebackException
 from typing import Any, Final
 
 from msgspec import structs
-from twisted.python.failure import Failure
 
 from ..._encoding.raft_types import Call
 from ..._util.admission import RefusalLog
+from ..._util.threads import application_frames
+from ...errors import CallFailed, DomainError
 from ...status import MethodStatus, Status
 from .._context import NodeContext
-from .._problems import CALLS_FAIL, Found
-from .._replies import call_failed
+from .._problems import CALLS_FAIL, SLOW_METHOD, Found
 
+SLOW_SECONDS: Final = 0.5
+"""A method that takes longer is reported."""
 _SHOWN_SECONDS: Final = 600.0
 """For so long after its last exception, a method is reported as a problem."""
+_SLOW_SHOWN_SECONDS: Final = 60.0
+_MAX_LINE: Final = 1000
+"""The most characters of a line in a traceback. The text of an exception may have a client's whole input."""
 
 
 def method_name(call: Any) -> str:
@@ -25,33 +31,85 @@ def method_name(call: Any) -> str:
     return str(call.method.name if isinstance(call, Call) else type(call).__qualname__)
 
 
-class MethodCounts:
-    """The calls since the node's start. For a state machine of the lower level, only those that fail are counted."""
+def traceback_of(error: BaseException, stack: list[FrameSummary] | None = None) -> str:
+    """Return the traceback of an exception and its causes, without the frames of this package.
 
-    def __init__(self, node: NodeContext) -> None:
+    :param stack: takes the place of the frames, for an exception that was never raised.
+    """
+    summary = TracebackException.from_exception(error, compact=True)
+    pending = [summary]
+    for each in pending:  # the list grows during the loop
+        each.stack = StackSummary.from_list(application_frames(each.stack))
+        pending += filter(None, [each.__cause__, each.__context__, *(each.exceptions or ())])
+    if stack:
+        summary.stack = StackSummary.from_list(stack)
+    lines = "".join(summary.format()).splitlines()
+    return "\n".join("".join(each if each.isprintable() else "?" for each in line[:_MAX_LINE]) for line in lines)
+
+
+class MethodCounts:
+    """The calls since the node's start. For a state machine of the lower level, only failed queries are counted.
+
+    :param replayed: the last index in the log at the start. Failures up to there are no longer news.
+    """
+
+    def __init__(self, node: NodeContext, replayed: int) -> None:
         self._node = node
+        self._replayed = replayed
         self._methods = defaultdict[str, MethodStatus](MethodStatus)
         self._failed_at: dict[str, float] = {}
         self._logs = defaultdict[str, RefusalLog](lambda: RefusalLog(node.log, node.clock.seconds))
         node.lifecycle.problems.add_check(self._find_problems)
 
-    def called(self, method: str, seconds: float, is_refused: bool) -> None:
+    def called(self, method: str, is_refused: bool) -> None:
         """Count a call, whatever its outcome."""
         counts = self._methods[method]
         counts.calls += 1
-        counts.seconds += seconds
         counts.refused += is_refused
 
-    def failed(self, method: str, error: BaseException, *, is_replayed: bool = False) -> None:
-        """Count the exception of a call, and log it unless that was done recently."""
-        counts, name = self._methods[method], type(error).__name__
+    def ran(self, method: str, seconds: float) -> None:
+        """Count the time for which a method has run at this node."""
+        self._methods[method].seconds += seconds
+
+    def applied(self, method: str, error: DomainError | CallFailed | None, index: int) -> None:
+        """Count a call in the log."""
+        self.called(method, isinstance(error, DomainError))
+        if isinstance(error, CallFailed):
+            self.failed(method, error, is_replayed=index <= self._replayed)
+
+    def failed(self, method: str, error: CallFailed, *, is_replayed: bool = False) -> None:
+        """Count the exception of a call."""
+        counts = self._methods[method]
         counts.failed += 1
-        counts.exception, counts.text = name, call_failed(error).text
+        counts.exception, counts.text = error.exception, error.text
         counts.failed_at_ms = int(self._node.wall_clock() * 1000)
         if not is_replayed:
             self._failed_at[method] = self._node.clock.seconds()
-        text = "At node {node}, a call of {method} has failed with {reason}"
-        self._logs[method].log(text, node=self._node.me.node_id, method=method, reason=name, log_failure=Failure(error))
+
+    def log_exception(self, method: str, error: BaseException, stack: list[FrameSummary] | None = None) -> None:
+        """Log the traceback of a call that has run here, unless one of its method was logged recently."""
+        self._logs[method].log(
+            "At node {node}, a call of {method} has failed with {reason}, and has changed nothing:\n{traceback}",
+            node=self._node.me.node_id,
+            method=method,
+            reason=type(error).__name__,
+            traceback=lambda: traceback_of(error, stack),
+        )
+
+    def log_dropped_timer(self, method: str, error: DomainError) -> None:
+        """Log the refusal of a timer, which no caller gets."""
+        text = "At node {node}, the timer {method} was refused with {reason}, and is dropped"
+        reason = getattr(error, "reason", type(error).__name__)
+        self._logs[method].log(text, node=self._node.me.node_id, method=method, reason=reason)
+
+    def report_if_slow(self, method: str, seconds: float, progress: str) -> None:
+        """Report a call that has held up others.
+
+        :param progress: what it has spent its time on, or empty.
+        """
+        if seconds > SLOW_SECONDS:
+            text = f"has run {method} for {seconds:.1f} s" + (progress and f"; {progress}")
+            self._node.lifecycle.problems.report(Found(SLOW_METHOD, text, method), _SLOW_SHOWN_SECONDS)
 
     def metrics(self) -> dict[str, MethodStatus]:
         """Return a copy of the counts, by method."""

@@ -10,17 +10,13 @@ from .._context import NodeContext, Part
 from .._deadlines import Deadlines
 from .._driver import Driver
 from .._state._applied import AppliedState
-from .._state._space import Space
+from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
 from ._appended import AppendedProposals
 from ._batch_timer import BatchTimer
 from ._command_check import CommandCheck
+from ._evaluation._evaluator import Evaluator
 from ._forward_client import ForwardClient
 from ._proposal import Proposal, ProposalCounts
-
-_RESERVE_BATCH_BYTES = 4 << 10
-"""The size at which a batch is complete while the disks are full. It must fit into the rest of the log's reserve."""
-_SPACE_RETRY_SECONDS = 0.01
-"""How long proposals wait at a time while the log has almost no space (S-10)."""
 
 
 class Proposals(Part):
@@ -28,6 +24,7 @@ class Proposals(Part):
 
     :param appended: takes the proposals that this node appends.
     :param forwards: takes those that it cannot append.
+    :param evaluator: takes the commands before they are appended, if the machine evaluates them at the leader.
     """
 
     def __init__(
@@ -41,6 +38,7 @@ class Proposals(Part):
         appended: AppendedProposals,
         forwards: ForwardClient,
         command_check: CommandCheck,
+        evaluator: Evaluator | None,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -51,6 +49,7 @@ class Proposals(Part):
         self._appended = appended
         self._forwards = forwards
         self._command_check = command_check
+        self._evaluator = evaluator
         self._queue: deque[Proposal] = deque()
         self._timer = BatchTimer(node.clock, self._flush)
         self._newest: Proposal | None = None
@@ -72,7 +71,8 @@ class Proposals(Part):
         if self._state.applying:
             raise InvariantBroken("apply proposed a command")
         proposal = Proposal(entry, timeout or config.effective_proposal_timeout, self._clock.seconds(), counts)
-        proposal.unchecked = self._core.role is not Role.LEADER and entry.kind == EntryKind.COMMAND
+        is_checked = self._core.role is Role.LEADER and self._evaluator is None
+        proposal.unchecked = not is_checked and entry.kind == EntryKind.COMMAND
         self._deadlines.add(proposal, timeout is None)
         self._queue.append(proposal)
         self._timer.queued(len(self._queue) + self._forwards.queued, counts.pending)
@@ -88,13 +88,15 @@ class Proposals(Part):
             return
         if self._core.takes_proposals:
             self._queue.extendleft(reversed(self._forwards.take_back()))
+        elif self._evaluator is not None:
+            self._queue.extendleft(reversed(self._evaluator.take_back()))
         # Callers may do anything when they see a refusal, so they see it only after the batch has left.
         refusal = self._space.refusal()
         refused: list[tuple[Proposal, ConsensusError]] = []
         if refusal is not None:
             refused += [(proposal, refusal) for proposal in self._take_all_but_freeing()]
         if self._queue and self._space.holds_proposals_back:
-            self._timer.flush_within(_SPACE_RETRY_SECONDS)
+            self._timer.flush_within(SPACE_RETRY_SECONDS)
         elif batch := self._take_batch(refused):
             self._pass_on(batch)
         for proposal, error in refused:
@@ -111,7 +113,7 @@ class Proposals(Part):
         """Take the next batch from the queue. Add commands that ``check_command`` refuses to ``refused`` instead."""
         batch: list[Proposal] = []
         size, limits = 0, self._node.chunk_sizes
-        enough = min(limits.batch_bytes, _RESERVE_BATCH_BYTES) if self._core.full_members else limits.batch_bytes
+        enough = min(limits.batch_bytes, RESERVE_BATCH_BYTES) if self._core.full_members else limits.batch_bytes
         while self._queue and len(batch) < limits.batch_entries and size < enough:
             proposal = self._queue.popleft()
             if proposal.called:  # expired or cancelled
@@ -121,7 +123,7 @@ class Proposals(Part):
                 size += len(proposal.entry.payload)
         if self._queue:
             self.flush_soon()
-        if not self._core.takes_proposals:
+        if not self._core.takes_proposals or self._evaluator is not None:
             return batch
         accepted = []
         for proposal in batch:
@@ -137,15 +139,25 @@ class Proposals(Part):
         self._newest = batch[-1]
         self._newest.on_release = self._timer.batch_ended
         self._timer.batch_started(self.counts.pending)
-        core = self._core
-        if core.takes_proposals:
-            # First, because a single node with a store in memory applies the entries during the call.
-            self._appended.add(batch, core.last.index + 1, core.term)
-            self._driver.propose([each.entry for each in batch])
-        else:
+        if not self._core.takes_proposals:
             self._forwards.add(batch)
+        elif self._evaluator is None:
+            self._append(batch)
+        else:
+            commands = [each for each in batch if each.entry.kind == EntryKind.COMMAND]
+            if len(commands) < len(batch):  # these do not wait for a slow method
+                self._append([each for each in batch if each.entry.kind != EntryKind.COMMAND])
+            self._evaluator.add(commands)
+
+    def _append(self, batch: list[Proposal]) -> None:
+        # First, because a single node with a store in memory applies the entries during the call.
+        self._appended.add(batch, self._core.last.index + 1, self._core.term)
+        self._driver.propose([each.entry for each in batch])
 
     def stop(self) -> None:
         """Fail the queued proposals, which have done nothing."""
+        if self._evaluator is not None:
+            self._evaluator.stop()
+            self._queue.extendleft(reversed(self._evaluator.take_back()))
         while self._queue:
             self._queue.popleft().fail(NodeStopped(self._lifecycle.cause))

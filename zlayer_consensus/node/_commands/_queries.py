@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
+from math import inf
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from ..._encoding.raft_types import Call, Query, RaftTypes, ThreadedQuery
-from ...errors import ConsensusError, DeadlineExceeded, DomainError
+from ..._encoding.raft_types import Call, PausingQuery, Query, RaftTypes, ThreadedQuery
+from ...errors import CallFailed, ConsensusError, ConversionError, DeadlineExceeded, DomainError
 from .._replies import call_failed
+from ._evaluation._pausing_queries import PausingQueries
+from ._evaluation._runner import time_limit_error
 from ._method_counts import MethodCounts, method_name
 
 
@@ -23,6 +26,8 @@ class QueryCall:
     :param encoded: whether the caller wants the encoded result, and not a copy.
     :param only_true: whether a result that is false becomes None.
     :param counts: gets the call, and its exception.
+    :param pausing: runs the queries that need the state to stand still.
+    :param slow: seconds after which a query that its caller gives up counts as failed.
     :raises TypeError: if there is no function, or ``query`` is not a query whose result can be converted.
     """
 
@@ -35,6 +40,8 @@ class QueryCall:
         timeout: float,
         encoded: bool,
         counts: MethodCounts,
+        pausing: PausingQueries,
+        slow: float,
         only_true: bool = False,
     ) -> None:
         if function is None:
@@ -65,7 +72,10 @@ class QueryCall:
             except Exception:
                 self._result = fail()
                 return
-            if isinstance(result, ThreadedQuery):
+            if isinstance(result, PausingQuery):
+                self._slow = inf  # it has a limit of its own
+                later = pausing.ask(method_name(query), result, convert)
+            elif isinstance(result, ThreadedQuery):
                 later = result.start(convert_large)
             elif isinstance(result, Deferred):
                 later = result.addCallback(convert)
@@ -76,6 +86,7 @@ class QueryCall:
 
         self.read = read
         self._query, self._types, self._clock, self._counts = query, types, clock, counts
+        self._slow = slow
 
     def finish(self, _read: None) -> Deferred[Any]:
         """Return the result. It is not that of :attr:`read`, which would be copied once more."""
@@ -83,12 +94,24 @@ class QueryCall:
 
     def _ended(self, result: Any) -> Any:
         error = result.value if isinstance(result, Failure) else None
-        if isinstance(self._query, Call):
-            seconds = self._clock.seconds() - self._started
-            self._counts.called(method_name(self._query), seconds, isinstance(error, DomainError))
+        method, seconds = method_name(self._query), self._clock.seconds() - self._started
+        is_call = isinstance(self._query, Call)
+        if is_call:
+            self._counts.called(method, isinstance(error, DomainError))
+            self._counts.ran(method, seconds)
         if isinstance(error, DomainError):
             raise self._types.own_refusal(error)
-        if not isinstance(error, Exception) or isinstance(error, ConsensusError | CancelledError):
+        if is_call and isinstance(error, DeadlineExceeded | CancelledError) and seconds >= self._slow:
+            self._failed(method, time_limit_error(self._slow, "its caller has given up"))
+        is_bug = not isinstance(error, ConsensusError | CancelledError) or (
+            is_call and isinstance(error, ConversionError)
+        )
+        if error is None or not is_bug:
             return result
-        self._counts.failed(method_name(self._query), error)
-        raise call_failed(error)
+        raise self._failed(method, error)
+
+    def _failed(self, method: str, error: BaseException) -> CallFailed:
+        failed = call_failed(error)
+        self._counts.failed(method, failed)
+        self._counts.log_exception(method, error)
+        return failed

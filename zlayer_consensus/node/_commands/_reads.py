@@ -7,10 +7,10 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, TypeVar
 
-from twisted.internet.defer import Deferred, execute
+from twisted.internet.defer import Deferred, execute, succeed
 from twisted.python.failure import Failure
 
-from ...errors import ConsensusError, DeadlineExceeded, NodeStopped, NotLeader, Overloaded
+from ...errors import ConsensusError, DeadlineExceeded, MemberUnfit, NodeStopped, NotLeader, Overloaded
 from ...raft import RaftCore, Role
 from .._clock import Timer
 from .._context import NodeContext, Part
@@ -32,6 +32,8 @@ class Read(Deferred[Any]):
     """A read whose result a caller waits for. Cancelling it ends the wait."""
 
     action: Callable[[Any], Any] | None
+    is_query: bool
+    """Whether the action does not need the state as its argument."""
     forward: bool
     deadline: float
     timeout: float
@@ -44,7 +46,10 @@ class Read(Deferred[Any]):
 
 
 class Reads(Part):
-    """Gathers reads, asks the core for a read index, and executes them once that index is applied."""
+    """Gathers reads, asks the core for a read index, and executes them once that index is applied.
+
+    :param may_read: returns whether code of the application may read the state, or raises ``MemberUnfit``.
+    """
 
     def __init__(
         self,
@@ -56,6 +61,7 @@ class Reads(Part):
         book: AddressBook,
         space: Space,
         applier: Applier,
+        may_read: Callable[[], bool],
     ) -> None:
         super().__init__(node)
         self._budget = node.budget
@@ -66,6 +72,7 @@ class Reads(Part):
         self._book = book
         self._space = space
         self._applier = applier
+        self.may_read = may_read
         self._slow = SlowFunctions(node)
         self._gathered: list[Read] = []
         self._waiting: dict[Deferred[int], list[Read]] = {}
@@ -74,39 +81,49 @@ class Reads(Part):
         self._again: list[Read] = []
         """Reads that wait for the next attempt."""
         self._timer = Timer(node.clock, self._try_again)
+        self._held: list[Read] = []
+        """Reads that have their index applied, and wait until the application may read."""
+        self._held_timer = Timer(node.clock, self._release_held)
 
-    def submit(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool) -> Read:
+    def submit(
+        self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool, is_query: bool = False
+    ) -> Read:
         """Add a read. The caller has checked the timeout.
 
         :param action: called with the state machine; returns the result. None returns the read index.
         :raises ConsensusError: if the read is refused at once.
         """
-        read = self._begin(action, timeout, forward)
+        read = self._begin(action, timeout, forward, is_query)
         if not self._gathered:
             self._clock.callLater(0, self._flush)
         self._gathered.append(read)
         return read
 
-    def submit_stale(self, action: Callable[[Any], Any], timeout: float | None) -> Deferred[Any]:
+    def submit_stale(
+        self, action: Callable[[Any], Any] | None, timeout: float | None, is_query: bool = False
+    ) -> Deferred[Any]:
         """Read this node's state without a read index: at once, unless the state is being replaced or checked.
 
         :raises ConsensusError: if the read is refused at once.
         """
-        if self._state.readable:
-            return execute(self.call, action)
-        read = self._begin(action, timeout, forward=False)
+        if self._state.readable and action is None:
+            return succeed(self._state.index)
+        if self._state.readable and action is not None and self.may_read():
+            return execute(self.call, action, is_query)
+        read = self._begin(action, timeout, False, is_query)
         token: Deferred[int] = Deferred()
         self._waiting[token] = [read]
         self._await(0, token)
         return read
 
-    def _begin(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool) -> Read:
+    def _begin(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool, is_query: bool) -> Read:
         config = self._config
         if self.count >= config.max_pending_reads:
             raise Overloaded("reads", config.max_pending_reads)
         self.count += 1
         read = Read()
         read.action = action
+        read.is_query = is_query
         read.forward = forward
         read.timeout = config.effective_proposal_timeout if timeout is None else timeout
         read.deadline = self._clock.seconds() + read.timeout
@@ -150,6 +167,7 @@ class Reads(Part):
             self._execute(batch, index)
 
     def _execute(self, batch: list[Read], index: int) -> None:
+        batch = self._without_held(batch)
         for done, read in enumerate(batch):
             if self._budget.over:
                 # Still linearizable: the state can only be newer when the rest is read.
@@ -161,13 +179,46 @@ class Reads(Part):
             if read.called:
                 continue
             try:
-                value = index if read.action is None else self.call(read.action)
+                value = index if read.action is None else self.call(read.action, read.is_query)
             except BaseException:
                 read.errback(Failure())  # the caller's own function, and so the caller's own exception
             else:
                 read.callback(value)
 
-    def call(self, read: Callable[[Any], T]) -> T:
+    def _without_held(self, batch: list[Read]) -> list[Read]:
+        """Return the reads that can be executed. The others fail if this member is unfit, and otherwise wait."""
+        try:
+            if self.may_read():
+                return batch
+            self._held += [read for read in batch if read.action is not None]
+            self._held_timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
+        except MemberUnfit as error:
+            self._refuse([read for read in batch if read.action is not None], error)
+        return [read for read in batch if read.action is None]
+
+    def _release_held(self) -> None:
+        held, self._held = self._held, []
+        waiting = [read for read in held if not read.called]
+        self.count -= len(held) - len(waiting)
+        if waiting:
+            token: Deferred[int] = Deferred()
+            self._waiting[token] = waiting
+            self._await(0, token)
+
+    def read_now(self, read: Callable[[Any], T]) -> T:
+        """Like :meth:`call`, for a check or a report that cannot wait.
+
+        :raises NotLeader, MemberUnfit: if the application may not read the state.
+        """
+        if not self.may_read():
+            raise self._book.not_leader()
+        evaluating, plain = self._state.verified.evaluating, self._state.verified.plain
+        if evaluating is not None:
+            result: T = evaluating.read(read)
+            return result
+        return read(self._state.machine if plain is None else plain.state)
+
+    def call(self, read: Callable[[Any], T], is_query: bool = False) -> T:
         """Call ``read`` with the present state, and return the result. See ``ConsensusNode.read_state``.
 
         Raises any exception of ``read``, and a ``TypeError`` if the result cannot be copied.
@@ -176,7 +227,7 @@ class Reads(Part):
         started, returned = seconds(), None
         try:
             if plain is None:
-                return read(self._state.machine)
+                return read(self._state.machine) if is_query else self.read_now(read)
             value = read(plain.state)
             returned = seconds()
             return _copy(value)
@@ -220,7 +271,8 @@ class Reads(Part):
         waiting, self._waiting = self._waiting, {}
         gathered, self._gathered = self._gathered, []
         again, self._again = self._again, []
-        for batch in (gathered, again, *waiting.values()):
+        held, self._held = self._held, []
+        for batch in (gathered, again, held, *waiting.values()):
             self._refuse(batch, NodeStopped(self._lifecycle.cause))
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from twisted.python.failure import Failure
 
 from ...raft import EntryKind, NewEntry, RaftCore
-from ...storage import IStateTimers
 from .._clock import Timer
 from .._context import NodeContext, Part
 from .._driver import Driver
@@ -31,17 +32,25 @@ class Timers(Part):
 
     It only decides when replicas look at their timers. What is due at an entry follows from the state; see ``Applier``.
 
-    :param machine: the machine of ``applied``.
+    :param next_timer: see :meth:`IStateTimers.next_timer`.
+    :param evaluate: has the leader evaluate what is due. With it, ``TIMER`` entries only record the time.
     """
 
     def __init__(
-        self, node: NodeContext, core: RaftCore, driver: Driver, applied: AppliedState, machine: IStateTimers
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        applied: AppliedState,
+        next_timer: Callable[[], int | None],
+        evaluate: Callable[[], object] | None = None,
     ) -> None:
         super().__init__(node)
         self._core = core
         self._driver = driver
         self._applied = applied
-        self._machine = machine
+        self._next_timer = next_timer
+        self._evaluate = evaluate
         self._tasks = node.lifecycle.background_tasks
         self._timer = Timer(node.clock, self._check)
         self._term = 0
@@ -84,7 +93,7 @@ class Timers(Part):
         if schema and not shapes_in(schema)["timers"]:
             return  # members of an earlier version without timers would stop at the entry
         try:
-            due_ms = self._machine.next_timer()
+            due_ms = self._next_timer()
             # A later deadline of a backlog is progress. One that on_timer has set to its own time is not.
             is_progress = due_ms is not None and self._due_ms < due_ms < self._elapsed_ms
             still_due = due_ms is not None and due_ms <= self._elapsed_ms and not is_progress
@@ -102,7 +111,12 @@ class Timers(Part):
             self._check_in(self._config.heartbeat_interval)
             return
         record_ms = _EARLY_RECORD_MS if core.elapsed_ms < self._early_until_ms else _RECORD_MS
-        wait_ms = min(core.elapsed_ms + record_ms, due_ms) - core.advance_time(self._clock.seconds())
+        now_ms = core.advance_time(self._clock.seconds())
+        if self._evaluate is not None and due_ms <= now_ms:
+            self._evaluate()
+            self._check_in(self._config.heartbeat_interval)  # in case that appends nothing
+            return
+        wait_ms = min(core.elapsed_ms + record_ms, due_ms) - now_ms
         if wait_ms > 0:
             self._check_in(max(float(wait_ms) / 1000, _SPACING_SECONDS))
             return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 from twisted.internet.defer import Deferred
 
@@ -23,6 +24,8 @@ class Readiness(Part):
 
     A barrier is complete when all entries that were committed before it started are applied and durable here. It uses
     the leader's regular heartbeats, so it costs an idle follower one small message a second.
+
+    :param why_no_methods: returns why the application's methods do not work at this node yet, or an empty string.
     """
 
     def __init__(
@@ -34,6 +37,7 @@ class Readiness(Part):
         receiver: SnapshotReceiver,
         book: AddressBook,
         event_log: EventLog,
+        why_no_methods: Callable[[], str],
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -42,6 +46,7 @@ class Readiness(Part):
         self._receiver = receiver
         self._book = book
         self._event_log = event_log
+        self._why_no_methods = why_no_methods
         longest = node.config.election_timeout_max
         self._valid = 2 * longest
         self._interval = min(node.config.barrier_interval_ms / 1000, longest / 3)
@@ -96,7 +101,8 @@ class Readiness(Part):
         if self._state.replacing:
             return "a snapshot from the leader is replacing its state"
         becomes_voter = core.membership.auto_promote | core.membership.voters - core.committed_membership.all_voters
-        return lag or self._event_log.commit_problem() or ("it is being made a voter" if me in becomes_voter else "")
+        reason = lag or self._event_log.commit_problem() or self._why_no_methods()
+        return reason or ("it is being made a voter" if me in becomes_voter else "")
 
     def has_passed_barrier(self) -> bool:
         """Return whether any barrier was completed since the start."""

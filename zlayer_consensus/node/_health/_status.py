@@ -31,11 +31,11 @@ class StatusReports(Part):
         self._peers = peers
         self._metrics = metrics
 
-    def ask(self, node_id: int, since_ms: int) -> Deferred[tuple[Status, tuple[Event, ...]]]:
+    def ask(self, node_id: int, since_ms: int, timeout: float = _TIMEOUT) -> Deferred[tuple[Status, tuple[Event, ...]]]:
         """Ask a member, which may be this node; see :meth:`ConsensusNode.ask_status`."""
         if node_id == self._me.node_id:
             return succeed((self._metrics(), self._node.events.since(since_ms)))
-        return self._peers.call(node_id, StatusRequest(since_ms), _TIMEOUT).addCallback(_decode)
+        return self._peers.call(node_id, StatusRequest(since_ms), timeout).addCallback(_decode)
 
     def reply(self, request: StatusRequest) -> StatusReply:
         """Return this node's status, without its members, calls and methods, and compressed.

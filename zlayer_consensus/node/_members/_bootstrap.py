@@ -27,7 +27,7 @@ from ...errors import (
     PeerUnreachable,
 )
 from ...network import IdentifyReply
-from ...raft import NO_LOG, AddLearner, Member, Membership, RaftCore, default_name
+from ...raft import NO_LOG, AddLearner, Member, Membership, RaftCore, default_name, schema_id
 from ...storage import ILogStore
 from .._context import NodeContext, Part
 from .._driver import Driver
@@ -35,7 +35,7 @@ from .._initial_members import InitialMember, cluster_id_of, decode_members, enc
 from .._log_limit import LogLimit
 from .._observers import Observers
 from .._problems import RELEASE_DIFFERS, Found
-from .._upgrades import ApplicationVersion, release_id
+from .._upgrades import ApplicationVersion
 from ._address_book import AddressBook
 
 
@@ -422,7 +422,7 @@ def _difference(reply: IdentifyReply, release: ApplicationVersion) -> str:
         return f"runs application version {reply.levels.application}, and this node runs version {release.version}"
     if reply.levels.toolkit != release.levels.toolkit:
         return f"has toolkit level {reply.levels.toolkit}, and this node has {release.levels.toolkit}"
-    if reply.schema_id != release_id(release.schema):
+    if reply.schema_id != schema_id(release.schema):
         return f"runs {release.name} with other types or other code than this node"
     return ""
 

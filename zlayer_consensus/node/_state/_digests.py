@@ -98,7 +98,6 @@ class Digests(Part):
         self._alarm = ""
         self.alarms = 0
         """How often this node has found that members have begun to differ."""
-        self._rise_limit = MAX_INDEX
         self._is_wanted = False
         """Whether to compare without waiting for the interval."""
         self._states_agree(0 if self._enabled else MAX_INDEX)
@@ -110,16 +109,7 @@ class Digests(Part):
         """
         self._agree_at = index
         self._replaying = self._state.index < self._replayed
-        self._core.states_agree(0 if self._replaying else min(index, self._rise_limit))
-
-    def limit_rise(self, index: int) -> None:
-        """Let the feature levels rise only if they have begun to wait before an index, even if the states agree."""
-        self._rise_limit = index
-        self._states_agree(self._agree_at)
-
-    def agree_after(self, index: int) -> bool:
-        """At the leader, return whether the states of all members no longer hold back a rise that began at an index."""
-        return self._agree_at > index and not self._replaying
+        self._core.states_agree(0 if self._replaying else index)
 
     def has_agreed_after(self, index: int) -> bool:
         """Return whether a majority has had this node's digest after an index, and none has differed since."""
@@ -170,11 +160,11 @@ class Digests(Part):
 
     async def _check_replay(self, expected: RecordedDigest) -> None:
         """Stop the node unless its state has the recorded digest. No later entry is applied meanwhile."""
-        self._state.holds += 1
+        resume = self._pauses.pause()
         try:
             digest = await self._hash()
         finally:
-            self._state.holds -= 1
+            resume()
         if digest == expected.digest:
             self._state.unchecked = None
             self._checked()

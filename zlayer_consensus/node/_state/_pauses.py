@@ -14,7 +14,7 @@ _LONG_SECONDS = 1.0
 
 
 class Pauses(Part):
-    """Encodes the state of a ``FunctionStateMachine`` in slices, for a snapshot or a digest.
+    """Pauses and resumes applying, for everybody who needs the state to stand still.
 
     :param resume: has the applier go on in a later turn.
     """
@@ -23,10 +23,27 @@ class Pauses(Part):
         super().__init__(node)
         self._applied = applied
         self._resume = resume
+        self._pauses: set[object] = set()
         self._log_from = _LONG_SECONDS
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether no further entry may be applied."""
+        return bool(self._pauses)
+
+    def pause(self) -> Callable[[], None]:
+        """Let no further entry be applied until the returned function is called. Calling it again has no effect."""
+
+        def resume() -> None:
+            self._pauses.discard(resume)
+            if not self._pauses:
+                self._resume()
+
+        self._pauses.add(resume)
+        return resume
+
     async def run(self, purpose: str, steps: Iterator[bytes]) -> tuple[list[bytes], float]:
-        """Take all steps before another entry is applied; return their output, and how many seconds that took.
+        """Encode a plain state in slices, while nothing is applied; return the output, and the seconds that it took.
 
         Work that fits into one slice is done without waiting.
 
@@ -37,29 +54,25 @@ class Pauses(Part):
         started = clock.seconds()
         end = started + SLICE_SECONDS
         output = []
-        waited = False
-        self._applied.holds += 1
+        resume = self.pause()
         try:
             for data in steps:
                 if data:
                     output.append(data)
                 if delay or clock.seconds() >= end:
-                    waited = True
                     await self._lifecycle.sleep(delay)  # no rest as in other background work: callers wait
                     if self._applied.index != index:
                         raise CancelledError
                     end = clock.seconds() + SLICE_SECONDS
         finally:
-            self._applied.holds -= 1
-            if waited:
-                self._resume()
+            resume()
         seconds = clock.seconds() - started
         if seconds >= self._log_from:
             self._log_from = 2 * seconds
             self._log.warn(
                 "node {node} applied no commands for {seconds:.1f} s, while it encoded the state for {purpose}. For a "
-                "state of this size, use zlayer_consensus.sqlite, which takes snapshots and digests while it "
-                "applies commands",
+                "state of this size, use a Replicated class, which takes snapshots and digests while it applies "
+                "commands",
                 node=self._me.node_id,
                 seconds=seconds,
                 purpose=purpose,

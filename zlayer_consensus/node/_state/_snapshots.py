@@ -165,8 +165,8 @@ class SnapshotBuilder(Part):
             reason = "it has not checked its state yet"
         elif self._applied.upgrading:
             reason = "it is preparing its state for a new version"
-        elif self._applied.in_doubt:
-            reason = "its application has raised an exception, which the other members have not confirmed"
+        elif self._applied.parts:
+            reason = "it has only a part of a migration"
         else:
             try:
                 await self._lifecycle.task(self.request()).addTimeout(_SHUTDOWN_SECONDS, self._clock)

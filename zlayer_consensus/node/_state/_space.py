@@ -37,6 +37,10 @@ from .._context import NodeContext, Part
 from .._driver import Driver
 from ._applied import AppliedState
 
+RESERVE_BATCH_BYTES = 4 << 10
+"""The size at which a batch is complete while the disks are full. It must fit into the rest of the log's reserve."""
+SPACE_RETRY_SECONDS = 0.01
+"""How long proposals wait at a time while the log has almost no space (S-10)."""
 _CHECK_INTERVAL = 1.0
 """Seconds between two checks."""
 _RECOVERY_SECONDS = 5.0

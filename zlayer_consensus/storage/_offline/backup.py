@@ -9,10 +9,10 @@ from __future__ import annotations
 import hashlib
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import Annotated, BinaryIO
+from typing import Annotated, BinaryIO, NamedTuple
 
 import msgspec
 
@@ -29,6 +29,8 @@ BACKUP_MAGIC = b"ZLBACKUP"
 """The first bytes of a backup."""
 UNKNOWN_CLUSTER = bytes(16)
 """The cluster id in the backup of a directory that is too damaged to have one."""
+LOG_START = SnapshotPoint(NO_LOG, Membership(), 0, 0)
+"""The point before the first entry."""
 _FORMAT = 1
 _HEAD = struct.Struct("<8sII32s")
 _LENGTH = struct.Struct("<I")
@@ -39,6 +41,19 @@ _Id = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 
 class BackupDamage(ValueError):
     """A file is a damaged or incomplete backup, or not a backup at all; the message says which."""
+
+
+class SavedState(NamedTuple):
+    """The state in a backup or in a data directory.
+
+    :param point: that of the snapshot, or :data:`LOG_START`.
+    :param chunks: those of the snapshot; None if there is none.
+    :param entries: those that follow it.
+    """
+
+    point: SnapshotPoint
+    chunks: Iterator[bytes] | None
+    entries: Sequence[Entry]
 
 
 class DirectorySummary(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -90,7 +105,7 @@ class BackupHeader:
     @property
     def snapshot(self) -> SnapshotPoint:
         """The point after which the entries start: that of the snapshot, or the start of the log."""
-        return SnapshotPoint(NO_LOG, Membership(), 0, 0) if self.manifest is None else self.manifest.point
+        return LOG_START if self.manifest is None else self.manifest.point
 
 
 class _Body(msgspec.Struct, forbid_unknown_fields=True):
@@ -116,8 +131,10 @@ def encode_backup_entry(entry: Entry) -> bytes:
     return _LENGTH.pack(len(entry.raw)) + entry.raw
 
 
-def encode_backup(point: SnapshotPoint, chunks: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
-    """Yield the backup of a snapshot that no cluster has made.
+def encode_backup(
+    point: SnapshotPoint, chunks: Callable[[], Iterator[bytes]], cluster_id: bytes = UNKNOWN_CLUSTER
+) -> Iterator[bytes]:
+    """Yield the backup of a snapshot that no node has made.
 
     :param chunks: returns its chunks. It is called twice, because the header has their digests.
     """
@@ -128,7 +145,7 @@ def encode_backup(point: SnapshotPoint, chunks: Callable[[], Iterator[bytes]]) -
             part, size = hashlib.sha256(), 0
         part.update(data)
         size += len(data)
-    head = encode_backup_head(BackupHeader(UNKNOWN_CLUSTER, "", Manifest(point, (*parts, (size, part.digest())))))
+    head = encode_backup_head(BackupHeader(cluster_id, "", Manifest(point, (*parts, (size, part.digest())))))
     whole = hashlib.sha256()
     for data in chain([head], map(frame, chunks())):
         whole.update(data)
@@ -270,6 +287,11 @@ class BackupFile:
         frames = [FrameReader(size) for size, _ in self.header.parts]
         for part, _, data in self.chunks():
             yield from frames[part].feed(data)
+
+    def state(self) -> SavedState:
+        """Return the snapshot and the entries."""
+        chunks = None if self.header.manifest is None else self.snapshot_chunks()
+        return SavedState(self.header.snapshot, chunks, list(self.entries()))
 
     def entries(self) -> Iterator[Entry]:
         """Iterate over the entries after the snapshot.

@@ -5,14 +5,13 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import chain
 
 from ...errors import StorageCorrupt, StorageError
 from ...raft import LogId
 from .._files import IFileSystem
 from .._interfaces import Manifest
 from .._snapshots.files import SnapshotDirectory
-from .._snapshots.parts import BLOCK_BYTES, PartsReader, verify_part
+from .._snapshots.parts import verify_part
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,17 +59,6 @@ def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFil
                 raise
     leftovers = [posixpath.join(store.root, name) for name in names if name.endswith(".tmp")]
     return found, leftovers
-
-
-def newest_chunks(files: IFileSystem, directory: str) -> Iterator[bytes] | None:
-    """Return the chunks of the newest snapshot that has a valid manifest, or None if there is none.
-
-    The iterator raises ``StorageError`` if they cannot be read.
-    """
-    for each in reversed(list_snapshots(files, directory)[0]):
-        if each.manifest is not None:
-            return chain.from_iterable(iter(PartsReader(files, each.path, each.manifest, BLOCK_BYTES).chunks, []))
-    return None
 
 
 def verify_parts(files: IFileSystem, snapshot: SnapshotFile) -> Iterator[int]:

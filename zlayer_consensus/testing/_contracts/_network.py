@@ -35,8 +35,6 @@ from ...network import (
     DigestRequest,
     Envelope,
     Event,
-    FailureReply,
-    FailureRequest,
     ForwardedOutcome,
     ForwardedProposal,
     IdentifyReply,
@@ -101,7 +99,6 @@ REQUESTS: dict[str, Any] = {
     "digest": DigestRequest(),
     "status": StatusRequest(1_700_000_000_000),
     "probe": ProbeRequest(),
-    "failure": FailureRequest(3, 70, 71, "it has met NameError"),
 }
 """An example of each request, by the name of its RPC."""
 
@@ -117,7 +114,6 @@ REPLIES: dict[str, Any] = {
     "identify": IdentifyReply(2, b"2" * 16, b"c" * 16, b"m", b"ms", 1, "b", "b:7001", ""),
     "digest": DigestReply("store 1", (DigestAt(64, b"d" * 16), DigestAt(70, b"")), 71),
     "probe": ProbeReply(True),
-    "failure": FailureReply(3, 69, 71, "NameError", True),
     "status": StatusReply(
         status=b'{"id":2,"role":"leader","term":5}',
         events=(Event(1_700_000_000_001, "info", "node 2 is leader in term 5"),),

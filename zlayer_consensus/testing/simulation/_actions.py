@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
-from ...errors import DomainError
+from ...errors import ConsensusError, DomainError
 
 
 def _whole(result: Any) -> Sequence[Any]:
@@ -52,7 +52,7 @@ class Propose:
 class Query:
     """A read that does not go through the log.
 
-    :param read: the function for ``read_state``, whose rules apply. A
+    :param read: a query of the class, or the function for ``read_state``, whose rules apply. A
         :class:`~zlayer_consensus.errors.DomainError` is a result like any other.
     :param name: the name under which the report counts it.
     :param records: see :class:`Propose`.
@@ -60,7 +60,7 @@ class Query:
     :param seen: see :class:`Propose`.
     """
 
-    read: Callable[[Any], Any]
+    read: Any
     name: str = "read"
     records: tuple[Record, ...] = ()
     results: Callable[[Any], Sequence[Any]] = _whole
@@ -68,6 +68,23 @@ class Query:
 
 
 Action = Propose | Query
+
+
+class Logged(NamedTuple):
+    """What a committed entry of a class says.
+
+    :param call: in the classes of the clients; None if another release starts to lead.
+    :param error: the refusal, or ``CallFailed``.
+    :param migrations: the names of those that the release has run, separated by commas.
+    """
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    elapsed_ms: int
+    call: Any = None
+    is_timer: bool = False
+    result: Any = None
+    error: ConsensusError | None = None
+    migrations: str = ""
 
 
 def ask(read: Callable[[Any], Any], state: Any) -> Any:

@@ -17,6 +17,8 @@ to take over, for a leadership transfer that was aborted long ago.
 A cluster with repeating timers would never converge. Leaders therefore append no timer entries in this phase, except
 during the check that the next timer fires.
 
+With a class, the quorum first has to converge with the releases that it has, apart from broken ones.
+
 The phase ends either with administrative operations, or with the plan's trial, for which all intact machines return.
 """
 
@@ -61,6 +63,17 @@ def _ask(call: Callable[[ConsensusNode, float], Deferred[Any]], node: ConsensusN
 
 def _change_voters(voters: frozenset[int], node: ConsensusNode, seconds: float) -> Deferred[Any]:
     return node.change_membership(voters, True, False, timeout=seconds)
+
+
+def _without_methods(leader: Status, members: list[Status]) -> str:
+    """Return why the leader's release of a class does not work yet, or is not the newest of the voters."""
+    for member in members:
+        own, leading = member.release, leader.release
+        if own is None or leading is None or (member.role == "learner" and own.id != leading.id):
+            continue
+        if own.unfit or own.pending or not 0 < own.number <= leading.number == leading.leading:
+            return f"node {member.node_id} is not ready, with node {leader.node_id} as its leader: {own.unfit or own}"
+    return ""
 
 
 class Calm:
@@ -108,6 +121,8 @@ class Calm:
         """
         if self._choose():
             self._begin()
+            if self._workload.is_class and not self._finish_deploy():
+                return
             self._check()
 
     # Choosing the quorum
@@ -166,21 +181,36 @@ class Calm:
         for host in self._cluster.hosts.values():
             host.files.before = host.when_down = None  # these faults may hit other nodes, too
             if host.node_id in self._core:
-                self._heal(host)
+                self._heal(host, keeps_release=self._workload.is_class)
             else:
                 self._break(host)
 
-    def _heal(self, host: Host) -> None:
+    def _heal(self, host: Host, keeps_release: bool = False) -> None:
         host.files.capacity = None
         host.at_start.clear()
         host.slowdown = 1.0
-        if host.upgraded is not self._context.upgrading or host.holds_back:
-            host.upgraded, host.holds_back = self._context.upgrading, False
+        release = host.release if keeps_release and host.release not in self._context.broken else self._context.release
+        status = host.node.metrics().release if host.node is not None else None
+        # A migration that has failed for lack of space is tried again only after a restart.
+        if host.release != release or host.holds_back or (status is not None and status.unfit):
+            host.release, host.holds_back = release, False
             host.kill()
         self._joining |= not host.has_belonged
         host.start()
         if host.process is not None:
             host.process.listen_everywhere()
+
+    def _finish_deploy(self) -> bool:
+        """Wait until the newest release of a class leads, and give all nodes the same one; False if that cannot be."""
+        hosts = [self._cluster.hosts[each] for each in sorted(self._core)]
+        if any(host.release != self._context.release for host in hosts):
+            if self._await_rest() is None:
+                return False
+            self._context.count("calm: mixed releases")
+            self._rest_since = None
+            for host in hosts:
+                self._heal(host)
+        return True
 
     def _break(self, host: Host) -> None:
         """Leave a machine dead, isolated, unable to receive (deaf) or to send (mute), or paused."""
@@ -243,7 +273,9 @@ class Calm:
             seconds += 1.0  # a node asks again to bootstrap or join the cluster
         if self._checker.offered:
             seconds += 2.0  # the leader repeats a part of a snapshot that was lost or refused
-        if self._context.upgrading:
+        if self._workload.is_class:
+            seconds += 1.0  # the leader compares the releases of the members, and checks whether the disks have space
+        if self._context.release:
             seconds += 1.0  # the members compare their states, so that the feature levels can rise
         return seconds
 
@@ -334,7 +366,7 @@ class Calm:
         # If timers are new in an upgrade, none fires before the cluster's version has risen.
         if core is None or not shapes_in(core.settled_membership.schema)["timers"]:
             return False
-        due_ms, now_ms = leader.replica.machine.next_timer(), core.elapsed_ms
+        due_ms, now_ms = leader.replica.next_timer(), core.elapsed_ms
         if due_ms is None or due_ms - now_ms > _NEVER_MS:
             return False
         remaining = max(0.0, (due_ms - now_ms) / 1000)
@@ -346,8 +378,8 @@ class Calm:
 
         def waiting() -> list[int]:
             members = {m.node_id for m in self._metrics()}
-            machines = {p.host.node_id: p.replica.machine for p in self._processes()}
-            timers = {node_id: machines[node_id].next_timer() for node_id in sorted(members)}
+            replicas = {p.host.node_id: p.replica for p in self._processes()}
+            timers = {node_id: replicas[node_id].next_timer() for node_id in sorted(members)}
             return [node_id for node_id, next_ms in timers.items() if next_ms is not None and next_ms <= due_ms]
 
         limit = self._limit() + self._slow * (remaining - skipped)
@@ -494,6 +526,8 @@ class Calm:
         used = leader.cluster_toolkit_level, leader.cluster_version
         if understood != used and all(member.id in here for member in leader.members):
             return f"all members understand {understood}, and the cluster works at {used}"
+        if wrong_release := _without_methods(leader, seen):
+            return wrong_release
         full = {m.node_id for m in seen if m.full}
         full |= {peer for peer, p in leader.replication.items() if p.full and peer in here}
         if full:
@@ -517,8 +551,10 @@ class Calm:
         if not self._config.forward_proposals:
             writer = next(p for p in processes if p.host.node_id == self._leader()[0])
         self._do(writer, "a proposal", lambda: writer.node.register_session(timeout=timeout))
+        if self._workload.is_class:
+            self._do(writer, "a command", lambda: self._workload.last_command(writer, timeout))
         for process in processes:
-            self._do(process, "a read", functools.partial(process.node.ensure_linearizable, timeout))
+            self._do(process, "a read", functools.partial(process.node.read_state, lambda _: None, timeout))
 
     def _do(self, process: Process, what: str, call: Callable[[], Deferred[Any]]) -> None:
         """Call a node, and retry while it is overloaded by earlier requests or does not know the new leader."""

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred, fail
 
-from ...errors import CommandTooNew
+from ...errors import CommandTooNew, UnknownCall
 from ._actions import Action, Propose, Query
 from ._cluster import SimulatedCluster
 from ._context import Context
@@ -72,6 +72,11 @@ class Task:
         """Whether it may change the state. Operations without an effect can be repeated at any time."""
         return self.raw != b""
 
+    @property
+    def is_retried(self) -> bool:
+        """Whether the node repeats it in a session of its own."""
+        return self.client.lets_node_retry and self.effect and not self.session
+
     def send(self, process: Process, timeout: float | None, forward: bool | None, style: float) -> Deferred[Any]:
         """Send the request to a node.
 
@@ -83,7 +88,7 @@ class Task:
         if isinstance(action, Propose):
             try:
                 command = process.own_command(action.request)
-            except CommandTooNew:
+            except (CommandTooNew, UnknownCall):
                 return fail()
             propose = node.propose_with_index if style < 0.7 else node.propose
             return propose(
@@ -93,6 +98,7 @@ class Task:
                 timeout=timeout,
                 forward=forward,
                 frees_space=action.frees_space,
+                retry=self.is_retried,
             )
         if isinstance(action, Query):
             return process.read(action.read, timeout, forward, linearizable=not self.stale)
@@ -188,6 +194,8 @@ class Client:
         """Whether it exceeds the window of its session."""
         self.response_loss = choice((0.0, 0.0, 0.05))
         """The probability that it loses a response."""
+        self.lets_node_retry = Random(f"{context.plan.seed} retries {number}").random() < 0.3
+        """Whether it passes ``retry=True``, if it has no session."""
         self.home: Host | None = None
         self.focus: Focus | None = None
         self.session = 0
@@ -292,7 +300,7 @@ class Client:
         forward = self.forward if random.random() < 0.9 else None
         timeout = None if self.timeout is None else self.timeout * usual
         attempt.ask = (timeout, forward, random.random())
-        attempt.many = len(tasks) > 1 and not self.uses_session and all(task.effect for task in tasks)
+        attempt.many = len(tasks) > 1 and all(task.effect and not (task.session or task.is_retried) for task in tasks)
         attempt.timer = self._context.timeline.later(self.response_timeout * usual, self._timed_out, attempt)
         for task in tasks:
             task.sent += 1

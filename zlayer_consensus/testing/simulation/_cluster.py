@@ -34,7 +34,8 @@ class SimulatedCluster:
         """Add a machine. It is not started yet."""
         node_id = len(self.hosts) + 1
         host = self.hosts[node_id] = self._make(node_id, founder=founder)
-        host.upgraded = any(other.upgraded for other in self.hosts.values()) and host.random.random() < 0.8
+        if any(other.release for other in self.hosts.values()) and host.random.random() < 0.8:
+            host.release = self._context.release
         return host
 
     def add_successor(self, host: Host) -> Host:
@@ -42,7 +43,7 @@ class SimulatedCluster:
         node_id = host.node_id + 1000
         successor = self.hosts[node_id] = self._make(node_id, founder=False)
         successor.configured_id = host.configured_id
-        successor.upgraded, successor.holds_back = host.upgraded, host.holds_back
+        successor.release, successor.holds_back = host.release, host.holds_back
         return successor
 
     @property

@@ -33,8 +33,12 @@ class Context:
         """How many faults hit a process, a disk, a clock or a link."""
         self.calm = False
         """Whether the calm phase has started: there are no further faults, and clients start no operations."""
-        self.upgrading = False
-        """Whether an upgrade has started."""
+        self.release = 0
+        """Which of the scenario's versions is being deployed. It is never a broken one."""
+        self.broken: set[int] = set()
+        """Those that were deployed, and make their members unfit."""
+        self.after_command: list[Callable[[int], object]] = []
+        """Each is called once, with the node's id, when a leader has evaluated a command and has yet to append it."""
         self.timers_held = False
         """Whether leaders are kept from appending timer entries."""
         self._recorder = recorder

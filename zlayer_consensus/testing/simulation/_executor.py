@@ -32,24 +32,24 @@ class SimulatedExecutor:
         self._latency = latency
         self._late = late
         self._jobs: deque[tuple[Deferred[Any], Callable[..., Any], tuple[Any, ...]]] = deque()
-        self._busy = False
+        self.is_busy = False
         self._undone: tuple[Callable[..., Any], tuple[Any, ...]] | None = None
 
     def run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
         """See :meth:`~zlayer_consensus.storage.IExecutor.run`."""
         done: Deferred[_T] = Deferred()
         self._jobs.append((done, call, args))
-        if not self._busy:
+        if not self.is_busy:
             self._next()
         return done
 
     def stop(self) -> Deferred[None]:
         """See :meth:`~zlayer_consensus.storage.IExecutor.stop`."""
-        return self.run(_nothing) if self._busy else succeed(None)
+        return self.run(_nothing) if self.is_busy else succeed(None)
 
     def _next(self) -> None:
-        self._busy = bool(self._jobs)
-        if not self._busy:
+        self.is_busy = bool(self._jobs)
+        if not self.is_busy:
             return
         done, call, args = self._jobs.popleft()
         delay = self._latency()

@@ -14,13 +14,16 @@ from twisted.python.failure import Failure
 from ..._config.consensus import ConsensusConfig
 from ...errors import DomainError
 from ...kv import KeyValueMachine
-from ...node import Application, Change, ChunkSizes, ConsensusNode, InitialMember, SnapshotRestored
+from ...node import Application, ChunkSizes, ConsensusNode, InitialMember
 from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
 from .._memory_network import MemoryNetwork
 from .._node_internals import NodeInternals
 from .._simfs import Interrupted, Keep, SimulatedFileSystem
 from ._actions import ask
 from ._checker import Checker
+from ._classes._ledger import ClassLedger
+from ._classes._replica import ClassReplica
+from ._classes._threads import Threads
 from ._context import Context
 from ._executor import SimulatedExecutor
 from ._ledger import Ledger
@@ -104,8 +107,8 @@ class Host:
         self.addresses = [f"node{node_id}:1"]
         """All addresses that it has had; the last one is the current one."""
         self.moved = False
-        self.upgraded = False
-        """Whether its node runs the next release when it starts again."""
+        self.release = 0
+        """Which of the scenario's versions its node runs when it starts again."""
         self.holds_back = False
         """Whether its node is configured with ``hold_feature_levels``."""
         self.files = SimulatedFileSystem()
@@ -355,7 +358,7 @@ class Host:
             context.count("bit rot refused")
             self.gone = "damaged"
         elif code == "version_too_old":
-            self.upgraded = True
+            self.release = 1
             self.restart(context.span(self.random))
         elif when_down is not None:
             when_down(True)
@@ -418,16 +421,22 @@ class Process:
         self.log_store = log_store if self.impostor else ObservedLogStore(log_store, checker, host.node_id)
         self._scenario = scenario
         self._ledger = ledger
-        self.version = scenario.new if host.upgraded else scenario.old
+        self.version = scenario.versions[host.release]
         application = self.version.application
         machine = application.make_machine()
         if isinstance(machine, KeyValueMachine):
             machine.block_items = context.knobs.block_items
-        self.replica = Replica(machine, self.version, host.node_id, ledger, checker, self._applied, self._timers_hidden)
+        random = Random(f"{context.plan.seed} threads {host.node_id} {host.starts}")
+        self.threads = Threads(context, self.clock, random, host.wall_clock)
+        observers = self._applied, self._timers_hidden
+        self.replica: Replica | ClassReplica
+        if isinstance(ledger, ClassLedger):
+            self.replica = ClassReplica(machine, self.version, ledger, self.threads, *observers)
+        else:
+            self.replica = Replica(machine, self.version, host.node_id, ledger, checker, *observers)
         self.node = self._make(application)
         self.internals = NodeInternals(self.node)
-        self.node.on_state_change(self._state_changed)
-        self.replica.is_outvoted = lambda: len(self.node.membership.voters - {host.node_id}) >= 2
+        self.replica.attach(self.node)
 
     def _timers_hidden(self) -> bool:
         """Return whether to hide the machine's timers: from the leader while they are held, but never during apply."""
@@ -479,7 +488,9 @@ class Process:
             clock=self.clock,
             wall_clock=host.wall_clock,
             random=self.random,
+            make_worker=self.threads.make_worker,
             chunk_sizes=ChunkSizes(
+                part_bytes=knobs.migration_bytes,
                 apply_bytes=knobs.apply_bytes,
                 batch_entries=knobs.batch_entries,
                 batch_bytes=knobs.batch_bytes,
@@ -495,8 +506,6 @@ class Process:
         return attrs.evolve(
             config,
             hold_feature_levels=self.host.holds_back,
-            # The code never changes here, and nobody would set this when a majority has crashed before a record.
-            accept_changed_code=self._scenario.has_bugs or self.version.application.description is None,
             max_proposal_bytes=largest,
             max_pending_bytes=max(config.max_pending_bytes, largest),
         )
@@ -505,18 +514,16 @@ class Process:
         if self.alive and not self.impostor:
             self._checker.applied(self.host.node_id, index, restored)
 
-    def _state_changed(self, change: Change) -> None:
-        if isinstance(change, SnapshotRestored):
-            self.replica.restored(change.index)
-
     def own_command(self, command: Any) -> Any:
         """See :meth:`Scenario.command_for`."""
         return self._scenario.command_for(self.version, command)
 
     def read(
-        self, read: Callable[[Any], Any], timeout: float | None, forward: bool | None, *, linearizable: bool = True
+        self, read: Any, timeout: float | None, forward: bool | None, *, linearizable: bool = True
     ) -> Deferred[Any]:
         """Read the state; fires with the index of its last command or timer, and with the result of ``ask``."""
+        if isinstance(self.replica, ClassReplica):
+            return self.replica.read(read, timeout, forward, linearizable)
         refusals: list[DomainError] = []  # kept aside: the node copies results, and these cannot be copied
 
         def call(state: Any) -> tuple[int, Any]:

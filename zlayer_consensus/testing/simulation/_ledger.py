@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import traceback
 import zlib
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from copy import deepcopy
 from itertools import islice, zip_longest
 from random import Random
@@ -16,10 +16,9 @@ from twisted.internet.defer import Deferred, maybeDeferred
 
 from ..._encoding.plain import PlainCodec
 from ...errors import ConversionError, DomainError
-from ...node import CallsRaised
+from ...raft import Entry
 from ...storage import (
     ApplyContext,
-    IExceptionsAreResults,
     IPlainState,
     IRestoresInPlace,
     IStateMachine,
@@ -27,7 +26,7 @@ from ...storage import (
     IWorkingDirectory,
     MemStateMachine,
 )
-from .._contracts._state_machine import apply_like_node, restore_snapshot, result_now
+from .._contracts._state_machine import restore_snapshot, result_now
 from .._difference import difference, short
 from .._in_place import RULE, InPlaceCheck
 from ._actions import Action, Propose, ask
@@ -116,6 +115,9 @@ class Ledger:
 
     # The replicas
 
+    def written(self, entry: Entry) -> None:
+        """Note an entry that a node writes to its log. Only the ledger of a class needs it."""
+
     def understood(self, source: Source, command: Any, index: int) -> bytes:
         """Check that a replica may apply a command at the cluster's version; return the encoded command."""
         command = source.version.client_command(command)
@@ -165,21 +167,23 @@ class Ledger:
             state = b"".join(machine.snapshot_steps()) if IPlainState.providedBy(machine) else b""
         except ConversionError as error:
             raise self._unsaved(source, raw, context, error) from error
-        self.entries[index] = Executed(raw, context, previous, outcome, summary, state, source)
+        self._add(Executed(raw, context, previous, outcome, summary, state, source))
+        self.on_entry(raw, context, result, machine)
+
+    def _add(self, entry: Executed) -> None:
+        raw, index = entry.raw, entry.context.index
+        self.entries[index] = entry
         self._indexes.append(index)
-        self.digest = zlib.crc32(b"".join((raw or b"", outcome, summary.digest)), self.digest)
+        self.digest = zlib.crc32(b"".join((raw or b"", entry.outcome, entry.summary.digest)), self.digest)
         if raw is not None:
             done = self._done.setdefault(raw, [])
             done.append(index)
             if len(done) > self._allowed.get(raw, 0):
                 raise self._too_often(raw, done)
-        self.on_entry(raw, context, result, machine)
 
-    def check_bug(self, raw: bytes | None, error: Exception) -> None:
-        """Fail the run for an exception in a method of a class, although the cluster would survive it."""
-        if self._scenario.new.application.description is not None and not self._scenario.has_bugs:
-            shown = "".join(traceback.format_exception(error, limit=-3)).rstrip()
-            raise self._checker.violated("application", f"{self.show(raw)} has failed:\n{shown}") from error
+    def counts(self) -> Counter[str]:
+        """Return how often each kind of entry without a command was applied."""
+        return Counter("timer fired" for entry in self.entries.values() if entry.raw is None)
 
     def last_change(self, index: int) -> int:
         """Return the index of the last command or timer up to an index; 0 if there is none."""
@@ -338,7 +342,7 @@ class Ledger:
             return "no command"
         return f"{self.show(entry.raw)} with {self.show_outcome(entry.outcome)}"
 
-    def has_read(self, floor: int, index: int, read: Any, result: Any) -> None:
+    def has_read(self, floor: int, index: Any, read: Any, result: Any) -> None:
         """Check and record the result of a linearizable read.
 
         :param floor: the highest index that any client knew of when the read began.
@@ -348,7 +352,7 @@ class Ledger:
             text = f"the state after entry {index} was read, though {floor} was known when the read began"
             raise self._checker.violated("real time", text)
         self.highest = max(self.highest, index)
-        self.reads.append((index, read, _by_value(result)))
+        self.reads.append((index, read, by_value(result)))
 
     # Final checks
 
@@ -368,9 +372,12 @@ class Ledger:
             raise self._checker.violated("acknowledged is durable", text)
         self._check_order()
         with self._replicas:
-            machine = self._replica(self._scenario.new)
-            self._replay(machine)
-            self._round_trip(machine, self._replica(self._scenario.new), actions)
+            self._check_states(actions)
+
+    def _check_states(self, actions: Callable[[Random, int], Action]) -> None:
+        machine = self._replica(self._scenario.new)
+        self._replay(machine)
+        self._round_trip(machine, self._replica(self._scenario.new), actions)
 
     def _check_order(self) -> None:
         """Check that commands are applied in the order in which they were proposed at a node (H-88)."""
@@ -420,8 +427,7 @@ class Ledger:
             result_now(maybeDeferred(machine.on_version, entry.context))
         elif entry.raw is None:
             self.check_due(machine, entry.context, source, "determinism")
-            with suppress(CallsRaised):
-                machine.on_timer(entry.context)
+            machine.on_timer(entry.context)
         else:
             outcome = self._apply(source, machine, entry.raw, entry.context)
         self._compare(entry, source, machine, outcome, "determinism")
@@ -451,20 +457,15 @@ class Ledger:
             raise self._diverged(entry, ("the snapshot", *_excerpts(mine, theirs)), source, other, "determinism")
 
     def _apply(self, source: Source, machine: IStateMachine, raw: bytes, context: ApplyContext) -> bytes:
-        held = IExceptionsAreResults.providedBy(machine) and source.version.application.description is None
-        before = b"".join(_snapshot(machine, context.version)) if held else b""
         try:
-            result = apply_like_node(machine, source.version.types.decode_request(raw), context)
+            result = machine.apply(source.version.types.decode_request(raw), context)
         except DomainError as error:
-            if held and b"".join(_snapshot(machine, context.version)) != before:
-                text = f"{self.show(raw)} was refused with {short(error)}, but has changed the state"
-                raise self._checker.violated("exceptions are results", text) from error
             result = error
         return self._outcome_at(source, machine, raw, result)
 
     def _compare_read(self, machine: IStateMachine, index: int, read: Any, result: Any) -> None:
         expected = _seen(read, machine)
-        if _differ(expected, result) and not self._is_read_of_old_version(machine, index, read, result):
+        if differ(expected, result) and not self._is_read_of_old_version(machine, index, read, result):
             text = f"a read after entry {index} returned {short(result)}, but the state was {short(expected)}"
             raise self._checker.violated("reads", text)
 
@@ -481,7 +482,7 @@ class Ledger:
             if entry.context.version > old.number:
                 return False
             replica.start_from(entry.state)
-        return not _differ(_seen(read, replica), result)
+        return not differ(_seen(read, replica), result)
 
     def _round_trip(self, machine: Any, other: Any, actions: Callable[[Random, int], Action]) -> None:
         """Check that a machine that is restored from a snapshot has the same results as the one that took it.
@@ -546,21 +547,21 @@ class Ledger:
         return seen
 
     def _compare_restored(self, expected: Any, found: Any, where: str) -> None:
-        if _differ(expected, found):
+        if differ(expected, found):
             text = f"{short(expected)} is read before a snapshot, but {short(found)} {where}"
             raise self._checker.violated("snapshot", text)
 
 
 def _seen(read: Callable[[Any], Any], machine: IStateMachine) -> Any:
-    return _by_value(ask(read, machine.state if IPlainState.providedBy(machine) else machine))
+    return by_value(ask(read, machine.state if IPlainState.providedBy(machine) else machine))
 
 
-def _by_value(outcome: Any) -> Any:
+def by_value(outcome: Any) -> Any:
     """Return a result in a form in which equal domain errors compare equal."""
     return (outcome.reason, outcome.message, outcome.details) if isinstance(outcome, DomainError) else outcome
 
 
-def _differ(expected: Any, found: Any) -> bool:
+def differ(expected: Any, found: Any) -> bool:
     """Return whether the results of two reads differ.
 
     :raises TypeError: if they do not compare by value.

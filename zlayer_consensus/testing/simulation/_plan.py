@@ -14,12 +14,14 @@ from ...node import ChunkSizes
 
 BUFFER_BYTES = 256 << 10
 """The default of :class:`~zlayer_consensus.storage.FileStateMachine`."""
+_PAGES_BYTES = 16 << 10
 _CHUNKS = ChunkSizes()
 DEFAULT_CHUNK_SIZES: dict[str, int] = {
-    **attrs.asdict(_CHUNKS, filter=attrs.filters.exclude("encode_step_seconds")),  # that follows from disk_latency
+    **attrs.asdict(_CHUNKS, filter=attrs.filters.exclude("encode_step_seconds", "part_bytes")),
+    "migration_bytes": _CHUNKS.part_bytes,
     "block_items": BLOCK_ITEMS,
 }
-"""The default sizes of the chunks into which a node splits long work."""
+"""The default sizes of the chunks into which a node splits long work. The steps of encoding follow ``disk_latency``."""
 
 
 @attrs.frozen
@@ -27,7 +29,7 @@ class Fault:
     """One fault.
 
     :param at: when it happens, in simulated seconds.
-    :param kind: a name from :data:`KINDS` or :data:`SEPARATE_KINDS`.
+    :param kind: a name from :data:`KINDS`, :data:`SEPARATE_KINDS` or :data:`CLASS_KINDS`.
     :param seed: decides its details, independently of all other events.
     """
 
@@ -82,6 +84,11 @@ class Knobs:
     """The name from :data:`TRIALS` of the trial that ends the run; empty for none."""
     coordination: bool = False
     """Whether further clients of the key-value store use leases, watches and locks."""
+    migration_bytes: int = _CHUNKS.part_bytes
+    method_time: float = 0.0
+    """The mean of the seconds that a method of a class takes, and any other work in the threads of its machine."""
+    slow_methods: float = 0.0
+    """The share of the methods that take as long as elections."""
 
     def clock_rate(self, random: Random) -> float:
         """Draw the speed of a machine's clock, in its seconds per simulated second."""
@@ -173,6 +180,29 @@ class Knobs:
             snapshot_bytes_since_last=max(4000, config.snapshot_bytes_since_last),
         )
         return attrs.evolve(self, config=config, coordination=True)
+
+    def for_class(self, random: Random) -> Knobs:
+        """Draw how long methods take. Make room for calls, and for snapshots of a database, which has whole pages."""
+        config, unit = self.config, self.config.election_timeout_min
+        config = attrs.evolve(
+            config,
+            method_timeout=unit * random.choice((0.5, 2.0, 10.0)),
+            max_proposal_bytes=max(1000, config.max_proposal_bytes),
+            max_pending_bytes=max(1000, config.max_pending_bytes),
+            session_ttl_ms=random.choice((config.session_ttl_ms, round(2000 * unit))),
+            snapshot_logs_since_last=max(20, config.snapshot_logs_since_last),
+            snapshot_bytes_since_last=max(8000, config.snapshot_bytes_since_last),
+            _snapshot_chunk_bytes=max(_PAGES_BYTES, config.snapshot_chunk_bytes),
+        )
+        return attrs.evolve(
+            self,
+            config=config,
+            part_bytes=max(_PAGES_BYTES, self.part_bytes),
+            buffer_bytes=max(_PAGES_BYTES, self.buffer_bytes),
+            migration_bytes=random.choice((_CHUNKS.part_bytes, 300, 100)),
+            method_time=unit * random.choice((0.0, 0.002, 0.01)),
+            slow_methods=random.choice((0.0, 0.02, 0.05)),
+        )
 
     def suited(self, kinds: Set[str]) -> Knobs:
         """Adjust the settings that would keep clients from ever succeeding, or faults of these kinds from working."""
@@ -374,6 +404,8 @@ SEPARATE_KINDS = {
 
 Add new kinds here: adding one to :data:`KINDS` would change the plan of every seed.
 """
+CLASS_KINDS = ("failed transfer", "failed transfer", "deposed leader", "disks full", "add learner")
+"""A run of a class gets about half of these, too. Most can hit a leader between evaluating and appending."""
 _SEED_LABELS = {"non-member": "stranger", "hostile non-member": "rude stranger"}
 """The labels that seed these faults instead of their names. Another label would change the plans of known seeds."""
 TRIALS = {
@@ -399,11 +431,12 @@ class Plan:
     faults: tuple[Fault, ...]
 
     @classmethod
-    def draw(cls, seed: int, *, upgrade: bool = False) -> Plan:
+    def draw(cls, seed: int, *, upgrade: bool = False, is_class: bool = False) -> Plan:
         """Draw the plan of a seed.
 
         :param upgrade: whether the run tests an upgrade. It then always has one, and lasts twice as long, so that
             clients are active before, during and after it.
+        :param is_class: whether the application is a class.
         """
         knobs = Knobs.draw(Random(f"{seed} knobs")).watched(Random(f"{seed} watch"))
         knobs = knobs.buffered(Random(f"{seed} buffer")).valued(Random(f"{seed} values"))
@@ -427,11 +460,15 @@ class Plan:
                 if name == "lost disk":  # one member after the other, and successors, too
                     more = [apart.uniform(0.1, 0.9) for _ in range(apart.choice((0, 1, 3)))]
                     faults += [Fault(at * knobs.duration, name, apart.getrandbits(32)) for at in more]
+        for name in CLASS_KINDS if is_class else ():
+            if random.random() < 0.5:
+                faults.append(Fault(random.uniform(0.0, knobs.duration), name, random.getrandbits(32)))
         faults.sort(key=lambda fault: fault.at)
         if not knobs.early_faults:
             faults, added = _staged_first(faults, _STAGE_TIMEOUTS * knobs.config.election_timeout_max)
             knobs = attrs.evolve(knobs, duration=knobs.duration + added)
-        return cls(seed, knobs.suited({fault.kind for fault in faults}), tuple(faults))
+        knobs = knobs.suited({fault.kind for fault in faults})
+        return cls(seed, knobs.for_class(Random(f"{seed} class")) if is_class else knobs, tuple(faults))
 
     def extra_rounds(self) -> list[list[Fault]]:
         """Return the faults of further rounds, for a run in which too few operations have succeeded so far.

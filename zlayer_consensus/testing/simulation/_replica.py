@@ -8,8 +8,8 @@ from typing import Any
 from twisted.internet.defer import maybeDeferred
 
 from ...errors import DomainError
-from ...node import CallsRaised, is_of_host, refusal_for
-from ...storage import ApplyContext, IExceptionsAreResults, IPlainState, IStateTimers, IStateVersions
+from ...node import Change, ConsensusNode, SnapshotRestored
+from ...storage import ApplyContext, IPlainState, IStateTimers, IStateVersions
 from .._contracts._state_machine import result_now
 from ._checker import Checker
 from ._ledger import Ledger, Source
@@ -18,10 +18,6 @@ from ._scenario import Version
 
 class ApplyBroken(Exception):
     """Raised by ``apply`` as an injected fault, at one member alone. That member must stop."""
-
-
-class _OutOfMemory(ApplyBroken, MemoryError):
-    """Like any ``MemoryError``, it stops the member without a question."""
 
 
 class Replica:
@@ -49,8 +45,6 @@ class Replica:
         """The index of the last command or timer that the state includes."""
         self.will_raise = False
         """Whether the next ``apply`` raises."""
-        self.is_outvoted: Callable[[], bool] = bool
-        """Returns whether the other voters are a majority, so that an exception at this member alone is no result."""
         self._has_raised = False
         self._source = Source(f"node {node_id}", version, node_id)
         self._ledger = ledger
@@ -64,37 +58,34 @@ class Replica:
             replaced["on_version"] = self._on_version
         if not IPlainState.providedBy(machine):  # the ledger saves such a state after every command
             replaced["snapshot"] = self._snapshot
-        self.watched: Any = _Proxy(machine, replaced)
+        self.watched: Any = Proxy(machine, replaced)
         """The proxy of the machine that is passed to the node."""
+
+    def attach(self, node: ConsensusNode) -> None:
+        """Observe the node that runs the machine."""
+        node.on_state_change(self._state_changed)
+
+    def next_timer(self) -> int | None:
+        """Return the cluster time at which the next timer is due."""
+        due_ms: int | None = self.machine.next_timer()
+        return due_ms
 
     def _apply(self, command: Any, context: ApplyContext) -> Any:
         if self.will_raise:
             self.will_raise, self._has_raised = False, True
-            if IExceptionsAreResults.providedBy(self.machine) and self.is_outvoted():
-                raise ApplyBroken("the application has a fault at this member")
-            raise _OutOfMemory("the application ran out of memory")
+            raise ApplyBroken("the application has a fault at this member")
         raw = self._ledger.understood(self._source, command, context.index)
         try:
             result = self.machine.apply(command, context)
         except DomainError as error:
             self._done(raw, context, error)
             raise
-        except Exception as error:
-            if IExceptionsAreResults.providedBy(self.machine) and not is_of_host(error, None):
-                self._ledger.check_bug(raw, error)
-                self._done(raw, context, refusal_for(error))
-            raise
         self._done(raw, context, result)
         return result
 
     def _on_timer(self, context: ApplyContext) -> Any:
         self._ledger.check_due(self.machine, context, self._source, "timers")
-        try:
-            result = self.machine.on_timer(context)
-        except CallsRaised as calls:
-            self._ledger.check_bug(None, calls.raised[0][2])
-            self._done(None, context, None)
-            raise
+        result = self.machine.on_timer(context)
         self._done(None, context, None)
         return result
 
@@ -118,8 +109,10 @@ class Replica:
             raise self._checker.violated("snapshot", f"the state cannot be saved: {error}") from error
         return stream
 
-    def restored(self, index: int) -> None:
-        """Record that the node has restored a snapshot of the state after entry ``index``."""
+    def _state_changed(self, change: Change) -> None:
+        if not isinstance(change, SnapshotRestored):
+            return
+        index = change.index
         self.index, self._has_raised = self._ledger.last_change(index), False
         self._changed(index, True)
         if self.index:
@@ -127,7 +120,7 @@ class Replica:
             self._ledger.restored(self._source, self.machine, self.index)
 
 
-class _Proxy:
+class Proxy:
     """A proxy for a machine, with some methods replaced. It has the same class, interfaces and attributes.
 
     The machine itself is not patched, because it may have slots or pickle itself.

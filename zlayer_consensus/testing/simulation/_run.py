@@ -35,6 +35,7 @@ VERDICTS = ("passed", "safety", "liveness", "crash", "vacuous")
 """How a run can end: everything held; an invariant was violated; the cluster did not converge after the faults; there
 was an unexpected exception; or too little happened to prove anything."""
 
+_OF_COLLECTOR = ("cannot reuse already awaited coroutine", "coroutine already executing", "generator already executing")
 _TRACEBACK_LINES = 40
 _SHOWN_LINES = 12
 """How many lines of a traceback a summary shows."""
@@ -309,6 +310,6 @@ class _Leftovers:
         if event.get("log_level") is not LogLevel.critical or failure is None:
             return
         # When the collector closes the coroutines of a dead process, one may pass its lock to a coroutine that is
-        # already closed, or cancel the Deferred that it is awaiting.
-        if failure.getErrorMessage() not in ("cannot reuse already awaited coroutine", "coroutine already executing"):
+        # already closed, or cancel the Deferred that it is awaiting. So may the generator of a snapshot.
+        if failure.getErrorMessage() not in _OF_COLLECTOR:
             self._found.append(failure.getTraceback())

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import cached_property
 from random import Random
 from typing import Any
 
 from ..._encoding import raft_types
 from ..._encoding.typed import Codec
-from ...errors import CommandTooNew, DomainError
+from ...errors import CommandTooNew, ConversionError, UnknownCall
 from ...node import Application, ApplicationVersion, as_application
 from ...raft import Membership
 from ...storage import IPlainState, IStateMachine, verify_machine
-from .._contracts._state_machine import result_now
 from ..linearizability import Model
-from ._actions import Action, Propose, Query
+from ._actions import Action, Logged, Propose, Query
 from ._plan import Plan
 
 _READS = 0.3
@@ -38,16 +37,15 @@ class Scenario:
     :param read: a function that clients pass to ``read_state`` between their commands. The result is copied
         (``copy.deepcopy``) and compared by value (``==``). A :class:`~zlayer_consensus.errors.DomainError` is a result,
         too. None: clients read only if ``commands`` returns a :class:`Query`.
-    :param upgrade_to: a later version of a state machine; a class with ``previous`` needs none.
-        Every cluster then starts with ``application``, and is
-        upgraded one node at a time. ``commands`` returns commands of the later version; those that the earlier one
-        knows are converted for its nodes. ``read`` is called with the states of both. For a state machine class, it
-        must return equal values in both.
+    :param upgrade_to: the next release of the class, or a later version of the state machine. Every cluster then starts
+        with ``application``, and is upgraded one node at a time; some nodes go back. ``commands`` returns commands of
+        the later one; those that the earlier one knows are converted for its nodes. ``read`` is called with the states
+        of both. For a state machine class, it must return equal values in both.
     :param model: checks the history of the actions that have records; see
         :mod:`zlayer_consensus.testing.linearizability`. None: no history is kept.
     :raises TypeError: if an argument has the wrong type.
     :raises TypesChanged: if the types of ``upgrade_to`` have changed in a way that nodes refuse.
-    :raises ValueError: if the version of ``upgrade_to`` is not higher.
+    :raises ValueError: if ``upgrade_to`` is a state machine whose version is not higher.
     """
 
     def __init__(
@@ -59,13 +57,13 @@ class Scenario:
         upgrade_to: Application[Any, Any, Any] | type[Any] | None = None,
         model: Model | None = None,
     ) -> None:
-        described = as_application(application).description
-        if upgrade_to is None and described is not None and described.previous_class is not None:
-            application, upgrade_to = described.previous_class, application
         self.new = Version(application if upgrade_to is None else upgrade_to)
         """The version whose classes the clients use."""
         self.old = self.new if upgrade_to is None else Version(application, self.new)
         """The version with which a cluster starts."""
+        self.versions = list(dict.fromkeys((self.old, self.new)))
+        """All versions that nodes may run, the oldest first."""
+        self.is_class = self.new.application.description is not None
         if not callable(commands):
             raise TypeError(f"commands must be a function commands(random, client), not {commands!r}")
         if upgrade_to is not None:
@@ -80,7 +78,7 @@ class Scenario:
 
     def plan(self, seed: int) -> Plan:
         """Draw the plan of a seed."""
-        return Plan.draw(seed, upgrade=self.old is not self.new)
+        return Plan.draw(seed, upgrade=self.old is not self.new, is_class=self.is_class)
 
     def for_plan(self, plan: Plan) -> Scenario:
         """Return the scenario as a run of this plan uses it."""
@@ -90,6 +88,17 @@ class Scenario:
         """Return whether the nodes are upgraded in a run of this plan."""
         return plan.upgrades and self.old is not self.new
 
+    def deploys(self, random: Random) -> list[int]:
+        """Draw which :attr:`versions` an upgrade deploys, one after the other."""
+        return [1]
+
+    def make_model(self) -> Callable[[Logged, Any], str] | None:
+        """Return a check for all entries of a class, if there is one.
+
+        It gets each entry, and a machine of the leading release that has applied it, and returns what is wrong.
+        """
+        return None
+
     def actions(self, plan: Plan, version: Callable[[], int]) -> Callable[[Random, int], Action]:
         """Return a function that returns the next action of a client, in one run of this plan.
 
@@ -98,8 +107,8 @@ class Scenario:
 
         def draw(random: Random, client: int) -> Action:
             command = self._commands(random, client)
-            if isinstance(command, raft_types.Query) and self.new.application.description is not None:
-                return Query(partial(_answer, command))
+            if isinstance(command, raft_types.Query) and self.is_class:
+                return Query(command)
             return command if isinstance(command, Propose | Query) else Propose(command)
 
         def choose(random: Random, client: int) -> Action:
@@ -128,7 +137,10 @@ class Scenario:
         """Convert a client's command to the types of a version.
 
         :raises CommandTooNew: if that is the old version, whose own code would never propose the command.
+        :raises UnknownCall: instead, for a class.
         """
+        if self.is_class:
+            return version.own_call(command)
         if version is self.new:
             return command
         if self.version_needed(command) > version.number:
@@ -152,9 +164,13 @@ class Version:
     """One version of the application.
 
     :param later: the version whose classes the clients use, if it is not this one.
+    :param is_broken: whether it is a release of a class that makes its members unfit.
     """
 
-    def __init__(self, application: Application[Any, Any, Any] | type[Any], later: Version | None = None) -> None:
+    def __init__(
+        self, application: Application[Any, Any, Any] | type[Any], later: Version | None = None, is_broken: bool = False
+    ) -> None:
+        self.is_broken = is_broken
         # That work would propose commands that the ledger does not know.
         self.application = as_application(application).replace(while_leader=None)
         self.number, self.types = self.application.version, self.application.types
@@ -164,6 +180,28 @@ class Version:
     def release(self) -> ApplicationVersion:
         """The version as a node describes it."""
         return ApplicationVersion(self.application, verify_machine(self.application.make_machine()))
+
+    def own_call(self, call: Any) -> Any:
+        """Return a command or a query of the clients in the classes of this release.
+
+        :raises UnknownCall: if the code of this release could not make the call.
+        """
+        if self._later is None:
+            return call
+        is_query = isinstance(call, raft_types.Query)
+        theirs, own = (
+            each.client_query_codec if is_query else each.request_codec for each in (self._later.types, self.types)
+        )
+        assert theirs is not None
+        assert own is not None
+        data = theirs.encode(call)
+        try:
+            converted = own.decode(data)
+        except ConversionError as error:
+            raise UnknownCall(call.name, error.problem) from None
+        if theirs.encode(theirs.decode(own.encode(converted))) != data:
+            raise UnknownCall(call.name, "a part of its arguments would be lost")
+        return converted
 
     def client_command(self, command: Any) -> Any:
         """Return a command of this version in the classes that the clients use."""
@@ -181,21 +219,7 @@ class Version:
         return result if later is None else later.result_codec(raw).decode(self.result_codec(raw).encode(result))
 
 
-def _answer(query: Any, state: Any) -> Any:
-    """Return a copy of the result of a class's query, for its instance or its database."""
-    if isinstance(state, raft_types.Describable):
-        known = getattr(getattr(type(state), query.name, None), "__signature__", None)
-        if known is None:
-            raise DomainError("too_new")
-        arguments = {name: value for name, value in query.arguments.items() if name in known.parameters}
-        return copy.deepcopy(getattr(state, query.name)(**arguments))
-    try:
-        return result_now(state.answer(query).start(lambda result: result))
-    except CommandTooNew:
-        raise DomainError("too_new") from None
-
-
 def _check_upgrade(old: Version, new: Version) -> None:
-    if new.number <= old.number:
+    if new.application.description is None and new.number <= old.number:
         raise ValueError(f"upgrade_to must have a higher version than {old.number}: Application(..., version=...)")
     new.release.check_cluster(Membership(levels=old.release.levels, schema=old.release.schema))

@@ -20,6 +20,7 @@ _CALMER: tuple[tuple[str, Any], ...] = (
     ("streams", False),
     ("trial", ""),
     ("coordination", False),
+    ("slow_methods", 0.0),
     ("drift", 0.0),
     ("wall_clock_jumps", (0.0,)),
     ("inline_disk", True),

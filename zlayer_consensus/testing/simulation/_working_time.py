@@ -35,7 +35,7 @@ class WorkingTime:
         """For each entry: its cluster time, and the minimum of cluster time minus real time up to it, both in ms."""
         self._sessions: dict[int, float] = {}
         """For each session, ``least_ms`` at the time of its last use."""
-        self.registrations = 0
+        self.registrations: float = 0
         """An upper bound for the number of sessions."""
         self.on_skip: Callable[[float], object] = lambda _: None
         """Called with the seconds of each :meth:`skip`."""

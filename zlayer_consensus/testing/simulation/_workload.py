@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from math import inf
+from random import Random
 from typing import Any
 
+from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
 from ...errors import (
@@ -23,11 +26,13 @@ from ...errors import (
     SessionSequenceStale,
     StorageError,
     TransferFailed,
+    UnknownCall,
 )
 from ...node import Applied
 from .._in_place import RULE
-from ._actions import Query
+from ._actions import Propose, Query
 from ._checker import Checker
+from ._classes._ledger import is_timeout
 from ._client import Attempt, Client, Focus, Task
 from ._cluster import SimulatedCluster
 from ._context import Context
@@ -39,6 +44,8 @@ from ._working_time import WorkingTime
 
 _UNEXPECTED = (ConversionError, MembershipRefused, PeerUnreachable, TransferFailed)
 """Errors that no client may get here: all commands are valid, and clients change neither members nor the leader."""
+_DRAWS = 100
+"""How often the clients are asked for an action, until one is a command that a node knows."""
 LEAST_DONE = 10
 LEAST_WRITTEN = 4
 """A run is vacuous if fewer operations, or fewer commands, have succeeded."""
@@ -72,9 +79,11 @@ class Workload:
         self._ledger = ledger
         self._checker = checker
         self._working = working
+        self.is_class = scenario.is_class
         self._usual_timeout = context.config.effective_proposal_timeout
         self._scenario = scenario
         actions, encode = scenario.actions(context.plan, self._version), scenario.new.types.encode_request
+        self._actions = actions
         self._clients = [
             Client(number, context, cluster, self, actions, encode) for number in range(1, context.knobs.clients + 1)
         ]
@@ -162,10 +171,12 @@ class Workload:
         attempt.since_ms = self._working.least_ms
         attempt.moment = self._checker.evidence.moment
         self._working.registrations += sum(task.name == "register" for task in attempt.tasks)
+        if any(task.is_retried for task in attempt.tasks):
+            self._working.registrations = inf  # the node registers as many sessions as it needs
         self._waiting[attempt] = None
         node, tasks = process.node, attempt.tasks
         if attempt.many:
-            with suppress(CommandTooNew):  # then they are sent one by one
+            with suppress(CommandTooNew, UnknownCall):  # then they are sent one by one
                 requests = [process.own_command(task.action.request) for task in tasks]  # type: ignore[union-attr]
                 attempt.open = 1
                 _ = node.propose_many(requests, timeout=timeout, forward=forward).addBoth(self._answered_many, attempt)
@@ -218,7 +229,8 @@ class Workload:
             index, value = result if isinstance(result, Applied) else (None, result)
             value = attempt.process.version.client_result(task.raw, value)
             # A repeated command of a session has an entry of its own, at which it is not applied again.
-            result = self._executed(task, attempt, None if task.session else index, value) or None, value
+            place = self._executed(task, attempt, None if task.session or task.is_retried else index, value)
+            result = place or None, value
         if kind == "ok" and (task.session or task.name == "register"):
             self._working.used(task.session or result, attempt.since_ms)
         if kind == "ok" and not task.effect and task.name != "register" and not task.stale:
@@ -232,11 +244,13 @@ class Workload:
             raise error
         if isinstance(error, StorageError) and not task.effect and error.code in process.host.expects:
             return "refused", error.code  # the data is damaged, or the disk has failed
+        if is_timeout(error):
+            return "refused", "method_timeout"  # of a query
         # Clients get the same errors at every node, so all errors but NodeStopped must be forwardable between nodes.
         if isinstance(error, _UNEXPECTED) or not (error.travels or isinstance(error, NodeStopped)):
             raise self._checker.violated("responses", f"{task.name} failed with {type(error).__name__}: {error}")
         if isinstance(error, ResultUnavailable):
-            self._ledger.forgotten(task.raw, error.index, task.sent if task.session else 1)
+            self._ledger.forgotten(task.raw, error.index, task.sent if task.session else 1 + task.is_retried)
         # A stale sequence number was used by an earlier attempt, whose outcome this error does not reveal.
         if error.may_have_happened or isinstance(error, SessionSequenceStale):
             if not task.effect and task.name != "register":
@@ -255,7 +269,7 @@ class Workload:
         outcome = (place, self._ledger.outcome(task.raw, value))
         if task.first is None:
             task.first = outcome
-            if task.sent == 1 and place:
+            if task.sent == 1 and place and not task.is_retried:
                 self._ledger.replies.append((attempt.process, self._place(task, attempt), place, task.name))
         elif task.session and (task.first[1] != outcome[1] or (place and task.first[0] not in (0, place))):
             what = f"{task.name} {task.sequence} of session {task.session}"
@@ -288,6 +302,7 @@ class Workload:
         elif isinstance(action, Query):
             index, value = result
             self._ledger.has_read(task.floor, index, action.read, value)
+            index = None if self.is_class else index
         elif isinstance(result, Failure):
             index, value = None, result.value
         else:
@@ -311,6 +326,7 @@ class Workload:
             self.done += 1
             self.written += task.effect
             context.count(f"ok {task.name}")
+            context.count("ok with retry=True", task.is_retried)
         else:
             context.count(f"{kind} {task.name}")
             context.count(f"{kind}: {code}")
@@ -322,6 +338,17 @@ class Workload:
             results = task.action.results(value) if kind == "ok" and not refused else None  # type: ignore[union-attr]
             self.history.end(task, "failed" if refused else kind, results, index, context.timeline.now)
         task.client.ended(task)
+
+    def last_command(self, process: Process, timeout: float) -> Deferred[Any]:
+        """Propose one more command of the clients. It may be refused or fail, as long as the leader has run it."""
+        random = Random(f"{self._context.plan.seed} last command")
+        for action in (self._actions(random, 1) for _ in range(_DRAWS)):
+            if isinstance(action, Propose):
+                with suppress(UnknownCall):
+                    proposed = process.node.propose(process.own_command(action.request), timeout=timeout)
+                    self._ledger.proposed(self._scenario.new.types.encode_request(action.request))
+                    return proposed.addErrback(lambda failure: failure.trap(DomainError, CallFailed))
+        return succeed(None)
 
     # Checks
 

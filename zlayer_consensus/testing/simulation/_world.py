@@ -6,9 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
+from ...raft import Entry
 from .._memory_network import MemoryNetwork
 from ._calm import Calm
 from ._checker import Checker
+from ._classes._ledger import ClassLedger
 from ._cluster import SimulatedCluster
 from ._context import Context
 from ._coordination._coordination import Coordination
@@ -61,7 +63,7 @@ class World:
         checker = Checker()
         quorums = Quorums(timeline, checker)
         working = WorkingTime(context, checker)
-        ledger = Ledger(scenario, checker)
+        ledger = (ClassLedger if scenario.is_class else Ledger)(scenario, checker)
         network = MemoryNetwork(
             ProcessClock(timeline),
             Random(f"{plan.seed} network"),
@@ -106,7 +108,7 @@ class World:
 
         timeline.after = self._after
         checker.on_configuration = changes.configured
-        checker.on_entry = working.appended
+        checker.on_entry = self._written
 
         self.timeline = timeline
         self.recorder = recorder
@@ -130,6 +132,10 @@ class World:
                 self.checker.observe(clock.node_id, process.internals)
                 self._working.observe(process)
         self.check()
+
+    def _written(self, entry: Entry, previous_term: int | None) -> None:
+        self._working.appended(entry, previous_term)
+        self._ledger.written(entry)
 
     def _node_stopped(self, process: Process) -> None:
         self.workload.stopped(process)
@@ -193,8 +199,7 @@ class World:
         counts["versions raised"] += checker.raised
         counts["snapshot taken"] += max(0, checker.snapshots - checker.received)
         counts["snapshot received"] += checker.received
-        if timers := sum(entry.raw is None for entry in self._ledger.entries.values()):
-            counts["timer fired"] += timers
+        counts.update(self._ledger.counts())
         self.recorder.cover(checker.committed, self._ledger.digest, sorted(counts.items()))
         for host in self._cluster.hosts.values():
             machine = host.process.replica.index if host.process is not None else None

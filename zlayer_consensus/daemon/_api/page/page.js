@@ -165,6 +165,8 @@ function showMembers(state) {
   const highest = Math.max(...logs.map((each) => each.last.index));
   const place = (index) => `${(100 * (index - lowest)) / Math.max(1, highest - lowest)}%`;
   const lag = lags(members);
+  const versionLabel = members.some((each) => each.status?.release) ? "Release" : "App version";
+  write(find("version-label"), versionLabel);
   for (const member of members) {
     const row = rows.get(member.id) ?? makeRow(member.id);
     rows.set(member.id, row);
@@ -183,7 +185,10 @@ function showMembers(state) {
     write(row.lag, lacks === undefined ? "–" : lacks === null ? "?" : number.format(lacks));
     write(row.disk, status?.needed_bytes ? bytes(status.free_bytes ?? 0) : "–");
     row.disk.classList.toggle("full", Boolean(status?.full));
-    write(row.version, status ? String(status.application_version) : "–");
+    const release = status?.release;
+    write(row.version, release ? String(release.number ?? "new") : status ? String(status.application_version) : "–");
+    row.version.dataset.label = versionLabel;
+    row.version.title = release?.id ?? "";
     row.kept.hidden = !logs.includes(status);
     row.snapshot.hidden = !status?.snapshot;
     if (status) {
@@ -221,6 +226,15 @@ function deployOf(members) {
   return [[`version ${newest}`, isRisen ? `applied at ${count("applied_version")}` : `deployed at ${count("application_version")}`]];
 }
 
+/** The migrations of a class that have not run, as fields. The error of one that has failed is among the problems. */
+function migrationsOf(members) {
+  return members.filter(responds).flatMap(({ name, status: { release } }) => {
+    if (!release?.pending) return [];
+    const state = release.unfit ? "failed" : release.is_migrating ? "running" : "pending";
+    return [[`migrations ${state} at ${name}`, release.pending.join(", ")]];
+  });
+}
+
 let counted = {}; // the methods in the last state that a rate was taken from, and which node had them when
 
 function showMethods(methods, node, seconds) {
@@ -233,7 +247,7 @@ function showMethods(methods, node, seconds) {
   const rows = Object.keys(methods).sort().map((name) => {
     const { calls = 0, seconds: total = 0, refused = 0, failed = 0 } = methods[name];
     const rate = earlier ? number.format(Math.round(Math.max(0, calls - (earlier[name]?.calls ?? 0)) / elapsed)) : "–";
-    const mean = !calls ? "–" : total / calls < 0.001 ? `${Math.round((1e6 * total) / calls)} µs` : durations([(1000 * total) / calls]);
+    const mean = !calls || !total ? "–" : total / calls < 0.001 ? `${Math.round((1e6 * total) / calls)} µs` : durations([(1000 * total) / calls]);
     const cells = [name, rate, mean, ...[calls, refused, failed].map(number.format)].map((text, at) => {
       const cell = make("td", at ? "number" : "method", text);
       cell.setAttribute("role", "cell");
@@ -256,7 +270,7 @@ function showMethods(methods, node, seconds) {
 function showApplication({ application_status: added = {}, node, members, seconds }) {
   const { methods = {}, pending_timers, waiting_queries, state_bytes } = members.find((each) => each.id === node)?.status ?? {};
   const ofClass = state_bytes == null ? {} : { pending_timers, waiting_queries, state_bytes };
-  const fields = [...deployOf(members), ...Object.entries({ ...ofClass, ...added })]
+  const fields = [...deployOf(members), ...migrationsOf(members), ...Object.entries({ ...ofClass, ...added })]
     .flatMap(([name, value]) => (value?.constructor === Object ? Object.entries(value) : [[name, value]]))
     .filter(([, value]) => typeof value !== "object");
   showMethods(methods, node, seconds);
@@ -340,7 +354,8 @@ const login = follow({
     find("details").hidden = false; // first, because plots measure their container
     write(find("cluster"), data.cluster);
     const own = data.members.find((each) => each.id === data.node)?.status;
-    if (own) write(find("application"), `${own.application}, version ${own.cluster_version}`);
+    const version = own?.release ? `release ${own.release.leading ?? "–"}` : `version ${own?.cluster_version}`;
+    if (own) write(find("application"), `${own.application}, ${version}`);
     showHealth(judge(data), data.cluster);
     find("plots").hidden = !data.members.some((each) => each.votes); // a node alone has nothing to plot
     showPlots(data);

@@ -7,6 +7,7 @@ from random import Random
 from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host
+from .._replica import Replica
 from .._scenario import Scenario
 from .._working_time import WorkingTime
 from .._workload import Workload
@@ -28,11 +29,15 @@ class ApplicationFaults:
         self._scenario = scenario
         self._workload = workload
         self._working = working
+        self._releases: list[int] = []
+        """The version that is being deployed, and those that follow."""
+        self._former = 0
+        """The version to which nodes go back."""
 
     def failing_apply(self, random: Random) -> None:
         """Let ``apply`` raise once at one node. The node must stop, and apply the same entry after a restart (H-81)."""
         host = self._cluster.victim(random)
-        if host is not None and host.process is not None:
+        if host is not None and host.process is not None and isinstance(host.process.replica, Replica):
             self._context.harm("failing apply")
             self._context.trace("failing apply", f"node {host.node_id}")
             host.expects.add("apply_failed")
@@ -63,9 +68,17 @@ class ApplicationFaults:
             # Wait: members with different versions refuse to bootstrap, and the first leader records the initial state.
             self._context.later(self._context.config.election_timeout_min / 2, self.upgrade, random)
         elif self._scenario.upgrades(self._context.plan):
-            self._context.upgrading = True
-            undone = random.choice((0.0, 0.0, 0.3))
-            self._step(random, random.randint(1, 8), undone)
+            self._deploy(random, self._scenario.deploys(random))
+
+    def _deploy(self, random: Random, releases: list[int]) -> None:
+        """Deploy the first of some versions, and then the others."""
+        self._releases, self._former = releases, self._context.release
+        if self._scenario.versions[releases[0]].is_broken:
+            self._context.broken.add(releases[0])
+        else:
+            self._context.release = releases[0]
+        undone = random.choice((0.0, 0.0, 0.3))
+        self._step(random, random.randint(1, 8) if len(releases) == 1 else 1, undone)
 
     def _step(self, random: Random, further: int, undone: float) -> None:
         """Restart a node.
@@ -78,21 +91,31 @@ class ApplicationFaults:
             for host in self._cluster.hosts.values()
             if host.process is not None and host.own_disk is None and host.when_down is None and not host.gone
         ]
-        old = [host for host in hosts if not host.upgraded]
+        release = self._releases[0]
+        old = [host for host in hosts if host.release != release]
         if hosts:
             back = random.random() < undone
-            self._install(random, random.choice(hosts if back or not old else old), not back, random.random() < undone)
-        if old or further:
-            self._context.later(0.3 * self._context.span(random), self._step, random, further - (not old), undone)
+            host = random.choice(hosts if back or not old else old)
+            self._install(random, host, self._former if back else release, random.random() < undone)
+        # Most deploys of a broken release are halted before they have reached all members.
+        is_halted = release in self._context.broken and random.random() < 0.5
+        # Members of a class have to be up together for a handover.
+        delay = (1.0 if self._scenario.is_class else 0.3) * self._context.span(random) if old or further else 0.0
+        if (old or further) and not is_halted:
+            self._context.later(delay, self._step, random, further - (not old), undone)
+        elif self._releases[1:]:
+            self._context.later(self._context.long_span(random), self._deploy, random, self._releases[1:])
 
-    def _install(self, random: Random, host: Host, upgraded: bool, holds_back: bool) -> None:
+    def _install(self, random: Random, host: Host, release: int, holds_back: bool) -> None:
         """Restart a node with another release, after an orderly shutdown or not."""
-        what = f"{'upgrade' if upgraded else 'downgrade'}{' that holds back' if holds_back else ''}"
+        what = "downgrade" if release < host.release or not release else "upgrade"
+        what = "broken release" if release in self._context.broken else what
+        what += " that holds back" * holds_back
         self._context.count(what)
-        self._context.trace("release", f"node {host.node_id}: {what}")
+        self._context.trace("release", f"node {host.node_id}: {what}, to release {release + 1}")
 
         def install(_orderly: bool) -> None:
-            host.upgraded, host.holds_back = upgraded, holds_back
+            host.release, host.holds_back = release, holds_back
             host.restart(self._context.span(random))
 
         if random.random() < 0.7:

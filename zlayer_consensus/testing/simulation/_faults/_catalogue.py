@@ -79,6 +79,7 @@ class Faults:
             "remove voter": members.remove_voter,
             "interrupted change": changes.interrupt,
             "interrupted transfer": changes.interrupt_transfer,
+            "failed transfer": changes.fail_transfer,
             "overtaken leader": snapshots.overtake,
             "split halves": changes.split_halves,
             "leaving voter": changes.leaving_voter,

@@ -1,0 +1,1 @@
+"""Tests of classes whose state is their fields."""

@@ -1,0 +1,402 @@
+"""
+Classes of both kinds for the simulator, in three releases and a broken one, and a model of what they do.
+
+Their commands use the clock, ``uuid4``, random numbers and sets, and many fail after they have written. Each returns
+what it has drawn, so that the model can follow. ``scenario`` has fields for odd seeds, and a database for even ones.
+"""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+import sys
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+from uuid import uuid4
+
+import zlayer_consensus as zc
+from zlayer_consensus.sqlite import Database, ReplicatedDatabase
+from zlayer_consensus.testing.simulation import Propose, Scenario
+from zlayer_consensus.testing.simulation._actions import Logged
+from zlayer_consensus.testing.simulation._classes._ledger import is_timeout
+from zlayer_consensus.testing.simulation._plan import Plan
+from zlayer_consensus.testing.simulation._scenario import Version
+
+_KEYS = 4
+_RECENT = 5
+_ENDINGS = {"return": 12, "refuse": 2, "raise": 2, "exit": 1, "wrong result": 1, "break": 1}
+
+
+@dataclass
+class Receipt:
+    """The result of ``add``: its context, what it has drawn, and the state that it has left."""
+
+    index: int
+    elapsed_ms: int
+    note: str
+    count: int
+    recent: list[int]
+
+
+@dataclass
+class Contents:
+    """The state that all releases have."""
+
+    counts: dict[int, int]
+    notes: dict[int, str]
+    tags: set[int]
+    recent: list[int]
+
+
+class Shop(zc.Replicated):
+    """The methods of the first release. Each command has a token that makes it unique."""
+
+    def raise_count(self, key: int, amount: int) -> int:
+        raise NotImplementedError
+
+    def write(self, token: int, key: int, note: str) -> str:
+        """Store a tag and a note; return the note as it is stored."""
+        raise NotImplementedError
+
+    def break_storage(self) -> None:
+        """Do something that the kind of state refuses."""
+        raise NotImplementedError
+
+    def pop_tag(self) -> int:
+        raise NotImplementedError
+
+    def dump(self) -> Contents:
+        raise NotImplementedError
+
+    @zc.command
+    def add(self, token: int, key: int, after: float | None, ending: str) -> Receipt:
+        count = self.raise_count(key, token % 1000)
+        note = self.write(token, key, f"{uuid4()} {time.time()} {self.context.now}")
+        if after is not None:
+            self.timers.set(Shop._ring(key), after=after)
+        if ending == "refuse":
+            raise zc.DomainError("refused", details={"count": count})
+        if ending == "raise":
+            raise KeyError(count)
+        if ending == "exit":
+            sys.exit(count)
+        if ending == "break":
+            self.break_storage()
+        if ending == "wrong result":
+            return count  # type: ignore[return-value]
+        return Receipt(self.context.index, self.context.elapsed_ms, note, count, self.dump().recent)
+
+    @zc.command(frees_space=True)
+    def take(self, token: int) -> int:
+        if not self.dump().tags:
+            raise zc.DomainError("empty")
+        return self.pop_tag()
+
+    @zc.command
+    def cancel(self, token: int, key: int) -> bool:
+        return self.timers.cancel(Shop._ring(key))
+
+    @zc.command
+    def _ring(self, key: int) -> int:
+        count = self.raise_count(key, 1)
+        if count % 5 == 0:
+            raise zc.DomainError("refused")
+        return count // bool(count % 7)
+
+    @zc.query
+    def contents(self) -> Contents:
+        return self.dump()
+
+    @zc.query
+    def count(self, key: int) -> int:
+        return self.dump().counts[key]
+
+
+class Bonus(zc.Replicated):
+    """The command that the second release adds. The third renames what it uses."""
+
+    def raise_bonus(self) -> int:
+        raise NotImplementedError
+
+    @zc.command
+    def reward(self, token: int) -> int:
+        return self.raise_bonus()
+
+
+# Fields
+
+
+@dataclass
+class Fields1(Shop, name="shop"):
+    counts: dict[int, int] = field(default_factory=dict)
+    notes: dict[int, str] = field(default_factory=dict)
+    tags: set[int] = field(default_factory=set)
+    recent: deque[int] = field(default_factory=deque)
+
+    def raise_count(self, key: int, amount: int) -> int:
+        self.counts[key] = self.counts.get(key, 0) + amount
+        return self.counts[key]
+
+    def write(self, token: int, key: int, note: str) -> str:
+        self.tags |= {token % 16}
+        self.notes[key] = note
+        self.recent.append(token)
+        if len(self.recent) > _RECENT:
+            self.recent.popleft()
+        return note
+
+    def break_storage(self) -> None:
+        self.notes[0] = object()  # type: ignore[assignment]
+
+    def pop_tag(self) -> int:
+        return self.tags.pop()
+
+    def dump(self) -> Contents:
+        return Contents(dict(self.counts), dict(self.notes), set(self.tags), list(self.recent))
+
+
+def _double(data: dict[str, Any]) -> None:
+    data["counts"] = {key: 2 * count + 1 for key, count in data["counts"].items()}
+
+
+def _rename(data: dict[str, Any]) -> None:
+    _double(data)
+    data["extra"] = data.pop("bonus", 0)
+
+
+def _break(data: dict[str, Any]) -> None:
+    _double(data)
+    raise ArithmeticError("the migration has a bug")
+
+
+@dataclass
+class Fields2(Fields1, Bonus, name="shop"):
+    migrations = {"double": _double}
+    bonus: int = 0
+
+    def raise_bonus(self) -> int:
+        self.bonus += 1
+        return self.bonus
+
+
+@dataclass
+class BrokenFields(Fields2, name="shop"):
+    migrations = {"broken": _break}
+
+
+@dataclass
+class Fields3(Fields1, Bonus, name="shop"):
+    migrations = {"double": _double, "rename": _rename}
+    extra: int = 0
+
+    def raise_bonus(self) -> int:
+        self.extra += 1
+        return self.extra
+
+
+# A database
+
+_TABLES = """
+CREATE TABLE counts (key INTEGER PRIMARY KEY, count, note);
+CREATE TABLE tags (tag INTEGER PRIMARY KEY);
+CREATE TABLE recent (id INTEGER PRIMARY KEY, token)
+"""
+_DOUBLE = "UPDATE counts SET count = 2 * count + 1"
+
+
+class Database1(Shop, ReplicatedDatabase, name="shop"):
+    migrations = {"tables": _TABLES}
+
+    def raise_count(self, key: int, amount: int) -> int:
+        sql = "INSERT INTO counts VALUES (?, ?, NULL) ON CONFLICT DO UPDATE SET count = count + excluded.count"
+        [(count,)] = self.db.execute(f"{sql} RETURNING count", [key, amount])
+        return int(count)
+
+    def write(self, token: int, key: int, note: str) -> str:
+        with suppress(sqlite3.IntegrityError):
+            self.db.execute("INSERT INTO tags VALUES (?)", [token % 16])
+        self.db.execute("SAVEPOINT trial")
+        self.db.execute("DELETE FROM tags")
+        self.db.execute("ROLLBACK TO trial")
+        row = self.db.execute("INSERT INTO recent (token) VALUES (?)", [token]).lastrowid
+        self.db.execute("DELETE FROM recent WHERE id <= ? - ?", [row, _RECENT])
+        self.db.execute("SELECT random()")  # it is not among the changes, and must not affect the next one
+        sql = "UPDATE counts SET note = concat_ws(' ', ?, random(), unixepoch('subsec')) WHERE key = ? RETURNING note"
+        [(stored,)] = self.db.execute(sql, [note, key])
+        return str(stored)
+
+    def break_storage(self) -> None:
+        self.db.execute("INSERT OR ROLLBACK INTO tags SELECT tag FROM tags")
+
+    def pop_tag(self) -> int:
+        tag = self.dump().tags.pop()
+        self.db.execute("DELETE FROM tags WHERE tag = ?", [tag])
+        return tag
+
+    def dump(self) -> Contents:
+        rows = self.db.execute("SELECT key, count, note FROM counts").fetchall()
+        return Contents(
+            {key: count for key, count, _ in rows},
+            {key: note for key, _, note in rows if note is not None},
+            {tag for (tag,) in self.db.execute("SELECT tag FROM tags")},
+            [token for (token,) in self.db.execute("SELECT token FROM recent ORDER BY id")],
+        )
+
+
+def _rename_column(db: Database, context: zc.ApplyContext) -> None:
+    db.execute(_DOUBLE)
+    db.execute("ALTER TABLE bonus RENAME bonus TO extra")
+    db.execute("UPDATE bonus SET mark = concat(?, random())", [uuid4().hex])
+
+
+class Database2(Database1, Bonus, name="shop"):
+    COLUMN = "bonus"
+    migrations = {"double": f"{_DOUBLE}; CREATE TABLE bonus AS SELECT 0 AS bonus, '' AS mark"}
+
+    def raise_bonus(self) -> int:
+        [(bonus,)] = self.db.execute(f"UPDATE bonus SET {self.COLUMN} = {self.COLUMN} + 1 RETURNING {self.COLUMN}")
+        return int(bonus)
+
+
+class BrokenDatabase(Database2, name="shop"):
+    migrations = {"broken": f"{_DOUBLE}; DROP TABLE missing"}
+
+
+class Database3(Database2, name="shop"):
+    COLUMN = "extra"
+    migrations = {"rename": _rename_column}
+
+
+# The model
+
+
+class Model:
+    """Follows the logged calls with plain objects, and says what does not fit."""
+
+    def __init__(self) -> None:
+        self._state = Contents({}, {}, set(), [])
+        self._timers: dict[int, int] = {}
+        """The earliest time at which each may run."""
+        self._migrations: list[str] = []
+        self._bonus = self._last_index = 0
+
+    def __call__(self, entry: Logged, machine: Any) -> str:
+        try:
+            if entry.call is None:
+                self._migrate(entry.migrations)
+            elif entry.call.name == "reward":
+                self._reward(entry, machine.definition.migrations)
+            elif not is_timeout(entry.error):
+                getattr(self, f"_{entry.call.name.lstrip('_')}")(entry, **entry.call.arguments)
+            _expect("the state", machine.read(lambda shop: shop.dump()), self._state)
+            _expect("the number of timers", machine.measure()[0], len(self._timers))
+        except AssertionError as error:
+            return str(error)
+        return ""
+
+    def _migrate(self, names: str) -> None:
+        for name in filter(None, names.split(", ")):
+            _expect(f"whether {name} may run", name not in (*self._migrations, "broken"), True)
+            self._migrations.append(name)
+            self._state.counts = {key: 2 * count + 1 for key, count in self._state.counts.items()}
+
+    def _add(self, entry: Logged, token: int, key: int, after: float | None, ending: str) -> None:
+        state, receipt = self._state, entry.result
+        count = state.counts.get(key, 0) + token % 1000
+        _expect("whether it has succeeded", entry.error is None, ending == "return")
+        if ending == "refuse":
+            _expect("the details", getattr(entry.error, "details", None), {"count": count})
+        elif ending in ("raise", "exit"):
+            _expect("the text", getattr(entry.error, "text", None), str(count))
+        elif ending == "return":
+            state.counts[key], state.notes[key] = count, receipt.note
+            state.tags.add(token % 16)
+            state.recent = [*state.recent, token][-_RECENT:]
+            _expect("the result", (receipt.count, receipt.recent), (count, state.recent))
+            _expect(
+                f"whether its index follows {self._last_index}", self._last_index < receipt.index <= entry.index, True
+            )
+            self._last_index = receipt.index
+            if after is not None:
+                self._timers[key] = receipt.elapsed_ms + math.ceil(1000 * after)
+
+    def _take(self, entry: Logged, token: int) -> None:
+        tags = self._state.tags
+        _expect("whether it has a tag", entry.result in tags, bool(tags))
+        tags.discard(entry.result)
+
+    def _cancel(self, entry: Logged, token: int, key: int) -> None:
+        _expect("the result", entry.result, self._timers.pop(key, None) is not None)
+
+    def _ring(self, entry: Logged, key: int) -> None:
+        _expect("whether the timer is due", self._timers.get(key, math.inf) <= entry.elapsed_ms, True)
+        count = self._state.counts.get(key, 0) + 1
+        is_refused, has_failed = count % 5 == 0, count % 5 != 0 and count % 7 == 0
+        _expect("the result", entry.result, None if is_refused or has_failed else count)
+        if not has_failed:
+            del self._timers[key]
+        if entry.error is None:
+            self._state.counts[key] = count
+
+    def _reward(self, entry: Logged, known: dict[str, Any]) -> None:
+        # After a rollback, the second release finds its bonus renamed.
+        if not is_timeout(entry.error) and ("rename" in known or "rename" not in self._migrations):
+            self._bonus += 1
+            _expect("the result", entry.result, self._bonus)
+
+
+def _expect(what: str, found: object, expected: object) -> None:
+    if found != expected:
+        raise AssertionError(f"{what} is {found}, and in the model {expected}")
+
+
+# The scenarios
+
+
+def _commands(unit: float, random: Random, client: int) -> Any:
+    """Return a call. Timers are due within a few times ``unit`` seconds."""
+    token, key = random.getrandbits(40), random.randrange(_KEYS)
+    after = random.choice((None, None, 0.0, unit * random.random(), unit * random.random()))
+    [ending] = random.choices(list(_ENDINGS), list(_ENDINGS.values()))
+    calls = {
+        Propose(Shop.add(token, key, after, ending), f"add and {ending}"): 10,
+        Propose(Shop.take(token), "take"): 2,
+        Propose(Shop.cancel(token, key), "cancel"): 2,
+        Propose(Bonus.reward(token), "reward"): 2,
+        Shop.contents(): 2,
+        Shop.count(key): 1,
+    }
+    return random.choices(list(calls), list(calls.values()))[0]
+
+
+class Releases(Scenario):
+    """Deploys and rollbacks of one kind of class. The third of its four releases has a migration that fails."""
+
+    def __init__(self, *classes: Any, unit: float = 1.0) -> None:
+        super().__init__(
+            classes[0],
+            upgrade_to=classes[-1],
+            commands=lambda random, client: _commands(unit, random, client),
+            read=lambda shop: shop.dump(),
+        )
+        self.versions[1:1] = [Version(classes[1], self.new), Version(classes[2], self.new, is_broken=True)]
+        self.has_bugs = True
+
+    def deploys(self, random: Random) -> list[int]:
+        return random.choice(([1, 3], [1, 0, 3], [1, 2, 3], [2, 1, 3], [3, 1, 3], [3, 0], [1, 2, 1], [1, 3, 1]))
+
+    def make_model(self) -> Model:
+        return Model()
+
+    def for_plan(self, plan: Plan) -> Scenario:
+        classes = _FIELDS if plan.seed % 2 else _DATABASES
+        return Releases(*classes, unit=plan.knobs.config.election_timeout_min)
+
+
+_FIELDS = Fields1, Fields2, BrokenFields, Fields3
+_DATABASES = Database1, Database2, BrokenDatabase, Database3
+scenario = Releases(*_FIELDS)

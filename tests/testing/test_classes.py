@@ -1,0 +1,167 @@
+"""The simulator runs classes: correct ones pass, also through a deploy, and a bug in one is named."""
+
+from __future__ import annotations
+
+import random
+import time
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+import zlayer_consensus as zc
+from zlayer_consensus.testing.simulation import Scenario, SimulationFailed, simulate
+from zlayer_consensus.testing.simulation._checker import Checker, Violation
+from zlayer_consensus.testing.simulation._classes._ledger import ClassLedger, Reading
+from zlayer_consensus.testing.simulation._run import Outcome, run_seed
+
+from . import _shop
+
+SEED = 4
+"""A short run."""
+
+
+@dataclass
+class Ticket:
+    text: str
+
+
+@dataclass
+class Tickets(zc.Replicated, name="tickets"):
+    tickets: dict[int, Ticket] = field(default_factory=dict)
+
+    @zc.command
+    def draw(self, number: int) -> Ticket:
+        self.tickets[number % 5] = Ticket(f"{uuid4()} {time.time()} {random.random()}")
+        return self.tickets[number % 5]
+
+    @zc.query
+    def all(self) -> dict[int, Ticket]:
+        return self.tickets
+
+
+@dataclass
+class PricedTicket:
+    text: str
+    price: int = 0
+
+
+def _shout(data: dict[str, Any]) -> None:
+    for ticket in data["tickets"].values():
+        ticket["text"] = ticket["text"].upper()
+
+
+@dataclass
+class PricedTickets(zc.Replicated, name="tickets"):
+    """The next release, which shares no code with the first. Its results have a further attribute."""
+
+    migrations = {"shout": _shout}
+    tickets: dict[int, PricedTicket] = field(default_factory=dict)
+
+    @zc.command
+    def draw(self, number: int, price: int = 1) -> PricedTicket:
+        self.tickets[number % 5] = PricedTicket(uuid4().hex, price)
+        return self.tickets[number % 5]
+
+    @zc.query
+    def all(self) -> dict[int, PricedTicket]:
+        return self.tickets
+
+
+@dataclass
+class FailingMigration(Tickets, name="tickets"):
+    migrations = {"typo": lambda data: data["tikets"]}
+
+
+@dataclass
+class Buggy(Tickets):
+    @zc.command
+    def divide(self, number: int) -> int:
+        return number // 0
+
+    @zc.command
+    def divide_later(self, number: int) -> None:
+        self.timers.set(Buggy.divide(number), after=0)
+
+    @zc.query
+    def missing(self) -> Ticket:
+        return self.tickets[99]
+
+    @zc.query
+    def unstable(self) -> str:
+        return uuid4().hex + str(time.perf_counter_ns())
+
+
+def calls(random: Random, client: int) -> Any:
+    return Tickets.draw(random.getrandbits(32)) if random.random() < 0.7 else Tickets.all()
+
+
+def failure(application: Any, **arguments: Any) -> Outcome:
+    with pytest.raises(SimulationFailed) as raised:
+        simulate(application, seeds=[SEED], shrink_seconds=0, **arguments)
+    assert raised.value.outcome is not None
+    return raised.value.outcome
+
+
+@pytest.mark.slow
+def test_run_of_a_class_that_uses_the_clock_and_chance_follows_from_its_seed() -> None:
+    scenario, state = Scenario(Tickets, commands=calls), random.getstate()
+    first = run_seed(SEED, scenario)
+    assert first.verdict == "passed"
+    assert random.getstate() == state
+    assert run_seed(SEED, scenario) == first
+
+
+@pytest.mark.slow
+def test_run_of_a_database_through_deploys_follows_from_its_seed() -> None:
+    first = run_seed(SEED, _shop.scenario)
+    assert first.verdict == "passed"
+    assert first.counts["migration"] > 1
+    assert run_seed(SEED, _shop.scenario) == first
+
+
+@pytest.mark.slow
+def test_deploy_with_a_migration_and_a_new_parameter_passes() -> None:
+    def new_calls(random: Random, client: int) -> Any:
+        number = random.getrandbits(32)
+        return random.choice([PricedTickets.draw(number), PricedTickets.draw(number, 5), PricedTickets.all()])
+
+    outcome = run_seed(SEED, Scenario(Tickets, upgrade_to=PricedTickets, commands=new_calls))
+    assert outcome.verdict == "passed", outcome
+    assert outcome.counts["migration"] == 1
+    assert outcome.counts["failed: unknown_call"]
+
+
+@pytest.mark.slow
+def test_deploy_whose_migration_fails_is_reported_with_the_error() -> None:
+    outcome = failure(Tickets, upgrade_to=FailingMigration, commands=calls)
+    assert outcome.invariant == "liveness"
+    assert "tikets" in outcome.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("call", "invariant", "text"),
+    [
+        (Buggy.divide(1), "application", "divide at entry"),
+        (Buggy.divide_later(1), "application", "ZeroDivisionError"),
+        (Buggy.missing(), "application", "KeyError"),
+        (Buggy.unstable(), "reads", "fits no state"),
+    ],
+    ids=["command", "timer", "query", "unstable query"],
+)
+def test_bug_in_a_method_fails_the_run(call: Any, invariant: str, text: str) -> None:
+    outcome = failure(Buggy, commands=lambda random, client: random.choice([call, calls(random, client)]))
+    assert outcome.invariant == invariant
+    assert text in outcome.text
+
+
+def test_read_may_see_an_older_state_than_another_only_if_they_overlap() -> None:
+    scenario = Scenario(Tickets, commands=calls)
+    ledger = ClassLedger(scenario, Checker())
+    ledger.readings += [(Reading(scenario.new, Tickets.all(), 3, 5, after), {}) for after in (0, 0, 2)]
+    ledger._check_reads([[5], [3], [4, 5]])
+    with pytest.raises(Violation, match="real time"):
+        ledger._check_reads([[5], [3], [3, 4]])

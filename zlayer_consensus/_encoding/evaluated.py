@@ -1,0 +1,78 @@
+"""The payload of a command that the leader has evaluated: its call, its outcome and its changes."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from struct import Struct
+from typing import Final, NamedTuple
+from zlib import crc32
+
+MAX_ENTRY_BYTES: Final = 8 << 20
+"""The limit for the call, the result and the changes of one command together."""
+_HEAD: Final = Struct("<BIII")
+"""The kind, the checksum, and the lengths of the call and of the outcome."""
+_NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
+"""In CBOR, the length of a longer text follows its first byte."""
+
+
+class EvaluatedKind(IntEnum):
+    """What was evaluated. The numbers are part of the wire and disk formats."""
+
+    CALL = 1
+    TIMER = 2
+    REPETITION = 3
+    """A call that did not run, because its session knows it already, or has expired."""
+    PART = 4
+    """A part of a migration. Its ``call`` names the migrations, and its ``outcome`` is the number of the part."""
+    LAST_PART = 5
+
+
+class Evaluated(NamedTuple):
+    """The contents of such an entry.
+
+    :param kind: an :class:`EvaluatedKind`.
+    :param builds_on: the :func:`next_checksum` of the entry after which it was evaluated; 0 for the first.
+    :param call: a map from the name of the method to the arguments that the caller has passed, in CBOR.
+    :param outcome: the result or the refusal, as a session keeps it.
+    :param changes: for the state machine.
+    """
+
+    kind: int
+    builds_on: int
+    call: bytes
+    outcome: bytes = b""
+    changes: bytes = b""
+
+    def encode(self) -> bytes:
+        """Return the payload."""
+        kind, builds_on, call, outcome, changes = self
+        return b"".join((_HEAD.pack(kind, builds_on, len(call), len(outcome)), call, outcome, changes))
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Evaluated:
+        """Split a payload.
+
+        :raises ValueError: if it is not that of an evaluated command.
+        """
+        if len(payload) < _HEAD.size:
+            raise ValueError("it is too short for an evaluated command")
+        kind, builds_on, call_bytes, outcome_bytes = _HEAD.unpack_from(payload)
+        call_end = _HEAD.size + call_bytes
+        end = call_end + outcome_bytes
+        if end > len(payload) or not EvaluatedKind.CALL <= kind <= EvaluatedKind.LAST_PART:
+            raise ValueError("it is not an evaluated command")
+        return cls(kind, builds_on, payload[_HEAD.size : call_end], payload[call_end:end], payload[end:])
+
+
+def next_checksum(payload: bytes) -> int:
+    """Return the checksum by which the next entry refers to this one. It covers all earlier ones, by ``builds_on``."""
+    return crc32(payload)
+
+
+def method_in(call: bytes) -> str:
+    """Return the name of the method in an encoded call, without decoding its arguments; empty if it has none."""
+    if len(call) < 2 or call[0] != 0xA1 or not 0x60 < call[1] <= 0x79:
+        return ""
+    start = 2 + _NAME_LENGTH_BYTES.get(call[1], 0)
+    length = int.from_bytes(call[2:start]) if start > 2 else call[1] - 0x60
+    return call[start : start + length].decode(errors="replace")

@@ -1,0 +1,100 @@
+"""Shows the commands of a class, which the leader has evaluated. That does not need the class."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from ..._encoding.cbor import MANY_ITEMS
+from ..._encoding.evaluated import Evaluated, EvaluatedKind
+from ..._encoding.plain import PlainCodec
+from ...errors import CallFailed, StorageError, for_python
+from ...node import application_of, open_reply, shapes_in
+from ...storage import any_membership
+from .._output import plain
+from ._directory import DataDirectory
+
+_PLAIN: Final = PlainCodec("call", keep_order=True, max_items=MANY_ITEMS)
+
+
+def state_kind_of(directory: DataDirectory) -> str:
+    """Return the kind of state if the commands in a directory are evaluated ones, and else an empty string."""
+    try:
+        membership = any_membership(directory.files, directory.path)
+    except (StorageError, ValueError):  # the command reports that when it gets there
+        return ""
+    if membership is None or not application_of(membership):
+        return ""
+    return str(shapes_in(membership.schema).get("evaluated", ""))
+
+
+class EvaluatedEntries:
+    """Formats the commands of one log, in their order.
+
+    :param state_kind: as in the cluster's schema.
+    :param with_changes: whether to show changes. Those of a migration are shown at its last part.
+    """
+
+    def __init__(self, state_kind: str, with_changes: bool) -> None:
+        self._state_kind = state_kind
+        self._with_changes = with_changes
+        self._parts: list[bytes] = []
+
+    def show(self, payload: bytes, with_data: bool) -> tuple[dict[str, Any], list[str]]:
+        """Return the JSON fields of a payload, and its text: one line, and then one for each change.
+
+        :param with_data: whether to show the call and its outcome.
+        :raises Exception: if it cannot be decoded.
+        """
+        kind, _, call, outcome, changes = Evaluated.decode(payload)
+        fields: dict[str, Any] = {"evaluated": EvaluatedKind(kind).name.lower(), "change_bytes": len(changes)}
+        if kind >= EvaluatedKind.PART:
+            number, names = int.from_bytes(outcome), call.decode()
+            fields |= {"part": number + 1, "migrations": names.split(", ") if names else []}
+            which = "last part" if kind == EvaluatedKind.LAST_PART else "part"
+            line = f"MIGRATION {names}" if names else "RELEASE"
+            line += "" if kind == EvaluatedKind.LAST_PART and not number else f", {which} {number + 1}"
+            changes = self._join(number, changes, kind == EvaluatedKind.LAST_PART) if self._with_changes else b""
+        else:
+            line = "" if kind == EvaluatedKind.CALL else EvaluatedKind(kind).name
+            if with_data:
+                of_call, text = _call(call, outcome)
+                fields, line = fields | of_call, f"{line} {text}".lstrip()
+        if self._with_changes:
+            fields["changes"] = self._describe(changes) if changes else []
+        return fields, [line, *fields.get("changes", ())]
+
+    def _join(self, number: int, changes: bytes, is_last: bool) -> bytes:
+        """Keep a part; return the changes of all if it is the last one, and the others were shown before."""
+        if number > len(self._parts):
+            self._parts = []
+            return b""
+        self._parts[number:] = [changes]
+        if not is_last:
+            return b""
+        whole, self._parts = b"".join(self._parts), []
+        return whole
+
+    def _describe(self, changes: bytes) -> list[str]:
+        from ... import replicated  # both are slow to import
+        from .. import _sqlite
+
+        records, data = replicated.split_changes(changes)
+        describe = replicated.describe_changes if self._state_kind == "fields" else _sqlite.describe_changes
+        return [*(describe(data) if data else ()), *replicated.describe_records(records)]
+
+
+def _call(call: bytes, outcome: bytes) -> tuple[dict[str, Any], str]:
+    [(name, arguments)] = _PLAIN.decode(call).items()
+    fields = {"payload": {"name": name, "arguments": plain(arguments)}}
+    text = f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})"
+    if not outcome:  # a repetition
+        return fields, text
+    data, refusal = open_reply(outcome)
+    if refusal is None:
+        result = _PLAIN.decode(data)
+        return fields | {"result": plain(result)}, f"{text} -> {result!r}"
+    if isinstance(failed := for_python(refusal), CallFailed):
+        failure = {"exception": failed.exception, "text": failed.text}
+        return fields | {"failure": failure}, f"{text} FAILED with {failed.exception}: {failed.text}"
+    refused = {"reason": refusal.reason, "message": refusal.message, "details": plain(refusal.details)}
+    return fields | {"refusal": refused}, f"{text} REFUSED with {refusal.reason}: {refusal.message}"

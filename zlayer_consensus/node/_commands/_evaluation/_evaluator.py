@@ -1,0 +1,385 @@
+"""The leader's side of evaluation: it has a worker run commands, timers and migrations, and appends their entries."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from traceback import FrameSummary
+from typing import Final, NamedTuple
+
+from ...._encoding.evaluated import Evaluated, EvaluatedKind, next_checksum
+from ....errors import ConsensusError, DomainError
+from ....raft import NO_LOG, LogId, NewEntry, RaftCore
+from ....storage import ApplyContext, Evaluation, IDraft, IEvaluatingMachine
+from ..._clock import Timer
+from ..._context import NodeContext, Part
+from ..._driver import Driver
+from ..._replies import describe
+from ..._state._applied import AppliedState
+from ..._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
+from .._appended import AppendedProposals
+from .._command_check import CommandCheck
+from .._method_counts import MethodCounts
+from .._proposal import Proposal
+from ._batch import Batch, Done
+from ._releases import Releases
+from ._runner import Job, Runner, still_running_error, time_limit_error
+
+_PAUSE_FACTOR: Final = 10
+"""After a timer has reached ``method_timeout``, those of its method pause for so many times that limit."""
+_FULL_SECONDS: Final = 0.25
+"""How often timers and migrations check whether the disks have space again."""
+
+
+class _Pending(NamedTuple):
+    """Entries that were appended together, and are not all applied.
+
+    :param calls: the sessions and sequences of those that have run.
+    """
+
+    last: int
+    size: int
+    calls: list[tuple[int, int]]
+
+
+class Evaluator(Part):
+    """Takes the commands that ``Proposals`` would append, and passes them on to ``AppendedProposals``.
+
+    :param give_back: has ``Proposals`` call :meth:`take_back` soon.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        state: AppliedState,
+        machine: IEvaluatingMachine,
+        space: Space,
+        appended: AppendedProposals,
+        command_check: CommandCheck,
+        counts: MethodCounts,
+        releases: Releases,
+        give_back: Callable[[], object],
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._state = state
+        self._machine = machine
+        self._space = space
+        self._appended = appended
+        self._command_check = command_check
+        self._counts = counts
+        self._releases = releases
+        self._give_back = give_back
+        self._runner = Runner(node, "commands")
+        self._timer = Timer(node.clock, self._next)
+        self._queue: deque[Proposal] = deque()
+        self._running: list[Proposal] = []
+        """The proposals of the worker's batch."""
+        self._draft: IDraft | None = None
+        self._term = 0
+        """The term of the draft."""
+        self._checksum = 0
+        """Of the last entry in the draft."""
+        self._last = NO_LOG
+        """The last entry that was appended here."""
+        self._pending: deque[_Pending] = deque()
+        self._pending_bytes = 0
+        self._pending_calls: set[tuple[int, int]] = set()
+        self._parts: Iterator[NewEntry] | None = None
+        """The parts of a migration that have yet to be appended."""
+        self._timers_are_due = False
+        self._timers_went_last = False
+        self._timers_rest_until = 0.0
+
+    # Events
+
+    def add(self, proposals: Iterable[Proposal]) -> None:
+        """Queue commands. Call this from a timer, since it may append."""
+        self._queue.extend(proposals)
+        self._next()
+
+    def take_back(self) -> deque[Proposal]:
+        """Remove and return all commands, because this node takes no proposals. None of them has done anything."""
+        if self._runner.is_busy:
+            self.forget()
+        queued, self._queue = self._queue, deque()
+        return queued
+
+    def timers_due(self) -> None:
+        """Evaluate the stored calls that are due."""
+        self._timers_are_due = True
+        self._timer.start_by(self._clock.seconds())
+
+    def update(self) -> None:
+        """Go on if that has become possible. Call this after entries were applied, and after a change of the role."""
+        core, pending = self._core, self._pending
+        if self._draft is not None and not (core.leads and core.term == self._term):
+            self.forget()
+        while pending and pending[0].last <= self._state.index:
+            _, size, calls = pending.popleft()
+            self._pending_bytes -= size
+            self._pending_calls.difference_update(calls)
+        if not self._runner.is_busy and self._has_work():
+            self._timer.start_by(self._clock.seconds())
+        self._timers_are_due &= core.leads
+
+    def _has_work(self) -> bool:
+        return bool(self._queue or self._timers_are_due or self._parts or self._releases.is_to_take_over)
+
+    def forget(self) -> None:
+        """Drop the draft and the worker's batch. The next draft waits until the log is applied (rule 4)."""
+        self._runner.revoke()
+        if self._draft is not None:
+            self._draft.close()
+        self._draft = self._parts = None
+        self._requeue(0)
+        self._pending.clear()
+        self._pending_calls.clear()
+        self._pending_bytes = 0
+        self._releases.migrating(False)
+        self._timer.start_by(self._clock.seconds())
+
+    def _requeue(self, first: int) -> list[Proposal]:
+        """Put the worker's proposals from a position on back into the queue; return those before it."""
+        running, self._running = self._running, []
+        for proposal in reversed(running[first:]):
+            proposal.term = 0
+            self._queue.appendleft(proposal)
+        return running[:first]
+
+    def stop(self) -> None:
+        """End the evaluation. ``Proposals`` takes the commands back."""
+        self.forget()
+        self._runner.stop()
+
+    # Starting a batch
+
+    def _next(self) -> None:
+        if self._runner.is_busy or not self._lifecycle.running or not self._has_work():
+            return
+        if not self._core.takes_proposals:
+            if self._parts is not None:
+                self.forget()
+            if self._queue:
+                self._give_back()
+            if self._core.leads:  # nothing announces the end of a transfer that fails
+                self._timer.start(self._config.heartbeat_interval)
+        elif (error := self._releases.refusal) is not None:
+            refused, self._queue = self._queue, deque()
+            _fail((each, error) for each in refused)
+        elif self._space.holds_proposals_back:
+            self._timer.start(SPACE_RETRY_SECONDS)
+        elif not self._may_evaluate():
+            pass  # until more is applied
+        elif self._parts is not None:
+            self._append_part()
+        elif self._releases.is_to_take_over:
+            self._start_migration()
+        elif self._releases.is_leading:
+            self._start_batch()
+
+    def _may_evaluate(self) -> bool:
+        """Return whether enough of the log is applied (rules 2 and 4)."""
+        state = self._state
+        if self._draft is None:
+            return state.last >= max(self._last, LogId(self._core.term, 0)) and state.readable
+        if self._machine.one_batch_at_a_time and self._parts is None:
+            return not self._pending
+        return self._pending_bytes < self._node.chunk_sizes.batch_bytes
+
+    def _open_draft(self) -> IDraft:
+        if self._draft is None:
+            self._draft, self._term = self._machine.draft(), self._core.term
+            self._checksum = self._state.sessions.checksum
+        return self._draft
+
+    def _context(self) -> ApplyContext:
+        elapsed_ms = self._core.advance_time(self._clock.seconds())
+        return ApplyContext(self._core.last.index + 1, int(self._wall_clock() * 1000), elapsed_ms)
+
+    def _start_batch(self) -> None:
+        full, context, limits = self._space.refusal(), self._context(), self._node.chunk_sizes
+        is_resting = self._clock.seconds() < self._timers_rest_until
+        has_timers = self._timers_are_due and not full and not is_resting
+        refused: list[tuple[Proposal, ConsensusError]] = []
+        calls = [] if has_timers and not self._timers_went_last else self._take_calls(context, refused)
+        self._timers_went_last = not calls
+        if calls or has_timers:
+            batch = Batch(
+                draft=self._open_draft(),
+                calls=calls,
+                checksum=self._checksum,
+                context=context,
+                full=full,
+                hanging=self._runner.hanging_methods(),
+                max_bytes=min(limits.batch_bytes, RESERVE_BATCH_BYTES) if full else limits.batch_bytes,
+                max_entries=limits.batch_entries,
+                seconds=self._clock.seconds,
+            )
+            ended = partial(self._ended, batch, self._clock.seconds())
+            self._runner.start(batch, batch.steps(), ended, ended)
+        elif self._timers_are_due:
+            self._timer.start_by(self._timers_rest_until if is_resting else self._clock.seconds() + _FULL_SECONDS)
+        _fail(refused)
+
+    def _take_calls(
+        self, context: ApplyContext, refused: list[tuple[Proposal, ConsensusError]]
+    ) -> list[tuple[NewEntry, bool]]:
+        """Take commands from the queue, and decide which of them their sessions allow to run (rules 3 and 6)."""
+        calls: list[tuple[NewEntry, bool]] = []
+        taken: set[tuple[int, int]] = set()
+        full, sessions, limit = self._space.refusal(), self._state.sessions, self._node.chunk_sizes.batch_entries
+        while self._queue and len(calls) < limit:
+            proposal = self._queue.popleft()
+            new = proposal.entry
+            if proposal.called:  # expired or cancelled
+                proposal.release()
+            elif full and not new.frees:
+                refused.append((proposal, full))
+            elif error := self._command_check.refusal(new):
+                refused.append((proposal, error))
+            else:
+                key = new.session, new.sequence
+                is_pending = key in self._pending_calls or key in taken
+                calls.append((new, not new.session or (not is_pending and sessions.is_new(*key, context.elapsed_ms))))
+                taken.add(key)
+                proposal.term = self._core.term  # from now on, its deadline leaves the outcome unknown
+                self._running.append(proposal)
+        return calls
+
+    # Ending a batch
+
+    def _ended(self, batch: Batch, started: float, stack: list[FrameSummary] | None = None) -> None:
+        """Append what a batch has done.
+
+        :param stack: where its method was, if that has reached the time limit.
+        """
+        done = batch.done[:]
+        given_up = self._give_up(batch, done, stack is not None)
+        for each in done:
+            self._count(each, is_timer=not batch.calls)
+        if given_up is not None:
+            self._count(given_up, is_timer=not batch.calls, stack=stack)
+            done.append(given_up)
+        if not self._core.takes_proposals or (self._core.full_members and not batch.full):
+            self.forget()
+            return
+        if not batch.calls:
+            now = self._clock.seconds()
+            self._timers_are_due = not batch.is_exhausted
+            self._timers_rest_until = now + (now - started) * bool(self._queue)  # clients get half of the time
+        self._checksum = done[-1].checksum if done else self._checksum
+        outcomes = list(zip(self._requeue(len(done)), done, strict=False))
+        accepted = [proposal for proposal, each in outcomes if isinstance(each.outcome, NewEntry)]
+        entries = [each.outcome for each in done if isinstance(each.outcome, NewEntry)]
+        if stack is not None or given_up is not None:  # the draft lacks that call, and its thread may still use it
+            self.forget()
+        self._appended.add(accepted, self._core.last.index + 1, self._core.term)
+        self._append(entries, [each for each in done if each.method])
+        _fail((proposal, each.outcome) for proposal, each in outcomes if isinstance(each.outcome, ConsensusError))
+        if self._has_work():
+            self._timer.start_by(self._clock.seconds())
+
+    def _give_up(self, batch: Batch, done: list[Done], is_late: bool) -> Done | None:
+        """Return the failure of the call after those that are done, if it has not ended or could not start."""
+        checksum, limit = done[-1].checksum if done else batch.checksum, self._config.method_timeout
+        position, stored = batch.stored or (-1, None)
+        is_started = len(done) < len(batch.calls) and batch.calls[len(done)][1] and is_late
+        if not (is_started or position == len(done)):
+            return None
+        error = time_limit_error(limit, batch.draft.progress()) if is_late else still_running_error()
+        if stored is None:
+            failed = batch.entry_for(batch.calls[len(done)][0], checksum, Evaluation(error=error))
+        else:
+            changes = stored.after_timeout(describe(error), self._context(), int(_PAUSE_FACTOR * limit * 1000))
+            failed = batch.entry_for(NewEntry(stored.call), checksum, Evaluation(error=error, changes=changes))
+        return failed._replace(seconds=limit * is_late)
+
+    def _count(self, done: Done, *, is_timer: bool, stack: list[FrameSummary] | None = None) -> None:
+        """Record what only the leader knows. Every member counts the calls when it applies them."""
+        if not done.method:
+            return
+        self._counts.ran(done.method, done.seconds)
+        if stack is None:
+            self._counts.report_if_slow(done.method, done.seconds, done.progress)
+        if isinstance(done.error, DomainError):
+            if is_timer:
+                self._counts.log_dropped_timer(done.method, done.error)
+        elif done.error is not None:
+            self._counts.log_exception(done.method, done.error, stack)
+
+    def _append(self, entries: list[NewEntry], have_run: Iterable[Done] = ()) -> None:
+        if not entries:
+            return
+        self._last = LogId(self._core.term, self._core.last.index + len(entries))
+        if self._draft is not None:
+            outcomes = [each.outcome for each in have_run]
+            calls = [(each.session, each.sequence) for each in outcomes if isinstance(each, NewEntry) and each.session]
+            self._pending.append(_Pending(self._last.index, sum(len(each.payload) for each in entries), calls))
+            self._pending_bytes += self._pending[-1].size
+            self._pending_calls.update(calls)
+        self._driver.propose(entries)  # last, because a single node may apply them during the call
+
+    # Migrations
+
+    def _start_migration(self) -> None:
+        names = ", ".join(self._releases.status().pending)
+        if names and self._core.full_members:
+            self._timer.start(_FULL_SECONDS)
+            return
+        draft, context, evaluations = self._open_draft(), self._context(), list[Evaluation]()
+
+        def steps() -> Iterator[None]:
+            evaluations.append(draft.migrate(context, self._me.identity.cluster_id))
+            yield
+
+        job = Job()
+        job.method = "a migration"
+        self._releases.migrating(True)
+        self._runner.start(job, steps(), lambda: self._migrated(names, evaluations[0]), None)
+
+    def _migrated(self, names: str, evaluation: Evaluation) -> None:
+        assert self._draft is not None
+        self._draft.close()
+        error, size, free = evaluation.error, len(evaluation.changes), self._space.free
+        if error is None and free is not None and free < 2 * size:
+            error = OSError(f"its changes take {size:,} bytes, and the disk needs twice that, but has {free:,}")
+        if error is not None:
+            self.forget()
+            self._releases.migration_failed(error)
+        else:
+            self._parts = self._parts_of(names, evaluation.changes, self._checksum)
+            self._next()
+
+    def _parts_of(self, names: str, changes: bytes, checksum: int) -> Iterator[NewEntry]:
+        size = self._node.chunk_sizes.part_bytes
+        for number, start in enumerate(range(0, len(changes), size)):
+            kind = EvaluatedKind.PART if start + size < len(changes) else EvaluatedKind.LAST_PART
+            payload = Evaluated(
+                kind, checksum, names.encode(), number.to_bytes(4), changes[start : start + size]
+            ).encode()
+            checksum = next_checksum(payload)
+            # Without migrations, it only records the release, which has to lead before commands can free space.
+            yield NewEntry(payload, frees=not names)
+
+    def _append_part(self) -> None:
+        """Append one part in each turn of the event loop. The draft is forgotten when the last one is applied."""
+        assert self._parts is not None
+        if self._releases.is_leading:
+            self.forget()
+        elif (part := next(self._parts, None)) is None:
+            pass  # until it is applied
+        elif self._core.full_members and not part.frees:
+            self.forget()
+        else:
+            self._timer.start(0)
+            self._append([part])
+
+
+def _fail(refused: Iterable[tuple[Proposal, ConsensusError]]) -> None:
+    for proposal, error in refused:
+        proposal.fail(error)

@@ -1,0 +1,123 @@
+"""Queries that read the applied state itself. They go to a worker together, and nothing is applied meanwhile."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Container, Iterator
+from functools import partial
+from traceback import FrameSummary
+from typing import Any, NamedTuple
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from ...._encoding.raft_types import PausingQuery
+from ....errors import DomainError, NodeStopped
+from ..._clock import Timer
+from ..._context import NodeContext, Part
+from ..._lifecycle import end_all
+from ..._replies import call_failed
+from ..._state._applied import SLICE_SECONDS
+from ..._state._pauses import Pauses
+from .._method_counts import SLOW_SECONDS, MethodCounts
+from ._runner import Job, Runner, still_running_error, time_limit_error
+
+
+class _Asked(NamedTuple):
+    method: str
+    query: PausingQuery
+    convert: Callable[[object], object]
+    result: Deferred[Any]
+
+
+class _Answer(NamedTuple):
+    value: object = None
+    error: BaseException | None = None
+    seconds: float = 0.0
+    progress: str = ""
+
+
+class PausingQueries(Part):
+    """Runs the queries of one turn of the event loop as a batch, which ends after about 10 ms."""
+
+    def __init__(self, node: NodeContext, pauses: Pauses, counts: MethodCounts) -> None:
+        super().__init__(node)
+        self._pauses = pauses
+        self._counts = counts
+        self._runner = Runner(node, "queries")
+        self._timer = Timer(node.clock, self._start)
+        self._queue: deque[_Asked] = deque()
+        self._running: list[_Asked] = []
+
+    def ask(self, method: str, query: PausingQuery, convert: Callable[[object], object]) -> Deferred[Any]:
+        """Answer a query from the present state or a later one; fires with the converted result.
+
+        :raises DomainError: if it refuses.
+        :raises CallFailed: if it raises anything else, or does not end within ``method_timeout``.
+        """
+        asked = _Asked(method, query, convert, Deferred())
+        self._queue.append(asked)
+        if len(self._queue) == 1 and not self._running:
+            self._timer.start(0)
+        return asked.result
+
+    def _start(self) -> None:
+        self._running = [each for each in self._queue if not each.result.called]
+        self._queue.clear()
+        if self._running:
+            job, answers = Job(), list[_Answer]()
+            steps = self._steps(job, self._running, answers, self._runner.hanging_methods())
+            ended = partial(self._ended, answers, self._pauses.pause())
+            self._runner.start(job, steps, ended, ended)
+
+    def _steps(self, job: Job, batch: list[_Asked], answers: list[_Answer], hanging: Container[str]) -> Iterator[None]:
+        seconds = self._clock.seconds
+        now = seconds()
+        end = now + SLICE_SECONDS
+        for job.method, query, convert, _ in batch:
+            started, value, error = now, None, None
+            try:
+                if job.method in hanging:
+                    raise still_running_error()
+                value = query.run(convert)
+            except BaseException as raised:  # also SystemExit: it must not end the thread
+                error = raised
+            yield
+            now = seconds()
+            answers.append(
+                _Answer(value, error, now - started, query.progress() if now - started > SLOW_SECONDS else "")
+            )
+            if job.is_revoked or now >= end:
+                return
+
+    def _ended(
+        self, answers: list[_Answer], resume: Callable[[], None], stack: list[FrameSummary] | None = None
+    ) -> None:
+        batch, self._running, answers = self._running, [], answers[:]
+        for asked, answer in zip(batch, answers, strict=False):
+            self._counts.report_if_slow(asked.method, answer.seconds, answer.progress)
+        if stack is not None and len(answers) < len(batch):
+            query = batch[len(answers)].query
+            answers.append(_Answer(error=time_limit_error(self._config.method_timeout, query.progress())))
+            query.revoke()
+        self._queue.extendleft(reversed(batch[len(answers) :]))
+        resume()  # first, so that entries are applied before the next batch
+        if self._queue:
+            self._timer.start(0)
+        for asked, answer in zip(batch, answers, strict=False):
+            self._deliver(asked, answer, stack if answer is answers[-1] else None)
+
+    def _deliver(self, asked: _Asked, answer: _Answer, stack: list[FrameSummary] | None) -> None:
+        error = answer.error
+        if error is not None and not isinstance(error, DomainError):
+            self._counts.log_exception(asked.method, error, stack)
+            error = call_failed(error)
+            self._counts.failed(asked.method, error)
+        if not asked.result.called:
+            asked.result.callback(answer.value if error is None else Failure(error))
+
+    def stop(self) -> None:
+        """Fail all queries with ``NodeStopped``."""
+        self._runner.stop()
+        waiting, self._running, self._queue = [*self._running, *self._queue], [], deque()
+        end_all((each.result for each in waiting), Failure(NodeStopped(self._lifecycle.cause)))

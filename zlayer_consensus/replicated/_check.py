@@ -1,0 +1,180 @@
+"""Tries a release of a class on a copy of saved data, without a cluster. Everything here blocks."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Mapping
+from contextlib import closing
+from typing import Any, Final, NamedTuple, cast
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from .._encoding import cbor
+from .._encoding.evaluated import Evaluated, EvaluatedKind, method_in, next_checksum
+from .._encoding.shapes import Shape, changes
+from ..node import describe, read_sessions
+from ..raft import Entry, EntryKind
+from ..storage import ApplyContext, IWorkingDirectory, SavedState
+from ._machine import ClassMachine
+from ._records import CALLS
+
+_MAX_ERROR_TEXT: Final = 2000
+
+
+class ReleaseCheck(NamedTuple):
+    """What would happen if a release were deployed.
+
+    :param error: why it cannot use the data; empty if it can.
+    :param calls: a sentence for each call that it removes or changes, compared with the release that has led last.
+    :param migrations: the names of its pending migrations.
+    :param seconds: how long it took to run and to apply them.
+    :param change_bytes: the size of their changes in the log.
+    :param timers: a sentence for each method that has timers which the release cannot decode.
+    """
+
+    error: str = ""
+    calls: tuple[str, ...] = ()
+    migrations: tuple[str, ...] = ()
+    seconds: float = 0.0
+    change_bytes: int = 0
+    timers: tuple[str, ...] = ()
+
+
+class StateCopy:
+    """The state of a class in a machine that no node uses. Close it afterwards.
+
+    :param machine: a new one, which has no threads.
+    :param directory: an empty directory for its files.
+    """
+
+    def __init__(self, machine: ClassMachine, directory: str) -> None:
+        self._machine = cast("Any", machine)
+        """Each kind of machine has the methods that are used here, but their base class does not declare all."""
+        self._context = ApplyContext(0, 0, 0)
+        self._has_files = IWorkingDirectory.providedBy(machine)
+        if self._has_files:
+            self._machine.open(directory)
+
+    def close(self) -> None:
+        """Close the files of the machine."""
+        if self._has_files:
+            _wait(self._machine.close())
+
+    def load(self, saved: SavedState) -> None:
+        """Load a snapshot, and apply the entries after it. That runs no code of the application.
+
+        :raises ValueError: if the data cannot be read.
+        """
+        checksum = 0
+        if saved.chunks is not None:
+            checksum = read_sessions(saved.chunks).checksum
+            _wait(self._machine.restore(_asynchronous(saved.chunks)))
+        self._continue_after(saved)
+        for batch in _batches(saved.entries, checksum):
+            _wait(self._machine.apply(batch, self._context))
+
+    def load_former(self, saved: SavedState) -> None:
+        """Load a snapshot of version 0.2.0 or earlier, whose session table has been read already.
+
+        :raises ValueError, ConversionError: if the data cannot be read, or does not fit the class.
+        """
+        self._machine.import_former(saved.chunks, saved.point.membership.levels.application)
+        self._continue_after(saved)
+
+    def _continue_after(self, saved: SavedState) -> None:
+        index = saved.point.last.index + len(saved.entries) + 1
+        elapsed_ms = saved.entries[-1].elapsed_ms if saved.entries else saved.point.elapsed_ms
+        self._context = ApplyContext(index, int(time.time() * 1000), elapsed_ms)
+
+    def snapshot(self) -> Iterator[bytes]:
+        """Return the machine's chunks of a snapshot."""
+        chunks: Iterator[bytes] = self._machine.snapshot()
+        return chunks
+
+    def check(self, cluster_id: bytes) -> ReleaseCheck:
+        """Do what a leader with this release would, and then decode every item and timer. This changes the copy.
+
+        :param cluster_id: if it is not that of the data, ``on_new_cluster`` runs, too.
+        """
+        machine = self._machine
+        release, known = machine.release(cluster_id), machine.records.releases
+        former = cbor.loads(known[CALLS]) if CALLS in known else {}
+        calls = tuple(_changed_calls(former, machine.definition.types.call_shapes))
+        found = ReleaseCheck(release.unfit, calls, release.pending)
+        if found.error:
+            return found
+        started = time.perf_counter()
+        with closing(machine.draft()) as draft:
+            migrated = draft.migrate(self._context, cluster_id)
+        if migrated.error is not None:
+            return found._replace(error=f"its migration fails with {describe(migrated.error, _MAX_ERROR_TEXT)}")
+        _wait(machine.apply([migrated.changes], self._context))
+        found = found._replace(seconds=time.perf_counter() - started, change_bytes=len(migrated.changes))
+        try:
+            machine.verify()
+        except Exception as error:  # the constructor of an item may raise anything
+            return found._replace(error=f"it cannot decode the data: {describe(error, _MAX_ERROR_TEXT)}")
+        return found._replace(timers=tuple(self._unknown_timers()))
+
+    def _unknown_timers(self) -> Iterator[str]:
+        types = self._machine.definition.types
+        counts, errors = Counter[str](), dict[str, str]()
+        for timer in self._machine.records.timers():
+            try:
+                types.decode_request(timer.call)
+            except Exception as error:  # the constructor of an argument may raise anything
+                counts[method := method_in(timer.call)] += 1
+                errors[method] = describe(error) if method in types.call_shapes else "there is no such method"
+        for method, count in sorted(counts.items()):
+            timers = "a timer" if count == 1 else f"{count:,} timers"
+            yield f"{timers} of {method} cannot be decoded, and would fail until a release can: {errors[method]}"
+
+
+def _changed_calls(old: Mapping[str, list[Shape]], new: Mapping[str, list[Shape]]) -> Iterator[str]:
+    for name, (arguments, result) in sorted(old.items()):
+        if name not in new:
+            yield f"{name} was removed"
+            continue
+        yield from (each.sentence.removeprefix(".") for each in changes(arguments, new[name][0], ""))
+        yield from (each.sentence for each in changes(result, new[name][1], f"{name}()"))
+
+
+def _batches(entries: Iterable[Entry], checksum: int) -> Iterator[list[bytes]]:
+    """Yield the changes that a member would apply. Those of a migration come alone, and only if they are complete."""
+    batch: list[bytes] = []
+    parts: list[bytes] = []
+    for payload in (entry.payload for entry in entries if entry.kind == EntryKind.COMMAND):
+        kind, builds_on, _, outcome, own = Evaluated.decode(payload)
+        if kind == EvaluatedKind.REPETITION or builds_on != checksum:
+            continue
+        checksum = next_checksum(payload)
+        if kind < EvaluatedKind.PART:
+            batch += [own] if own else []
+            continue
+        parts[int.from_bytes(outcome) :] = [own]
+        if kind == EvaluatedKind.LAST_PART:
+            yield from filter(None, (batch, [b"".join(parts)]))
+            batch = []
+    if batch:
+        yield batch
+
+
+async def _asynchronous(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+    for chunk in chunks:
+        yield chunk
+
+
+def _wait(work: Awaitable[object] | None) -> None:
+    """Finish the work of a machine without threads, and raise its exception."""
+
+    async def run() -> None:
+        if work is not None:
+            await work
+
+    failures: list[Failure] = []
+    running = Deferred.fromCoroutine(run()).addErrback(failures.append)
+    assert running.called, "without threads, nothing can be left to wait for"
+    for failure in failures:
+        failure.raiseException()

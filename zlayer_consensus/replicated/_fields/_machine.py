@@ -1,0 +1,251 @@
+"""The state machine of a class whose state is its fields."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from copy import deepcopy
+from functools import partial
+from hashlib import sha256
+from itertools import chain
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from zope.interface import implementer
+
+from ..._encoding.raft_types import PausingQuery
+from ..._encoding.typed import field_names
+from ..._util.threads import Interrupted
+from ...errors import ConversionError
+from ...storage import IEvaluatingMachine, IMeasured, IStateDigest, IStateMachine, IStateThreads
+from .._definition import Definition
+from .._draft import Workspace
+from .._machine import ClassMachine
+from .._records import LEADING, MIGRATION, RELEASE, RecordChange, Records
+from ._changes import batches, pair_size, replacement
+from ._former import read_former
+from ._shapes import Fit
+from ._stand_in import Cache
+from ._store import RECORDS, SHAPE, Change, Store, count_items, decode_changes, encode_change, is_one_change
+from ._view import Access
+from ._workspace import FieldsWorkspace, additions
+
+_MAGIC: Final = b"zfields\x01"
+_CHUNK_BYTES: Final = 256 << 10
+_MANY_ITEMS: Final = 10_000
+"""Changing more items could block the event loop, so that is done on a copy, in a thread."""
+_BYTES_PER_ITEM: Final = 1 << 10
+"""So many bytes take about as long as one more item."""
+_DIGEST_BYTES: Final = 16
+
+
+@implementer(IStateMachine, IEvaluatingMachine, IStateThreads, IMeasured, IStateDigest)
+class FieldsMachine(ClassMachine):
+    """The encoded fields of a class, and its records.
+
+    :raises TypeError: if the type of a field cannot be converted, or the constructor sets other attributes.
+    :raises ConversionError: if a default does not have its field's type.
+    """
+
+    state_kind = "fields"
+    one_batch_at_a_time = False
+    digest_kind = "fields 1"
+
+    def __init__(self, definition: Definition) -> None:
+        super().__init__(definition)
+        self._store = Store()
+        self._fitted: tuple[object, object, Fit] | None = None
+        """The latest result of :meth:`_fit`, after what it depends on."""
+        self._idle: list[Access] = []
+        """Those that no query or read is using, with their caches. There is about one for each thread."""
+        self._store_of(definition.call(None, definition.cls))  # a wrong default is reported at the start
+
+    def _store_of(self, instance: object) -> Store:
+        cls = self.definition.cls
+        if others := [name for name in getattr(instance, "__dict__", ()) if name not in field_names(cls)]:
+            raise TypeError(
+                f"the constructor of {cls.__name__} sets {', '.join(others)}, which would not be saved; "
+                "declare a field, or use a property"
+            )
+        store, access = Store(), Access(cls, Fit(cls, {}, [], has_led=False))
+        self.definition.call(None, partial(store.apply, additions(access, store, instance)))
+        return store
+
+    def _fit(self, store: Store) -> Fit:
+        shapes, known, definition = store.shapes, self.records.releases, self.definition
+        fitted = self._fitted
+        if fitted is None or fitted[0] is not shapes or fitted[1] is not known:
+            have_run = [key.removeprefix(MIGRATION).decode() for key in known if key.startswith(MIGRATION)]
+            lacked = [name for name in have_run if name not in definition.migrations]
+            has_led = RELEASE + definition.release_id.encode() in known
+            fitted = self._fitted = shapes, known, Fit(definition.cls, shapes, lacked, has_led)
+        return fitted[2]
+
+    def _misfit(self, pending: Mapping[str, Any]) -> str:
+        return "" if pending else self._fit(self._store).misfit
+
+    def _size(self) -> int:
+        return self._store.size
+
+    def _workspace(self) -> Workspace:
+        is_new = LEADING not in self.records.releases and not self._store.shapes
+        return FieldsWorkspace(self.definition, self._store.copy(), self._fit(self._store), is_new)
+
+    def _apply(self, changes: list[bytes], records: list[RecordChange]) -> Deferred[None] | None:
+        store, rest = self._store, chain.from_iterable(map(decode_changes, changes))
+        decoded: list[Change] = []
+        work = sum(map(len, changes)) // _BYTES_PER_ITEM
+        while work <= _MANY_ITEMS:
+            if (change := next(rest, None)) is None:
+                store.apply(decoded)
+                return None
+            decoded.append(change)
+            work += count_items(change)
+
+        def applied() -> Store:
+            made = store.copy()
+            made.apply(chain(decoded, rest))
+            return made
+
+        return self._in_thread("apply", applied).addCallback(partial(setattr, self, "_store"))
+
+    # Reads
+
+    def answer(self, query: Any) -> PausingQuery:
+        """See :meth:`IEvaluatingMachine.answer`."""
+        reading = _Reading(self._idle, self.definition.cls, self._fit)
+
+        def run(convert: Callable[[object], object]) -> object:
+            return reading.run(self._store, lambda instance: self._query(query, instance, None, convert))
+
+        return PausingQuery(run, reading.revoke, reading.progress)
+
+    def read(self, function: Callable[[Any], Any]) -> Any:
+        """See :meth:`IEvaluatingMachine.read`.
+
+        :raises TypeError: if the result cannot be copied.
+        """
+
+        def copied(instance: object) -> Any:
+            result = function(instance)
+            try:
+                return deepcopy(result)
+            except TypeError as error:
+                raise TypeError(f"the result of a read cannot be copied: {error}; return plain data") from error
+
+        reading = _Reading(self._idle, self.definition.cls, self._fit)
+        return reading.run(self._store, lambda instance: self._read(copied, instance, None))
+
+    def verify(self) -> None:
+        """Decode every key and item of the fields that the class has.
+
+        :raises ConversionError: which names the field and the key.
+        """
+        cls, fit = self.definition.cls, self._fit(self._store)
+        if fit.unusable:
+            raise ConversionError("state", cls.__name__, "; ".join(fit.unusable.values()))
+        for name, codec in Access(cls, fit).codecs.items():
+            if name in self._store.fields:
+                self.definition.call(None, partial(codec.verify, self._store.fields[name]))
+
+    # Snapshots and digests
+
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
+        """See :meth:`IStateMachine.snapshot`."""
+        return _chunks(self._store.copy(), self.records.items.copy())
+
+    def state_digest(self) -> Deferred[bytes]:
+        """See :meth:`IStateDigest.state_digest`. It is the hash of a snapshot."""
+        chunks = self.snapshot()
+
+        def digest() -> bytes:
+            total = sha256()
+            for chunk in chunks:
+                total.update(chunk)
+            return total.digest()[:_DIGEST_BYTES]
+
+        return self._in_thread("digest", digest)
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+        """See :meth:`IStateMachine.restore`."""
+        if await anext(chunks, None) != _MAGIC:
+            raise ValueError("it was written by another kind of state machine")
+        store, records, data = Store(), Records(), bytearray()
+        async for chunk in chunks:
+            data += chunk
+            if not is_one_change(data):
+                continue
+            [change] = decode_changes(bytes(data))
+            data.clear()
+            if change[0] == RECORDS:
+                records.update(change[2])
+            else:
+                store.apply([change])
+        if data:
+            raise ValueError("it ends in the middle of a change")
+        self._store, self.records = store, records
+
+    def import_former(self, chunks: Iterator[bytes], version: int) -> None:
+        """Load a snapshot that zlayer-consensus 0.2.0 has written for a class, with its timers.
+
+        :param version: the version of the application at that snapshot.
+        :raises ConversionError: if the data does not fit the class.
+        """
+        instance, timers = self.definition.call(None, partial(read_former, self.definition.cls, chunks))
+        self._store, self.records = self._store_of(instance), self._former_records(timers, version)
+
+
+class _Reading:
+    """One query or read. It works on private copies, and its changes are dropped.
+
+    :param idle: it takes an access from here, and puts it back.
+    """
+
+    def __init__(self, idle: list[Access], cls: type, fit_of: Callable[[Store], Fit]) -> None:
+        self._idle = idle
+        self._fit_of = fit_of
+        self._cls = cls
+        self._access: Access | None = None
+        self._last: Access | None = None
+        self._is_revoked = False
+
+    def run(self, store: Store, function: Callable[[Any], Any]) -> Any:
+        fit = self._fit_of(store)
+        try:
+            access = self._idle.pop()
+        except IndexError:
+            access = None
+        if access is None or access.fit is not fit:
+            access = Access(self._cls, fit, Cache())
+        self._access = self._last = access
+        try:
+            if self._is_revoked:
+                raise Interrupted
+            return access.run(store, lambda view: function(view.instance))
+        finally:
+            self._access = None  # before the check, so that an access that is about to be revoked is never used again
+            if not self._is_revoked:
+                self._idle.append(access)
+
+    def revoke(self) -> None:
+        self._is_revoked = True
+        if (access := self._access) is not None:
+            access.revoke()
+
+    def progress(self) -> str:
+        return "" if self._last is None else self._last.progress()
+
+
+def _chunks(store: Store, records: Mapping[bytes, bytes]) -> Iterator[bytes]:
+    """Yield a chunk for each change, or several if it has a large item."""
+    yield _MAGIC
+    for data in map(encode_change, _contents(store, records)):
+        yield from (data[at : at + _CHUNK_BYTES] for at in range(0, len(data), _CHUNK_BYTES))
+
+
+def _contents(store: Store, records: Mapping[bytes, bytes]) -> Iterator[Change]:
+    """Yield the changes that build a state from nothing. They do not depend on how the state came about."""
+    for batch in batches(records.items(), pair_size):
+        yield [RECORDS, "", batch]
+    for name, shape in sorted(store.shapes.items()):
+        yield [SHAPE, name, shape]
+        yield from replacement(name, None, store.fields[name])

@@ -1,0 +1,153 @@
+"""Runs migrations: functions that change the fields as plain dicts and lists, and need no class."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import lru_cache
+from typing import Any, Final
+
+from ..._encoding import cbor
+from ..._encoding.plain import (
+    CONTAINERS,
+    MAPPINGS,
+    Problem,
+    StandIn,
+    Walk,
+    make_container,
+    open_container,
+    unwrap,
+    unwrap_pairs,
+    wrap,
+)
+from ..._encoding.shapes import Shape
+from ..._encoding.typed import Container, Form
+from ..._util.threads import Interrupted
+from ...errors import ConversionError
+from ._changes import replacement
+from ._codec import WHOLE, FieldCodec
+from ._shapes import declared_shapes, forms_of_fields
+from ._store import DROP, SHAPE, Change, Sequence, Store, Stored, from_key, loads
+
+_KINDS: Final = {kind.__name__: kind for kind in CONTAINERS}
+_default = lru_cache(1024)(loads)
+"""Returns the wire form of a recorded default, which most items leave out."""
+
+
+class MigrationFailed(Exception):
+    """A migration has raised an exception, or its data does not fit the class."""
+
+
+class _Hashable(dict[str, Any], StandIn):
+    """An object that is a key, or a member of a set."""
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return hash(frozenset(self.items()))
+
+    def _real_copy(self) -> Any:
+        return dict(self)
+
+
+def _plain(shape: Shape, at: int, wire: Any, make_object: Callable[[Any], Any] = dict) -> Any:
+    """Read without the class: an object is a dict with all its attributes, and a member of an enum is its value."""
+    if type(wire) not in (dict, list):
+        return wire
+    kind, *rest = shape[at]
+    if kind == "class":
+        return make_object(
+            {
+                name: _plain(shape, node, wire[name] if name in wire else _default(default), make_object)
+                for name, (node, default) in rest[0].items()
+            }
+        )
+    if kind == "optional":
+        return _plain(shape, rest[0], wire, make_object)
+    if kind == "union" and type(wire) is dict and (tag := next(iter(wire))) in rest[1]:
+        return make_object({tag: _plain(shape, rest[1][tag], wire[tag], make_object)})
+    if kind not in _KINDS and kind != "fixed tuple":
+        return unwrap(wire)
+    container, items, maxlen = open_container(wire)
+    if container in MAPPINGS:
+        pairs = unwrap_pairs(
+            items, lambda key: _plain(shape, rest[0], key, _Hashable), lambda item: _plain(shape, rest[1], item)
+        )
+        return make_container(container, pairs)
+    make_object = _Hashable if container in (set, frozenset) else make_object
+    values = [_plain(shape, rest[position % len(rest)], item, make_object) for position, item in enumerate(items)]
+    return make_container(container, values, maxlen)
+
+
+def migrate(cls: type, store: Store, migrations: Mapping[str, Any]) -> Iterator[Change]:
+    """Run migrations in order, and yield the changes after which the store has exactly the fields of the class.
+
+    A field that they leave out gets its default.
+
+    :raises MigrationFailed: which names the migration.
+    """
+    forms = forms_of_fields(cls)
+    data = {name: _read(cbor.loads(shape), store.fields[name]) for name, shape in sorted(store.shapes.items())}
+    for name, function in migrations.items():
+        try:
+            result = function(data)
+        except Interrupted:
+            raise
+        except BaseException as error:
+            raise MigrationFailed(f"the migration {name} raised {type(error).__name__}: {error}") from error
+        if result is not None and result is not data:
+            raise MigrationFailed(f"the migration {name} returned a value; it has to change its argument instead")
+    after = f"after the migration{'s' * (len(migrations) > 1)} {', '.join(migrations)}"
+    if unknown := ", ".join(str(name) for name in data if name not in forms):
+        advice = "remove it from the data, or declare it"
+        raise MigrationFailed(f"{after}, the data has {unknown}, which is no field of {cls.__name__}; {advice}")
+    yield from ([DROP, name] for name in sorted(store.shapes) if name not in forms)
+    defaults = cls()
+    for name, shape in declared_shapes(cls).items():
+        codec = FieldCodec(cls.__name__, name, forms[name], shape, {})
+        try:
+            if name in data:
+                new = _write(codec, forms[name], data.pop(name))
+            else:
+                new = codec.encode_whole(getattr(defaults, name))
+        except ConversionError as error:
+            raise MigrationFailed(f"{after}, the data does not fit {cls.__name__}: {error.problem}") from None
+        yield [SHAPE, name, cbor.dumps(shape)]
+        yield from replacement(name, store.fields.get(name), new)
+
+
+def _read(shape: Shape, stored: Stored) -> Any:
+    """Return a field as plain data."""
+    if isinstance(stored, bytes):
+        return _plain(shape, 0, loads(stored))
+    kind, *nodes = shape[0]
+    if isinstance(stored, Sequence):
+        items = [_plain(shape, nodes[0], loads(data)) for data in stored.items()]
+        return make_container(_KINDS[kind], items, stored.maxlen)
+    keys = (_plain(shape, nodes[0], from_key(key), _Hashable) for key in stored)
+    if kind == "set":
+        return set(keys)
+    values = (_plain(shape, nodes[1], loads(data)) for data in stored.values())
+    return make_container(_KINDS[kind], dict(zip(keys, values, strict=True)))
+
+
+def _write(codec: FieldCodec, form: Form, value: Any) -> Stored:
+    """Return what is stored for a field that is plain data. An attribute that is left out gets its default."""
+
+    def declared(form: Form, plain: Any, key: Any) -> Any:
+        try:
+            return form.read(wrap(plain, 0, Walk()))
+        except Problem as problem:
+            raise codec.error(problem, key) from None
+
+    kind: Any = type(value)
+    if kind is not codec.kind:
+        return codec.encode_whole(declared(form, value, WHOLE))
+    assert isinstance(form, Container)
+    # Item by item, so that there is never an instance for each of them.
+    if codec.kind in MAPPINGS:
+        return {
+            codec.encode_key(declared(form.key, key, key)): codec.encode(declared(form.item, item, key), key)
+            for key, item in value.items()
+        }
+    if codec.kind is set:
+        return codec.encode_whole({declared(form.item, member, member) for member in value})
+    items = [codec.encode(declared(form.item, item, at), at) for at, item in enumerate(value)]
+    return Sequence(items, getattr(value, "maxlen", None))

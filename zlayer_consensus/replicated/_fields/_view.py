@@ -1,0 +1,281 @@
+"""The state as one call sees it: an instance of the class, whose fields are decoded when they are first used."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, deque
+from collections.abc import Callable
+from copy import deepcopy
+from functools import cache
+from typing import Any, ClassVar, Final, TypeVar
+
+from ..._encoding.plain import StandIn, real
+from ..._encoding.typed import field_names
+from ..._util.threads import Interrupted
+from ...errors import DomainError
+from ._changes import replacement
+from ._codec import WHOLE, FieldCodec, Unknowns
+from ._sequences import DequeField, ListField
+from ._shapes import Fit, forms_of_fields
+from ._stand_in import Cache, Collection, Reader
+from ._store import Change, Store
+from ._tables import CounterField, DictField, SetField
+
+T = TypeVar("T")
+
+_STAND_INS: Final[dict[type, type[Collection]]] = {
+    dict: DictField,
+    Counter: CounterField,
+    set: SetField,
+    list: ListField,
+    deque: DequeField,
+}
+_WANTS_REAL: Final = re.compile(r"\b(List|Set|Deque)Field\b|of type list is not JSON")
+"""In the text of a ``TypeError`` from code that accepts only a real list, set or deque, as ``heapq`` does."""
+_NAMES_STAND_IN: Final = re.compile(r"(Dict|Counter|List|Set|Deque)Field\b|of type (dict|Counter) is not|marshal")
+_NOTHING: Final = Store()
+"""For a view that has ended, so that it does not keep a former state in memory."""
+
+
+def _ended() -> BaseException:
+    return RuntimeError(
+        "self and its collections are valid only during the call that got them; "
+        "keep a copy instead, such as dict(self.items)"
+    )
+
+
+class Access:
+    """Runs calls on a store, in one thread at a time.
+
+    :param cache: keeps decoded items for later calls.
+    """
+
+    def __init__(self, cls: type, fit: Fit, cache: Cache | None = None) -> None:
+        self.cls = cls
+        self.fit = fit
+        self.cache = cache
+        self.unknowns: Unknowns = {}
+        forms = forms_of_fields(cls)
+        self.codecs = {
+            name: FieldCodec(cls.__name__, name, forms[name], shape, self.unknowns)
+            for name, shape in fit.shapes.items()
+        }
+        self.has_constructors = any(codec.has_constructors for codec in self.codecs.values())
+        self._view: View | None = None
+        self._is_revoked = False
+
+    def run(self, store: Store, function: Callable[[View], T], *, only_once: bool = False) -> T:
+        """Call a function with a view, which ends with it. The store is not changed.
+
+        If it fails because some code accepts only a real list, set or deque, it is called again with real ones.
+
+        :param only_once: whether it gets real ones from the start.
+        """
+        if not only_once:
+            try:
+                return self._run(View(self, store, real_kinds=()), function)
+            except TypeError as error:
+                if not _WANTS_REAL.search(_text_of(error)):
+                    raise
+        return self._run(View(self, store, real_kinds=(list, set, deque)), function)
+
+    def _run(self, view: View, function: Callable[[View], T]) -> T:
+        self._view = view
+        try:
+            if self._is_revoked:
+                raise Interrupted
+            return function(view)
+        except Exception as error:
+            view.prepare(error)
+            raise
+        finally:
+            view.revoke(Interrupted if self._is_revoked else _ended)
+            self.unknowns.clear()
+
+    def revoke(self) -> None:
+        """Make the running call, and all later ones, raise ``Interrupted``. Any thread may call this."""
+        self._is_revoked = True
+        if self._view is not None:
+            self._view.revoke(Interrupted)
+
+    def progress(self) -> str:
+        """Name the field of which the latest call has decoded most items. Any thread may call this."""
+        readers = [] if self._view is None else list(self._view.readers)
+        most = max(readers, key=lambda reader: reader.count, default=None)
+        return f"it has decoded {most.count:,} items of {most.codec.name}" if most and most.count > 1 else ""
+
+
+class View:
+    """The private copies of what one call has used.
+
+    :param real_kinds: the collections that are decoded at once, instead of getting a stand-in.
+    """
+
+    __slots__ = ("_access", "_error", "_real_kinds", "_stand_ins", "_store", "_values", "instance", "readers")
+
+    def __init__(self, access: Access, store: Store, real_kinds: tuple[type, ...]) -> None:
+        self._access = access
+        self._store = store
+        self._real_kinds = real_kinds
+        self._values: dict[str, Any] = {}
+        self._stand_ins: dict[str, Collection] = {}
+        self._error: Callable[[], BaseException] | None = None
+        self.readers: list[Reader] = []
+        self.instance: Any = object.__new__(_instance_class(access.cls))
+        object.__setattr__(self.instance, "_zlayer_view", self)
+
+    def get(self, name: str) -> Any:
+        """Return the value of a field."""
+        values = self._values
+        if name not in values:
+            values[name] = self._load(self._codec(name))
+        return values[name]
+
+    def set(self, name: str, value: Any) -> None:
+        """Assign a value to a field."""
+        self._codec(name)
+        self._values[name] = value
+
+    def all_values(self) -> dict[str, Any]:
+        """Return the values of all fields. Changing the dict assigns to them."""
+        values = {name: self.get(name) for name in field_names(self._access.cls)}
+        self._values.clear()
+        self._values.update(values)  # in the order of their declaration
+        return self._values
+
+    def _codec(self, name: str) -> FieldCodec:
+        if self._error is not None:
+            raise self._error()
+        if name not in self._access.codecs:
+            raise RuntimeError(self._access.fit.unusable.get(name) or _no_field(self._access.cls, name))
+        return self._access.codecs[name]
+
+    def _load(self, codec: FieldCodec) -> Any:
+        stored, cache = self._store.fields.get(codec.name), self._access.cache
+        if stored is None:  # it is stored when this release first leads
+            return getattr(self._access.cls(), codec.name)
+        if codec.kind is None:
+            return codec.decode(stored, WHOLE) if cache is None else cache.decode(codec, stored, WHOLE)
+        self.readers.append(reader := Reader(codec, cache))
+        stand_in = self._stand_ins[codec.name] = _STAND_INS[codec.kind]._over(stored, reader)
+        return stand_in._real_copy() if codec.kind in self._real_kinds else stand_in
+
+    def changes(self) -> list[Change]:
+        """Encode what has been used, and return how that differs from the store.
+
+        :raises ConversionError: if a value does not have its declared type.
+        """
+        found: list[Change] = []
+        for name, value in list(self._values.items()):
+            codec = self._codec(name)
+            if name in self._stand_ins and value is self._stand_ins[name]:
+                found += value._changes()
+            else:
+                old = self._store.fields.get(name)
+                found += replacement(name, old, codec.encode_whole(real(value), old))
+        if self._error is not None:  # the values may have been taken away
+            raise self._error()
+        return found
+
+    def prepare(self, error: Exception) -> None:
+        """Make an exception independent of this view, and add advice if a stand-in has caused it."""
+        if not self._stand_ins:
+            return
+        if isinstance(error, DomainError):
+            error.details = _without_stand_ins(error.details)
+            return
+        copies = [f"{each.__class__.__name__}(self.{name})" for name, each in self._stand_ins.items()]
+        advice = f"a field's collection is a stand-in; where a real one is needed, write {' or '.join(copies)}"
+        if any(isinstance(each, StandIn) for each in error.args):
+            error.args = tuple(map(_without_stand_ins, error.args))
+            error.add_note(advice)
+        elif _NAMES_STAND_IN.search(text := _text_of(error)):
+            if type(error) in (TypeError, ValueError):
+                error.args = (f"{text} ({advice})",)
+            else:  # its text may not come from its arguments
+                error.add_note(advice)
+
+    def revoke(self, error: Callable[[], BaseException]) -> None:
+        """Make every further use of the instance and of its collections raise an error."""
+        self._error, self._values, self._store = error, {}, _NOTHING
+        for stand_in in list(self._stand_ins.values()):
+            stand_in._revoke(error)
+        self.instance = None  # no cycle is left for the garbage collector
+
+
+def _text_of(error: Exception) -> str:
+    try:
+        return str(error)
+    except BaseException:  # a faulty __str__ must not replace the application's exception
+        return ""
+
+
+def _without_stand_ins(value: Any) -> Any:
+    try:
+        return deepcopy(value)
+    except Exception:  # then it is no plain value either, which is reported when it is encoded
+        return value
+
+
+def _no_field(cls: type, name: str) -> str:
+    return f"{cls.__name__}.{name} is not a field, so it would not be saved; declare it with a type and a default"
+
+
+class _Instance(StandIn):
+    """The first base of the class of ``self``, whose second base is the application's class."""
+
+    __slots__ = ()
+    _zlayer_class: ClassVar[Any]
+    _zlayer_view: View
+
+    def __init_subclass__(cls) -> None:
+        """Keep the hooks of the application's bases from running for a class that it has not written."""
+
+    def __new__(cls, /, *arguments: Any, **keywords: Any) -> Any:
+        """Return a real instance, for code that calls ``type(self)(...)``."""
+        return cls._zlayer_class(*arguments, **keywords)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """The application's class, for the comparisons that dataclasses and attrs generate."""
+        return self._zlayer_class
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not hasattr(getattr(type(self), name, None), "__set__"):  # a field, or a property of the application
+            raise AttributeError(_no_field(self._zlayer_class, name))
+        self._zlayer_class.__setattr__(self, name, value)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._real_copy().__reduce_ex__(protocol)
+
+    def _real_copy(self) -> Any:
+        made = object.__new__(self._zlayer_class)
+        for name in field_names(self._zlayer_class):
+            object.__setattr__(made, name, getattr(self, name))
+        return made
+
+
+@cache
+def _instance_class(cls: Any) -> type:
+    """Return a subclass whose fields are properties that use a view."""
+
+    def field(name: str) -> property:
+        def assign(self: _Instance, value: Any) -> None:
+            self._zlayer_view.set(name, value)
+
+        return property(lambda self: self._zlayer_view.get(name), assign)
+
+    def assign_all(self: _Instance, values: dict[str, Any]) -> None:  # pydantic does this to validate an assignment
+        for name, value in list(values.items()):
+            self._zlayer_view.set(name, value)
+
+    body = {
+        **{name: field(name) for name in field_names(cls)},
+        "__slots__": ("_zlayer_view",),
+        "__module__": cls.__module__,
+        "__qualname__": cls.__qualname__,
+        "__dict__": property(lambda self: self._zlayer_view.all_values(), assign_all),
+        "_zlayer_class": cls,
+    }
+    made: type = type(cls)(cls.__name__, (_Instance, cls), body)
+    return made

@@ -1,0 +1,79 @@
+"""The leader's own copy of the fields, on which it evaluates commands."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any
+
+from ..._encoding import cbor
+from ...storage import ApplyContext
+from .._definition import Definition
+from .._draft import Method
+from ._changes import replacement
+from ._migration import MigrationFailed, migrate
+from ._shapes import Fit
+from ._store import SHAPE, Change, Store, decode_changes, encode_changes
+from ._view import Access, View
+
+
+def additions(access: Access, store: Store, instance: object) -> Iterator[Change]:
+    """Yield the changes that record what a class adds to the store. New fields get their values from an instance."""
+    for name, shape in access.fit.shapes.items():
+        if (encoded := cbor.dumps(shape)) != store.shapes.get(name):
+            yield [SHAPE, name, encoded]
+        if name not in store.fields:
+            yield from replacement(name, None, access.codecs[name].encode_whole(getattr(instance, name)))
+
+
+class FieldsWorkspace:
+    """See :class:`~.._draft.Workspace`.
+
+    :param store: a copy, which the workspace changes.
+    :param is_new: whether no release has led yet.
+    """
+
+    is_batch_over = False
+    failure = None
+
+    def __init__(self, definition: Definition, store: Store, fit: Fit, is_new: bool) -> None:
+        self._definition = definition
+        self._store = store
+        self._access = Access(definition.cls, fit)
+        self._is_new = is_new
+
+    def run(self, method: Method, context: ApplyContext, accept: Callable[[bytes], object]) -> None:
+        """See :meth:`Workspace.run`."""
+        changes = self._access.run(self._store, partial(self._evaluate, method))
+        accept(encode_changes(changes))
+        self._store.apply(changes)
+
+    def _evaluate(self, method: Method, view: View) -> list[Change]:
+        method(view.instance, None)
+        # Checking an item may call its constructor, which must have the same context of Decimal as when it is decoded.
+        return self._definition.call(None, view.changes) if self._access.has_constructors else view.changes()
+
+    def migrate(self, migrations: Mapping[str, Any], then: Method | None, context: ApplyContext) -> bytes:
+        """See :meth:`Workspace.migrate`."""
+        cls, store, access = self._definition.cls, self._store, self._access
+        is_migrating = migrations and not self._is_new
+        if access.fit.misfit and not is_migrating:
+            raise MigrationFailed(access.fit.misfit)
+        data = encode_changes(migrate(cls, store, migrations) if is_migrating else additions(access, store, cls()))
+        if then is None:
+            return data
+        store.apply(decode_changes(data))
+        if is_migrating:
+            access = self._access = Access(cls, Fit(cls, store.shapes, [], has_led=False))
+        return data + encode_changes(access.run(store, partial(self._evaluate, then), only_once=True))
+
+    def end_batch(self) -> None:
+        """See :meth:`Workspace.end_batch`. A batch holds nothing."""
+
+    def progress(self) -> str:
+        """See :meth:`Workspace.progress`."""
+        return self._access.progress()
+
+    def close(self) -> None:
+        """See :meth:`Workspace.close`."""
+        self._access.revoke()

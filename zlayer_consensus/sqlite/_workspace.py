@@ -1,0 +1,289 @@
+"""Evaluates commands and migrations at the leader, in a transaction that is always rolled back."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import threading
+import time
+import traceback
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from math import inf
+from secrets import token_hex
+from typing import Any, Final, TypeVar
+
+from .._encoding.evaluated import MAX_ENTRY_BYTES
+from .._util.threads import Interrupted, application_frames
+from ..errors import DomainError
+from ..node import describe
+from ..storage import ApplyContext, ChangesTooLarge
+from ._changes import Changes, Section, Values
+from ._connections import single_statement
+from ._database import Database, Migration, Parameters, Rows, plain_values, shortened, statements_of
+from ._writer import READS, Writer, name_of
+
+T = TypeVar("T")
+
+_COMMAND: Final = f"command_{token_hex(8)}"
+"""The savepoint of a command. The application cannot name it."""
+_BUSY_SECONDS: Final = 0.001
+_POLL_SECONDS, _PATIENCE_SECONDS = 0.05, 1.0
+"""An interrupted statement usually ends at once. One that lasts longer than the second value is reported."""
+
+
+class _Evaluator(Writer):
+    """A connection that another thread may close as soon as no statement runs."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self.in_use = threading.Lock()
+        """Take it only in a plain ``with`` statement, which releases it wherever ``Interrupted`` is raised."""
+        self.raw.set_busy_handler(self._wait)
+        self.raw.set_commit_hook(lambda: True)  # refuses: the database changes only by committed entries
+
+    def _wait(self, _attempts: int) -> bool:
+        """Wait for the write lock, which a checkpoint or the previous workspace still has."""
+        time.sleep(_BUSY_SECONDS)
+        return not self.is_interrupted
+
+    def _columns_of(self, sql: str, parameters: Parameters) -> list[str]:
+        with self.in_use:
+            return super()._columns_of(sql, parameters)
+
+
+class _Handle(Database):
+    """The database as one method gets it."""
+
+    def __init__(self, execute: Callable[[_Handle, str, Parameters], Rows]) -> None:
+        self._execute = execute
+        self.is_valid = True
+
+    def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
+        """See :meth:`Database.execute`."""
+        return self._execute(self, sql, parameters)
+
+
+class DatabaseWorkspace:
+    """See :class:`~zlayer_consensus.replicated.Workspace`.
+
+    It has a connection of its own. So whatever an interruption does to that, it cannot affect the applying of changes.
+
+    :param make_instance: returns a new instance of the class, so that nothing can be kept outside the database.
+    :param on_close: gets the workspace, and has to call its :meth:`release` in a thread.
+    """
+
+    def __init__(
+        self, path: str, make_instance: Callable[[], object], on_close: Callable[[DatabaseWorkspace], object]
+    ) -> None:
+        self._writer = _Evaluator(path)
+        self._make_instance = make_instance
+        self._on_close = on_close
+        self.is_batch_over = False
+        self.is_stuck = False
+        """Whether it was closed a while ago, and a statement still holds the database."""
+        self._changes, self._count = Changes(), 0
+        self._max_bytes: float = MAX_ENTRY_BYTES
+        self._running = ""
+        """The statement that is running. It stays if anything but SQLite's own result has ended it."""
+        self._failed: tuple[sqlite3.Error, str] | None = None
+        """The latest error of a statement, and that statement."""
+        self._disconnect = weakref.finalize(self, self._writer.close)  # a simulated crash does not close it
+        self._disconnect.atexit = False
+
+    @property
+    def failure(self) -> BaseException | None:
+        """See :attr:`Workspace.failure`. The errors that an interruption causes do not count."""
+        return None if self._writer.is_interrupted else self._writer.failure
+
+    def _use(self, function: Callable[..., T], *arguments: object) -> T:
+        """Call a function that uses the connection, unless the workspace is closed."""
+        with self._writer.in_use:
+            try:
+                if not self._writer.is_interrupted:
+                    return function(*arguments)
+            except Exception:
+                if not self._writer.is_interrupted:
+                    raise
+        raise Interrupted
+
+    # Commands
+
+    def run(
+        self, method: Callable[[Any, Any], object], context: ApplyContext, accept: Callable[[bytes], object]
+    ) -> None:
+        """See :meth:`Workspace.run`."""
+        assert not self.is_batch_over
+        self._changes, self._count = Changes(), 0
+        self.is_batch_over = True  # until the savepoint is known to be released, with the transaction still open
+        self._use(self._begin_command)
+        try:
+            self._call(partial(method, self._make_instance()), Section(context.index, context.time_ms))
+            accept(self._changes.encode())
+        except BaseException as error:
+            self._use(self._undo_command)
+            if isinstance(error, sqlite3.IntegrityError):
+                raise DomainError("constraint", str(error)) from error
+            if isinstance(error, sqlite3.DataError):
+                raise DomainError("invalid_value", str(error)) from error
+            raise
+        self._use(self._end_command)
+
+    def _begin_command(self) -> None:
+        if not self._writer.raw.in_transaction:
+            self._writer.begin()
+        self._writer.control(f"SAVEPOINT {_COMMAND}")
+
+    def _end_command(self) -> None:
+        self._writer.control(f"RELEASE {_COMMAND}")
+        self.is_batch_over = False
+
+    def _undo_command(self) -> None:
+        if self._writer.raw.in_transaction and self._writer.failure is None:
+            self._writer.control(f"ROLLBACK TO {_COMMAND}")
+            self._end_command()
+
+    def end_batch(self) -> None:
+        """See :meth:`Workspace.end_batch`."""
+        with suppress(Interrupted):
+            self._use(self._writer.roll_back)
+        self._changes, self.is_batch_over = Changes(), False
+
+    # Statements
+
+    def _call(self, function: Callable[[Database], object], section: Section) -> None:
+        """Call a function of the application, and add its statements to the changes."""
+        self._running, self._failed = "", None
+        self._changes.start(section)
+        self._use(self._writer.start, section)
+        db = _Handle(self._execute)
+        try:
+            function(db)
+        finally:
+            db.is_valid = False
+        self._use(self._finish)
+
+    def _finish(self) -> None:
+        self._check_complete()
+        self._writer.finish()
+
+    def _check_complete(self) -> None:
+        """Fail a method that goes on after an error such as ``RecursionError`` has cut a statement short."""
+        if self._running:
+            raise RuntimeError(f"an exception has left the outcome of a statement unknown: {shortened(self._running)}")
+
+    def _execute(self, db: _Handle, sql: str, parameters: Parameters) -> Rows:
+        sql, keyword = single_statement(sql)
+        values = plain_values(sql, parameters)  # it may run code of the application, so it comes before the lock
+        return self._use(self._record, db, sql, keyword, values)
+
+    def _record(self, db: _Handle, sql: str, keyword: str, values: Values) -> Rows:
+        """Run a statement, and add it to the changes if it can write."""
+        if not db.is_valid:
+            raise sqlite3.ProgrammingError("the database is used after the function that got it has returned")
+        self._check_complete()
+        self._running = sql
+        self._count += 1
+        outcome, rows = self._writer.attempt(sql, values, self._count)
+        if rows or keyword not in READS:  # odd names in a WITH clause can hide the keyword
+            try:
+                self._changes.add(sql, values, self._count, rows, name_of(outcome))
+            except (OverflowError, UnicodeEncodeError):  # SQLite has refused that value before it ran the statement
+                assert isinstance(outcome, sqlite3.Error)
+        self._running = ""
+        if self._changes.size > self._max_bytes:  # at once, since a loop could otherwise fill memory and disk
+            self._writer.abort(ChangesTooLarge(f"its statements take more than {MAX_ENTRY_BYTES:,} bytes"))
+        if isinstance(outcome, sqlite3.Error):
+            self._failed = outcome, sql
+            raise outcome
+        return outcome
+
+    def progress(self) -> str:
+        """See :meth:`Workspace.progress`."""
+        if running := self._running:
+            return f"it was running the statement {shortened(running)}"
+        return f"it has run {self._count:,} SQL statement{'s' * (self._count != 1)}" if self._count else ""
+
+    # Migrations
+
+    def migrate(
+        self, migrations: Mapping[str, Migration], then: Callable[[Any, Any], object] | None, context: ApplyContext
+    ) -> bytes:
+        """See :meth:`Workspace.migrate`. Foreign keys are on again for the method."""
+        if not migrations and then is None:
+            return b""
+        self.end_batch()
+        self._count, self._max_bytes = 0, inf
+        self._use(self._writer.begin)
+        try:
+            for name, migration in migrations.items():
+                self._migrate(name, migration, context)
+            if migrations:
+                names = f"migration{'s' * (len(migrations) > 1)} {', '.join(migrations)}"
+                self._named(lambda: f"after the {names}", partial(self._use, self._writer.check_schema))
+            if then is not None:
+                method, section = partial(then, self._make_instance()), Section(context.index, context.time_ms)
+                self._named(lambda: "on_new_cluster", partial(self._call, method, section))
+            return self._changes.encode()
+        finally:
+            self.end_batch()
+
+    def _migrate(self, name: str, migration: Migration, context: ApplyContext) -> None:
+        where = f"migration {name}"
+
+        def run(db: Database) -> None:
+            nonlocal where
+            if not isinstance(migration, str):
+                migration(db, context)
+                return
+            for line, statement in statements_of(migration):
+                where = f"migration {name}, line {line}"
+                db.execute(statement)
+
+        self._named(lambda: where, partial(self._call, run, Section(context.index, context.time_ms, True)))
+
+    def _named(self, where: Callable[[], str], function: Callable[[], object]) -> None:
+        """Call a function. Its exception gets the place, and the statement that has failed."""
+        try:
+            function()
+        except Interrupted:
+            raise
+        except BaseException as error:
+            place = where()
+            for frame in application_frames(traceback.extract_tb(error.__traceback__))[:1]:
+                place += f", line {frame.lineno} of {os.path.basename(frame.filename)}"
+            if self._failed is not None and self._failed[0] is error:
+                place += f" ({shortened(self._failed[1])})"
+            raise MigrationFailed(f"{place}: {describe(error)}") from error
+
+    # Closing
+
+    def close(self) -> None:
+        """See :meth:`Workspace.close`. Idempotent."""
+        if not self._writer.is_interrupted:
+            self._writer.interrupt()
+            self._on_close(self)
+
+    def release(self, may_wait: Callable[[], bool]) -> None:
+        """Close the connection once its statement has ended, which frees the database. It blocks until then.
+
+        The thread that runs the method cannot be relied on for this: it may sleep, or be interrupted anywhere.
+
+        :param may_wait: if it returns false, the connection is left to the end of the process.
+        """
+        deadline = time.monotonic() + _PATIENCE_SECONDS
+        while not self._writer.in_use.acquire(timeout=_POLL_SECONDS):
+            self.is_stuck = time.monotonic() > deadline
+            if not may_wait():
+                return
+        try:
+            self._disconnect()
+        finally:
+            self.is_stuck = False
+            self._writer.in_use.release()
+
+
+class MigrationFailed(Exception):
+    """A migration has raised an exception, or has left tables that cannot be used."""

@@ -1,0 +1,118 @@
+"""The contract of a state machine whose commands run only at the leader. See ``docs/internals/evaluation.rst``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from zope.interface import Attribute, Interface
+
+from ..status import ReleaseStatus
+from ._interfaces import ApplyContext
+
+
+class Evaluation(NamedTuple):
+    """The outcome of a call, and its changes.
+
+    :param result: the encoded result; empty if there is an error.
+    :param error: a ``DomainError`` for a refusal, or whatever else the call has raised.
+    :param changes: for ``apply``. After an error they are empty, unless they remove or postpone a timer.
+    """
+
+    result: bytes = b""
+    error: BaseException | None = None
+    changes: bytes = b""
+
+
+class ChangesTooLarge(Exception):
+    """The result and the changes of a command exceed the limit that the node has given."""
+
+
+class ChangesDiffer(Exception):
+    """Committed changes have another effect at this member than at the leader. None of their batch was applied."""
+
+
+class IStoredCall(Interface):
+    """A call in the state that is due, such as a timer."""
+
+    call: bytes = Attribute("The encoded call.")
+
+    def after_timeout(error: str, context: ApplyContext, pause_ms: int) -> bytes:
+        """Return the changes that postpone the call after it has run for too long. The draft is closed by then.
+
+        :param pause_ms: for so long, no stored call of the same method is due.
+        """
+
+
+class IDraft(Interface):
+    """The leader's view of the state: the applied state, and the changes that it has evaluated since.
+
+    A worker thread calls the methods, except for those that say otherwise. An exception of the application is a part of
+    an :class:`Evaluation`. An exception that a method raises means that this host has failed, and stops the node.
+    """
+
+    is_batch_over: bool = Attribute("Whether :meth:`end_batch` has to be called before another evaluation.")
+
+    def evaluate(call: bytes, context: ApplyContext, max_bytes: int) -> Evaluation:
+        """Run a command, and keep its changes in the draft. If it raises anything, keep nothing.
+
+        :param max_bytes: the limit for the result and the changes. Beyond it, the error is :class:`ChangesTooLarge`.
+        :raises UnknownCall: if this release cannot decode the call. It has not run.
+        """
+
+    def next_due(context: ApplyContext) -> IStoredCall | None:
+        """Return the stored call that has been due for longest, if there is one."""
+
+    def evaluate_stored(stored: IStoredCall, context: ApplyContext, max_bytes: int) -> Evaluation:
+        """Run a stored call like a command. Its changes remove it, or postpone it if it has failed."""
+
+    def migrate(context: ApplyContext, cluster_id: bytes) -> Evaluation:
+        """Run all pending migrations as one, and record that this release leads. The draft is closed afterwards."""
+
+    def end_batch() -> None:
+        """Release what a batch of evaluations holds, such as a transaction."""
+
+    def progress() -> str:
+        """Say what the latest evaluation has spent its time on, or return an empty string. Any thread may call this."""
+
+    def close() -> None:
+        """Revoke the draft, without waiting. Called on the reactor's thread, possibly during an evaluation.
+
+        That evaluation may go on, but must neither affect the applied state nor keep ``apply`` from working.
+        """
+
+
+class IEvaluatingMachine(Interface):
+    """A state machine with two halves: a draft *evaluates* calls at the leader, and ``apply`` applies their changes.
+
+    Provided in addition to :class:`IStateMachine`. ``apply`` then gets a list with the changes of consecutive entries,
+    and runs no code of the application. It may return a Deferred, and may fail with :class:`ChangesDiffer`. A read
+    that starts before that has fired sees either none or all of the changes.
+    """
+
+    state_kind: str = Attribute("Names the format of the state and of its changes. The log records it.")
+    one_batch_at_a_time: bool = Attribute("Whether a batch can be evaluated only when all earlier ones are applied.")
+
+    def draft() -> IDraft:
+        """Return a draft of the applied state. It is not affected when the changes that it has produced are applied."""
+
+    def release(cluster_id: bytes) -> ReleaseStatus:
+        """Return how the code of this member relates to the applied state. It must be quick."""
+
+    def next_due() -> int | None:
+        """Return the cluster time in ms at which a stored call of the applied state is due, or None."""
+
+    def failing_calls() -> list[tuple[str, int, str]]:
+        """Return the methods whose stored calls have failed, each with the number of these calls and an error."""
+
+    def answer(query: Any) -> object:
+        """Return a ``ThreadedQuery`` or a ``PausingQuery`` that answers a query."""
+
+    def read(function: Callable[[Any], Any]) -> Any:
+        """Call a function with the applied state as a query sees it; return a copy of its result."""
+
+    def decode_logged(call: bytes, result: bytes) -> tuple[Any, Any]:
+        """Return a call and its result for subscribers, as plain values if this release does not know them.
+
+        :param result: empty if there is none.
+        """

@@ -1,0 +1,244 @@
+"""The ledger of a class. Members run no commands, so it takes the calls and their outcomes from the committed log."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from random import Random
+from typing import Any, NamedTuple
+
+from twisted.internet.defer import maybeDeferred
+
+from ...._encoding.evaluated import Evaluated, EvaluatedKind, method_in, next_checksum
+from ...._encoding.raft_types import PausingQuery, Query
+from ....errors import CallFailed, ConversionError, DomainError, for_python
+from ....node import call_failed, open_reply
+from ....raft import Entry, EntryKind, LogId
+from ....storage import ApplyContext, ChangesDiffer
+from ..._contracts._state_machine import digest_of, result_now
+from ..._difference import short
+from .._actions import Action, Logged
+from .._checker import Checker
+from .._ledger import Executed, Ledger, Source, by_value, differ
+from .._scenario import Scenario, Version
+from .._states import Summary
+
+_NAMES: dict[int, str] = {
+    EvaluatedKind.CALL: "call evaluated",
+    EvaluatedKind.TIMER: "timer fired",
+    EvaluatedKind.REPETITION: "call not evaluated again",
+    EvaluatedKind.PART: "part of a migration",
+    EvaluatedKind.LAST_PART: "release took over",
+}
+
+
+class Reading(NamedTuple):
+    """The circumstances of a read. A query runs in a thread, so it is not known exactly which state it has seen.
+
+    :param version: the release that has answered.
+    :param read: the query in the classes of that release, or the function for ``read_state``.
+    :param first: what the node had applied when the read began.
+    :param last: what it knew to be committed when the read ended.
+    :param after: so many reads had ended before it began, and it must not see an older state than any of them.
+    """
+
+    version: Version
+    read: Any
+    first: int
+    last: int
+    after: int
+
+
+def is_timeout(error: BaseException | None) -> bool:
+    """Return whether a call has failed because the simulator has made it, or an earlier one, too slow."""
+    return isinstance(error, CallFailed) and error.exception == "TimeoutError" and "method_timeout" in error.text
+
+
+class ClassLedger(Ledger):
+    """Interprets the log by itself, and so shares no mistake with the nodes' code for that."""
+
+    def __init__(self, scenario: Scenario, checker: Checker) -> None:
+        super().__init__(scenario, checker)
+        self.readings: list[tuple[Reading, Any]] = []
+        """The reads and their results, in the order in which they have ended."""
+        self._written: dict[LogId, Entry] = {}
+        self._counts: Counter[str] = Counter()
+        self._read_upto = 0
+        self._checksum = 0
+        self._parts: list[bytes] = []
+        self._logged: dict[int, tuple[Logged, bytes]] = {}
+        """For each of :attr:`entries`, what it says, and its changes."""
+        self._digests: dict[int, tuple[bytes, str]] = {}
+        """The digest of the state after an entry, and the first node that has had it."""
+
+    # The log
+
+    def written(self, entry: Entry) -> None:
+        """See :meth:`Ledger.written`."""
+        self._written[entry.id] = entry
+
+    def read_log(self, commit: int, term_at: Callable[[int], int | None]) -> None:
+        """Record the entries up to a commit index.
+
+        :param term_at: returns the term of an entry that the checker has not seen committed yet.
+        """
+        committed = self._checker.committed
+        while self._read_upto < commit:
+            index = self._read_upto = self._read_upto + 1
+            term = committed[index - 1][0] if index <= len(committed) else term_at(index)
+            entry = self._written[LogId(term or 0, index)]
+            if entry.kind == EntryKind.COMMAND:
+                self._read_entry(entry)
+
+    def _read_entry(self, entry: Entry) -> None:
+        time_ms, elapsed_ms, _, _, payload = entry.command()
+        kind, builds_on, call, outcome, changes = Evaluated.decode(payload)
+        self._counts[_NAMES[kind]] += 1
+        if kind == EvaluatedKind.REPETITION:
+            return
+        if builds_on != self._checksum:
+            text = f"entry {entry.id} was evaluated on another state than that after entry {self._indexes[-1]}"
+            raise self._checker.violated("void entry", text)
+        self._checksum = next_checksum(payload)
+        raw, logged = None, Logged(entry.index, elapsed_ms)
+        if kind >= EvaluatedKind.PART:
+            self._parts = [*self._parts, changes] if int.from_bytes(outcome) else [changes]
+            if kind == EvaluatedKind.PART:
+                return
+            logged, changes = logged._replace(migrations=call.decode()), b"".join(self._parts)
+            self._counts["migration"] += bool(call)
+        else:
+            result, refusal = open_reply(outcome)
+            known, value = self._types.decode_logged(call, result)  # type: ignore[attr-defined]
+            error = refusal and for_python(refusal)
+            logged = logged._replace(call=known, is_timer=kind == EvaluatedKind.TIMER, result=value, error=error)
+            self._check_failure(f"{method_in(call)} at entry {entry.index}", error)
+            raw = None if logged.is_timer else self._types.encode_request(known)
+            outcome = outcome if raw is None else self.outcome(raw, refusal or value)
+        self._logged[entry.index] = logged, changes
+        context, source = ApplyContext(entry.index, time_ms, elapsed_ms), Source("the leader", self._scenario.new)
+        self._add(Executed(raw, context, self._indexes[-1], outcome, Summary("", b"", ()), b"", source))
+
+    def _check_failure(self, what: str, error: object) -> None:
+        """Fail the run for an exception in a method, although the cluster survives it."""
+        if isinstance(error, CallFailed) and not is_timeout(error) and not self._scenario.has_bugs:
+            raise self._checker.violated("application", f"{what}: {error}")
+
+    def outcome(self, raw: bytes, result: Any) -> bytes:
+        """See :meth:`Ledger.outcome`. It lacks what the oldest release does not know, as some clients get it."""
+        if not isinstance(result, DomainError) and (old := self._scenario.old) is not self._scenario.new:
+            with suppress(ConversionError):
+                encoded = self._scenario.new.result_codec(raw).encode(result)
+                result = old.client_result(raw, old.result_codec(raw).decode(encoded))
+        return super().outcome(raw, result)
+
+    def counts(self) -> Counter[str]:
+        """See :meth:`Ledger.counts`."""
+        return self._counts
+
+    # The replicas
+
+    def migrates(self, previous: int, index: int) -> bool:
+        """Return whether the entry that follows a change is that of a migration, and has this index."""
+        return index in self._logged and self._logged[index][0].call is None and self._previous(index) == previous
+
+    def _previous(self, index: int) -> int | None:
+        return self.entries[index].previous if index in self.entries else None
+
+    def follows(self, name: str, previous: int, index: int) -> None:
+        """Check that a node has neither skipped nor repeated a change."""
+        if self._previous(index) != previous:
+            text = f"{name} applies entry {index} after {previous}, but it follows {self._previous(index)}"
+            raise self._checker.violated("state machine safety", text)
+
+    def has_state(self, name: str, index: int, digest: bytes) -> None:
+        """Check that a machine has the same state after an entry as the first one that has got there."""
+        index = self.last_change(index)
+        known, first = self._digests.setdefault(index, (digest, name))
+        if digest != known:
+            raise self._checker.violated("determinism", f"{name} and {first} have different states after entry {index}")
+
+    # The clients
+
+    def has_read(self, floor: int, index: Any, read: Any, result: Any) -> None:
+        """See :meth:`Ledger.has_read`. The index is a :class:`Reading`."""
+        self._check_failure(short(read), result)
+        self.highest = max(self.highest, self.last_change(index.first))
+        first, last = max(floor, self.last_change(index.first)), self.last_change(index.last)
+        self.readings.append((index._replace(first=first, last=last), _by_value(result)))
+
+    # Final checks
+
+    def _check_states(self, actions: Callable[[Random, int], Action]) -> None:
+        """Apply all changes to a new machine of each release; compare it with the nodes, the reads and the model."""
+        self.read_log(len(self._checker.committed), lambda _: None)
+        machines = {each: self._replica(each) for each in self._scenario.versions if not each.is_broken}
+        model, matches = self._scenario.make_model(), [list[int]() for _ in self.readings]
+        for index in self._indexes:
+            if index:
+                self._apply_to(machines, index)
+                leading = next(machine for machine in machines.values() if _leads(machine))
+                if model is not None and (wrong := model(self._logged[index][0], leading)):
+                    raise self._checker.violated("model", f"{short(self._logged[index][0])}: {wrong}")
+            for (reading, result), found in zip(self.readings, matches, strict=True):
+                if reading.first <= index <= reading.last and _shows(machines.get(reading.version), reading, result):
+                    found.append(index)
+        self._check_reads(matches)
+
+    def _apply_to(self, machines: dict[Version, Any], index: int) -> None:
+        if changes := self._logged[index][1]:
+            for machine in machines.values():
+                try:
+                    result_now(maybeDeferred(machine.apply, [changes], self.entries[index].context))
+                except ChangesDiffer as error:
+                    raise self._checker.violated("determinism", f"entry {index}: {error}") from error
+        if index in self._digests:
+            self.has_state("a new machine", index, digest_of(machines[self._scenario.new]))
+
+    def _check_reads(self, matches: list[list[int]]) -> None:
+        """Check that each read can have seen a state, and none an older one than a read that had ended before it.
+
+        :param matches: for each read, the states that give its result.
+        """
+        seen = [0]
+        for (reading, result), found in zip(self.readings, matches, strict=True):
+            text = f"{short(reading.read)} returned {short(result)}"
+            if not found:
+                text += f", which fits no state from entry {reading.first} to {reading.last}"
+                raise self._checker.violated("reads", text)
+            floor = seen[reading.after]
+            if found[-1] < floor:
+                raise self._checker.violated("real time", f"{text}, as after entry {found[-1]}, but {floor} was read")
+            seen.append(max(seen[-1], next(each for each in found if each >= floor)))
+
+
+def _release_of(machine: Any) -> Any:
+    return machine.release(machine.records.leading.cluster_id)
+
+
+def _leads(machine: Any) -> bool:
+    release = _release_of(machine)
+    return bool(release.number == release.leading)
+
+
+def _shows(machine: Any, reading: Reading, result: Any) -> bool:
+    """Return whether the release of a read may read a machine's state, and then gets this result."""
+    if machine is None or not (release := _release_of(machine)).number or release.pending:
+        return False
+    read = reading.read
+    try:
+        if isinstance(read, Query):
+            answer, convert = machine.answer(read), reading.version.types.result_codec(read).copy
+            expected = answer.run(convert) if isinstance(answer, PausingQuery) else result_now(answer.start(convert))
+        else:
+            expected = machine.read(read)
+    except DomainError as error:
+        expected = error
+    except Exception as error:  # the application may raise anything
+        expected = call_failed(error)
+    return not differ(_by_value(expected), result)
+
+
+def _by_value(outcome: Any) -> Any:
+    return str(outcome) if isinstance(outcome, CallFailed) else by_value(outcome)

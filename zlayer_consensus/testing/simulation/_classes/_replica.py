@@ -1,0 +1,113 @@
+"""Observes the state of a class in one process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import Deferred, fail
+from twisted.python.failure import Failure
+
+from ...._encoding.raft_types import Query
+from ....errors import CallFailed, DomainError, UnknownCall
+from ....node import Change, ConsensusNode, SnapshotRestored
+from ....storage import ApplyContext
+from ..._contracts._state_machine import digest_of
+from ..._node_internals import NodeInternals
+from .._replica import Proxy
+from .._scenario import Version
+from ._ledger import ClassLedger, Reading, is_timeout
+from ._threads import Threads
+
+
+class ClassReplica:
+    """Like ``Replica``, for the machine of a class. Call :meth:`attach` before the node starts.
+
+    :param changed: called with the index after each change, and with whether a snapshot was restored.
+    :param timers_hidden: returns whether the machine should currently report that it has no timers.
+    """
+
+    def __init__(
+        self,
+        machine: Any,
+        version: Version,
+        ledger: ClassLedger,
+        threads: Threads,
+        changed: Callable[[int, bool], object],
+        timers_hidden: Callable[[], bool],
+    ) -> None:
+        self.machine = machine
+        self.index = 0
+        """The index of the last command, timer or migration that the state includes."""
+        self._version = version
+        self._ledger = ledger
+        self._threads = threads
+        self._changed = changed
+        self._name = f"node {threads.clock.node_id}"
+        machine.use_threads(threads.make_executor)
+        replaced = {"apply": self._apply, "next_due": lambda: None if timers_hidden() else machine.next_due()}
+        self.watched: Any = Proxy(machine, replaced)
+        """The proxy of the machine that is passed to the node."""
+
+    def attach(self, node: ConsensusNode) -> None:
+        """Observe the node that runs the machine."""
+        self._node, self._internals = node, NodeInternals(node)
+        node.on_state_change(self._state_changed)
+
+    def next_timer(self) -> int | None:
+        """Return the cluster time at which the next timer is due."""
+        due_ms: int | None = self.machine.next_due()
+        return due_ms
+
+    def _reach(self) -> int:
+        """Let the ledger read the log as far as this node knows it to be committed; return that index."""
+        core = self._internals.core
+        assert core is not None
+        self._ledger.read_log(core.commit_index, core.term_at)
+        return core.commit_index
+
+    def _apply(self, command: list[bytes], context: ApplyContext) -> Deferred[None] | None:
+        self._reach()
+        applying: Deferred[None] | None = self.machine.apply(command, context)
+        if applying is None:
+            self._compare(context.index)
+            return None
+        return applying.addCallback(lambda _: self._compare(context.index))
+
+    def _compare(self, index: int) -> None:
+        if self._internals.running:
+            self._threads.is_inline = True
+            try:
+                self._ledger.has_state(self._name, index, digest_of(self.machine))
+            finally:
+                self._threads.is_inline = False
+
+    def _state_changed(self, change: Change) -> None:
+        self._reach()
+        is_restored = isinstance(change, SnapshotRestored) and not self._ledger.migrates(self.index, change.index)
+        if is_restored:
+            self._compare(change.index)
+        else:
+            self._ledger.follows(self._name, self.index, change.index)
+        self.index = self._ledger.last_change(change.index)
+        self._changed(change.index, is_restored)
+
+    def read(self, read: Any, timeout: float | None, forward: bool | None, linearizable: bool) -> Deferred[Any]:
+        """Send a query of the clients, or a function for ``read_state``; fires with a ``Reading`` and the result."""
+        node, first, after = self._node, self._internals.applied, len(self._ledger.readings) * linearizable
+
+        def ended(result: Any) -> Any:
+            if isinstance(result, Failure):
+                if not result.check(DomainError, CallFailed) or is_timeout(result.value):
+                    return result
+                result = result.value
+            return Reading(self._version, own, first, self._reach(), after), result
+
+        if not isinstance(read, Query):
+            own = read
+            return node.read_state(read, timeout, linearizable=linearizable, forward=forward).addBoth(ended)
+        try:
+            own = self._version.own_call(read)
+        except UnknownCall:
+            return fail()
+        return node.query(own, timeout, linearizable=linearizable, forward=forward).addBoth(ended)
