@@ -147,12 +147,14 @@ class RemindersExampleTests(SynchronousTestCase):
     def test_reminder_is_sent_by_the_new_leader_after_a_crash(self) -> None:
         program = example("reminders")
         with Cluster(program.reminders) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
-            number, _ = cluster.wait(cluster.node().propose_with_index(program.Reminders.remind("tea", 5)))
+            cluster.propose(program.Reminders.remind("tea", 5))
             cluster.crash(cluster.leader())
             cluster.advance(20.0)
-            sent = f"sending reminder {number} in term {cluster.node().metrics().term}: tea"
-            self.assertEqual(cluster.read(vars), {"outbox": {}})
-        self.assertEqual(sorted(printed.getvalue().splitlines()), ["due: tea", "due: tea", sent])
+            with patch("subprocess.run") as run:
+                cluster.run_tasks()
+            self.assertEqual(cluster.pending_tasks(), [])
+        self.assertEqual([each.kwargs["input"] for each in run.call_args_list], ["tea"])
+        self.assertEqual(printed.getvalue().splitlines(), ["due: tea", "due: tea"])
 
 
 class NextNumberExampleTests(ClientTestCase):

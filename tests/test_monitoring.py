@@ -82,6 +82,8 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
         {"zconsensus_backup_timestamp_seconds": "600x500", "zconsensus_backup_interval_seconds": "1200x500"}, 104, 107,
     ),
     "ZconsensusCallsFail": ({'zconsensus_problem{kind="calls_fail"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusTasksStuck": ({'zconsensus_problem{kind="tasks_fail"}': "_x9 1x80"}, 16, 18),
+    "ZconsensusScheduleAhead": ({'zconsensus_problem{kind="schedule_ahead"}': "_x9 1x40"}, 2, 3),
     "ZconsensusSlowMethod": ({'zconsensus_problem{kind="slow_method"}': "_x9 1x80"}, 16, 18),
     "ZconsensusMethodHangs": ({'zconsensus_problem{kind="method_hangs"}': "_x9 1x40"}, 2, 3),
     "ZconsensusMemberUnfit": ({'zconsensus_problem{kind="unfit"}': "_x9 1x40"}, 2, 3),

@@ -267,7 +267,9 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.addCleanup(machines.close)
         text = PAGES["README"].read_text(encoding="utf-8")
         programs = re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text)
-        self.assertEqual(len(programs), text.count("```python"))
+        [excerpt] = re.findall(r"(?s)```python\n( .*?)```", text)
+        self.assertIn(excerpt, (ROOT / "examples" / "reminders.py").read_text(encoding="utf-8"))
+        self.assertEqual(len(programs) + 1, text.count("```python"))
         for name, code in programs:
             (machines.home / name).write_text(code, encoding="utf-8")
         pasted = "".join(block for _, block in blocks("README") if not SKIPPED.search(block))

@@ -65,7 +65,9 @@ from .errors import VersionTooOld as VersionTooOld
 from .errors import ClusterTooOld as ClusterTooOld
 from ._encoding.raft_types import Command as Command
 from .replicated import command as command
+from .replicated import current_task as current_task
 from .replicated import query as query
+from .replicated import task as task
 from .replicated import Replicated as Replicated
 from .errors import CallFailed as CallFailed
 from .errors import MemberUnfit as MemberUnfit

@@ -23,6 +23,7 @@ __all__ = [
     "Problem",
     "ReleaseStatus",
     "Status",
+    "TaskStatus",
 ]
 
 
@@ -168,6 +169,25 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     can_lead: bool = False
 
 
+class TaskStatus(Struct, frozen=True, omit_defaults=True):
+    """The tasks of one method in a node's state.
+
+    :param waiting: those that are not running at this node.
+    :param running: those that are. Only a leader starts tasks.
+    :param failing: how many of all these have failed at least once.
+    :param oldest_seconds: the cluster time since the oldest was enqueued. At a follower, it ends at the last entry.
+    :param exception: the type of the last exception of those that are failing.
+    :param text: its text. Over HTTP, it is empty for a client that may not read.
+    """
+
+    waiting: int = 0
+    running: int = 0
+    failing: int = 0
+    oldest_seconds: float = 0.0
+    exception: str = ""
+    text: str = ""
+
+
 class MethodStatus(Struct, omit_defaults=True):
     """The calls of one method of the application at a node since its start, including those that it has replayed.
 
@@ -306,6 +326,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param applied_version: the version of its state, which follows once the state is converted; 0 if it is not known.
     :param release: for a class, how this member's code relates to its state; otherwise None.
     :param methods: the calls of the application's methods, by name.
+    :param tasks: the pending tasks of a class, by method.
     :param pending_timers: for an application that is a class, the number of its timers; otherwise None.
     :param state_bytes: for a class, the size of its database, or of its encoded fields.
     :param toolkit_level: the feature level of zlayer-consensus that this node understands.
@@ -400,6 +421,7 @@ class Status(Struct, frozen=True, kw_only=True):
     loop: LoopStatus | None = None
     digest: DigestStatus | None = None
     methods: dict[str, MethodStatus] = field(default_factory=dict)
+    tasks: dict[str, TaskStatus] = field(default_factory=dict)
     pending_timers: int | None = None
     state_bytes: int | None = None
 

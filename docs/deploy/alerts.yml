@@ -183,11 +183,26 @@ groups:
           runbook: "Scheduled backups (docs/backup.rst)"
 
       - alert: ZconsensusCallsFail
-        expr: max by (job, subject) (zconsensus_problem{kind=~"calls_fail|timers_fail"}) == 1
+        expr: max by (job, subject) (zconsensus_problem{kind=~"calls_fail|timers_fail|schedule_fails"}) == 1
         labels: { severity: warning }
         annotations:
           summary: "The method {{ $labels.subject }} of {{ $labels.job }} raises exceptions"
           runbook: "An exception in the application (docs/troubleshooting.rst)"
+
+      - alert: ZconsensusTasksStuck
+        expr: max by (job, subject) (zconsensus_problem{kind=~"tasks_fail|task_hangs"}) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of {{ $labels.subject }} of {{ $labels.job }} keep failing, or hang"
+          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+
+      - alert: ZconsensusScheduleAhead
+        expr: max by (job, subject) (zconsensus_problem{kind="schedule_ahead"}) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "The schedule {{ $labels.subject }} of {{ $labels.job }} waits, as its last run is in the future"
+          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
 
       - alert: ZconsensusSlowMethod
         expr: max by (job, subject) (zconsensus_problem{kind="slow_method"}) == 1

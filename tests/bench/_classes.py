@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from ._clusters import ZLayer, request_json
 from ._measure import OURS, Meter, Row, measure_in_rounds
@@ -68,7 +68,7 @@ def measure_classes(
     states = [("fields", sizes[0]), ("database", sizes[0]), *(("fields", size) for size in sizes[1:])]
     for application, size in states:
         with ExitStack() as stack:
-            clusters = {}
+            clusters = dict[str, Any]()
             for source in filter(None, [str(Path(__file__).parents[2]), against]):
                 home = f"{directory}/{application}-{size}-{len(clusters)}"
                 cluster = stack.enter_context(_Classes(home, source, application, size))

@@ -12,6 +12,7 @@ import pytest
 
 from tests import ROOT
 from zlayer_consensus import blocking
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 
 pytestmark = pytest.mark.slow
 
@@ -92,6 +93,46 @@ def test_program_can_exit_without_closing_its_client_and_leaves_its_lock_to_expi
     """
     assert output_of(program, address) == ["1", "[]"]
     assert [each.key[:5] for each in client.scan()] == [b"at ex", b"lock/", b"lock/"]
+
+
+def test_program_with_an_embedded_node_exits_although_tasks_hang(tmp_path: Path) -> None:
+    program = f"""
+        import asyncio, dataclasses
+        import zlayer_consensus as zc
+
+        hanging = threading.Semaphore(0)
+
+        def hang():
+            print(zc.current_task().attempt, flush=True)
+            hanging.release()
+            threading.Event().wait()
+
+        @dataclasses.dataclass
+        class Work(zc.Replicated):
+            @zc.command
+            def begin(self, is_async: bool) -> None:
+                (self._awaits if is_async else self._blocks).enqueue()
+
+            @zc.task
+            @staticmethod
+            def _blocks() -> None:
+                hang()
+
+            @zc.task
+            @staticmethod
+            async def _awaits() -> None:
+                await asyncio.to_thread(await asyncio.to_thread(lambda: hang))
+
+        node = blocking.Node(1, [zc.InitialMember(1, sys.argv[1])], {str(tmp_path / "data")!r}, Work)
+        node.start()
+        for is_async in (False, True):
+            node.propose(Work.begin(is_async))
+            hanging.acquire()
+    """
+    with started(program, f"127.0.0.1:{free_ports(1)[0]}") as process:
+        printed, errors = process.communicate(timeout=120)
+    assert (process.returncode, printed.split()) == (0, ["1", "1"])
+    assert "stops while tasks of _awaits, _blocks are running" in errors
 
 
 def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client: blocking.Client) -> None:

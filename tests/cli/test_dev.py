@@ -104,8 +104,10 @@ def project(tmp_path: Path) -> Path:
 
 
 def test_saved_files_take_effect_with_the_same_data_also_after_mistakes(project: Path) -> None:
-    (project / "steps.py").write_text("STEP = (")
+    (project / "steps.py").unlink(missing_ok=True)
     with running(project) as dev:
+        assert "No module named 'steps'" in dev.until(_WAITING)
+        (project / "steps.py").write_text("STEP = (")
         assert dev.until(_WAITING).count("SyntaxError") == 1
         (project / "steps.py").write_text("STEP = 1")
         dev.until(_READY)

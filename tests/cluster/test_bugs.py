@@ -89,5 +89,5 @@ def test_endless_command_timer_and_query_fail_and_are_named(running: Running) ->
         running.client.query(running.kind.all())
     running.assert_unharmed()
     assert running.problems("timers_fail") == {"_timer": "has a timer of _timer that failed, last with TimeoutError"}
-    assert (running.problems("calls_fail").keys(), running.problems("method_hangs")) == ({"add", "ask", "_timer"}, {})
+    assert (set(running.problems("calls_fail")), running.problems("method_hangs")) == ({"add", "ask", "_timer"}, {})
     assert "in _do\n" in running.log()

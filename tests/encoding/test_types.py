@@ -200,7 +200,7 @@ class PlainValueTests(SynchronousTestCase):
             ({Unsupported(): 1}, "request[a Unsupported]"),
             (defaultdict(int), "request: a value of type defaultdict"),
             ({"o": OrderedDict()}, "request['o']: a value of type OrderedDict"),
-            (datetime.datetime(2024, 1, 1, tzinfo=zoneinfo.ZoneInfo("UTC")), "a fixed offset from UTC"),
+            (datetime.time(1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin")), "needs an offset from UTC"),
             ([datetime.datetime(2024, 1, 1, fold=1)], "request[0]"),
             (["\ud800"], "request[0]"),
             ({"\ud800": 1}, "request['\\ud800']"),

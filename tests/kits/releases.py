@@ -228,7 +228,9 @@ class Deployment:
         """Return the status and the body of a response; 0 and the error if there is none."""
         connection = http.client.HTTPConnection(self.addresses[node_id - 1], timeout=WAIT_TIMEOUT)
         try:
-            connection.request(method, path, body and json.dumps(body), {"Content-Type": "application/json"})
+            connection.request(
+                method, path, None if body is None else json.dumps(body), {"Content-Type": "application/json"}
+            )
             response = connection.getresponse()
             data = response.read()
             return response.status, json.loads(data) if response.status == 200 and path != "/ready" else data

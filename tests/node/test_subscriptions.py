@@ -30,7 +30,7 @@ def changes_at(node: ConsensusNode) -> list[Change]:
 
 
 class ReactingTestCase(NodeTestCase):
-    settings = {"max_in_snapshot_log_to_keep": 0, "snapshot_policy": "never"}  # noqa: RUF012
+    settings = {"max_in_snapshot_log_to_keep": 0, "snapshot_policy": "never"}
 
     def write_and_snapshot_without(self, node: ConsensusNode) -> int:
         """Set ``n`` to 3 while a node is cut off, so that it needs a snapshot; return the snapshot's index."""

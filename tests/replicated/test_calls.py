@@ -217,7 +217,7 @@ def test_invalid_time_of_a_timer_is_a_refusal(app: Running, after: object) -> No
 
 
 def test_time_of_a_timer_that_is_no_number_is_a_bug(app: Running) -> None:
-    with pytest.raises(zc.CallFailed, match="TypeError: after must be a number of seconds"):
+    with pytest.raises(zc.CallFailed, match="TypeError: after must be a number of seconds or"):
         app.cluster.propose(Alarms.set(["a"], "1"))
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Any
+from typing import Any, Self
 
 import pytest
 
@@ -36,6 +36,21 @@ class UnprintableError(Exception):
         raise SystemExit
 
 
+class MisleadingError(Exception):
+    def __getattr__(self, name: str) -> object:
+        raise KeyError(name)
+
+
+@dataclass(frozen=True)
+class FrozenRefusal(zc.DomainError):
+    seat: str
+
+
+class RefusalWithNew(zc.DomainError):
+    def __new__(cls, seat: str) -> Self:
+        return super().__new__(cls, seat)
+
+
 def _raise(error: BaseException) -> None:
     raise error
 
@@ -48,6 +63,7 @@ BUGS: dict[str, Callable[[], object]] = {
     "KeyboardInterrupt": lambda: _raise(KeyboardInterrupt()),
     "StopIteration": lambda: next(iter(())),
     "StorageFailed": lambda: _raise(StorageFailed("writing", "a file of the application", "it has failed")),
+    "MisleadingError": lambda: _raise(MisleadingError()),
     "UnprintableError": lambda: _raise(UnprintableError()),
 }
 BROKEN: set[str] = set()
@@ -276,3 +292,54 @@ def test_cluster_for_tests_raises_a_bug_with_its_traceback_even_from_a_timer(kin
             cluster.advance(1.5)
         assert isinstance(raised.value.__cause__, StopIteration)
         assert cluster.query(Methods.all()) == []
+
+
+@dataclass(frozen=True)
+class Seat:
+    row: int
+
+
+@dataclass
+class Hall(zc.Replicated, name="hall"):
+    rows: dict[str, int] = field(default_factory=dict)
+
+    @zc.command
+    def refuse(self, is_frozen: bool) -> None:
+        self.rows["lost"] = 1
+        raise FrozenRefusal("A1") if is_frozen else RefusalWithNew("A1")
+
+    @zc.command
+    def misspell(self) -> None:
+        self.rows["lost"] = rows  # type: ignore[name-defined]  # noqa: F821
+
+
+@dataclass
+class LaterHall(Hall, name="hall"):
+    @zc.command
+    def price(self, seats: set[Seat]) -> dict[Seat, int]:
+        return dict.fromkeys(seats, 10)
+
+
+@pytest.mark.parametrize("kind", [FrozenRefusal, RefusalWithNew])
+def test_refusal_of_an_unusual_class_arrives_and_stops_no_member(kind: type[zc.DomainError]) -> None:
+    with Cluster(Hall) as cluster:
+        with pytest.raises(kind):
+            cluster.propose(Hall.refuse(kind is FrozenRefusal))
+        cluster.advance(1)
+        assert cluster.read(lambda hall: hall.rows) == {}
+
+
+def test_name_error_stops_no_member_although_python_looks_for_a_similar_name_in_self() -> None:
+    with Cluster(Hall) as cluster:
+        with pytest.raises(zc.CallFailed, match="NameError"):
+            cluster.propose(Hall.misspell())
+        cluster.advance(1)
+        assert cluster.read(lambda hall: hall.rows) == {}
+
+
+def test_old_member_with_subscribers_applies_an_unknown_call_that_has_objects_as_keys() -> None:
+    with Cluster[Any, Any, Any](Hall) as cluster:
+        cluster.restart(1, LaterHall)
+        assert cluster.propose(LaterHall.price({Seat(1)})) == {Seat(1): 10}
+        cluster.advance(1)
+        assert len({cluster.node(each).metrics().last_applied for each in (1, 2, 3)}) == 1

@@ -13,17 +13,28 @@ from tests.kits.classes import ClassTestCase, Ledger
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.examples import example
 from tests.kits.hosts import client_resource
+from tests.kits.mailer import Mailer
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.replicated._records import SCHEDULE, StoredCall
+
+READ, WRITE, ADMINISTER = ({each: (b"",)} for each in (zc.Right.READ, zc.Right.WRITE, zc.Right.ADMINISTER))
+RIGHTS = {
+    "nobody": {},
+    "reader": READ,
+    "writer": READ | WRITE,
+    "admin": ADMINISTER,
+    "auditor": ADMINISTER | READ,
+    "operator": ADMINISTER | READ | WRITE,
+}
 
 
-class MonitoringTests(ClassTestCase):
-    def setUp(self) -> None:
-        self.node = self.start(Ledger, 1)
-        self.propose(Ledger.add(1))
-        self.cluster.error(self.node.propose(Ledger.add(7007)), zc.CallFailed)
+class ServedTestCase(ClassTestCase):
+    def serve(self, kind: type) -> None:
+        """Start a node, and its interface for the clients in ``RIGHTS``."""
+        self.node = self.start(kind, 1)
         self.clients = Clients()
-        for name, rights in (("reader", {zc.Right.READ: (b"",)}), ("nobody", {})):
+        for name, rights in RIGHTS.items():
             file = self.enterContext(tempfile.NamedTemporaryFile(buffering=0))
             file.write(name.encode() * 8)
             self.clients.add(zc.Principal(name, rights), file.name)
@@ -31,15 +42,64 @@ class MonitoringTests(ClassTestCase):
         self.site = client_site(parse(BOOTSTRAP), clock, 100, zc.TimeBudget(clock))
         client_resource(self.node, self.node.machine, clock, clients=self.clients).serve_at(self.site)
 
-    def get(self, path: str, client: str) -> bytes:
-        """Return the response, as far as it has arrived after a second."""
+    def get(self, path: str, client: str, body: str = "") -> bytes:
+        """Return the response, as far as it has arrived after a second. With a body, the request is a POST."""
         wire, channel = StringTransport(), self.site.buildProtocol(None)
         channel.makeConnection(wire)
-        head = f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1:8001\r\nAuthorization: Bearer {client * 8}\r\n\r\n"
-        channel.dataReceived(head.encode())
+        head = f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nHost: 127.0.0.1:8001\r\n"
+        head += f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n" if body else ""
+        channel.dataReceived(f"{head}Authorization: Bearer {client * 8}\r\n\r\n{body}".encode())
         self.cluster.run(1.1)
         channel.connectionLost(Failure(ConnectionDone()))
         return bytes(wire.value())
+
+
+class TaskTests(ServedTestCase):
+    def setUp(self) -> None:
+        self.serve(Mailer)
+        self.propose(Mailer.mail("anna"))
+        self.cluster.run(0.1)
+
+    def test_error_of_a_task_has_its_text_only_for_a_client_that_may_read(self) -> None:
+        for path in ("/v1/status", "/v1/cluster", "/v1/events"):
+            bodies = [self.get(path, name) for name in ("reader", "nobody")]
+            shown = [(b'"exception":"OSError"' in each, b"anna" in each) for each in bodies]
+            self.assertEqual(shown, [(True, True), (True, False)], path)
+
+    def test_metrics_count_tasks_by_method(self) -> None:
+        lines = self.get("/metrics", "nobody").decode().splitlines()
+        for line in (
+            'waiting{method="_send"}',
+            'failing{method="_send"}',
+            'last_error{exception="OSError",method="_send"}',
+        ):
+            self.assertIn(f"zconsensus_tasks_{line} 1.0", lines)
+
+    def test_sql_and_timers_need_the_right_to_administer_and_that_for_the_data(self) -> None:
+        for path, body, allowed in (
+            ("/v1/timers", "", ["auditor", "operator"]),
+            ("/v1/sql", '{"sql": "SELECT 1"}', ["auditor", "operator"]),
+            ("/v1/sql", '{"sql": "SELECT 1", "write": true}', ["operator"]),
+            ("/v1/timers", '{"action": "reset", "id": "_daily"}', ["operator"]),
+            ("/v1/calls/_zconsensus_write_sql", '{"client": "x", "sql": "SELECT 1"}', []),
+        ):
+            self.assertEqual([name for name in RIGHTS if b" 200 OK" in self.get(path, name, body)], allowed, body)
+
+    def test_reset_moves_the_next_run_of_a_schedule(self) -> None:
+        def due() -> int:
+            return StoredCall.decode(self.node.machine.records.items[SCHEDULE + b"_daily"]).due_ms
+
+        before = due()
+        self.cluster.run(10)
+        self.get("/v1/timers", "operator", '{"action": "reset", "id": "_daily"}')
+        self.assertApproximates(due() - before, 10_000, 1000)
+
+
+class MonitoringTests(ServedTestCase):
+    def setUp(self) -> None:
+        self.serve(Ledger)
+        self.propose(Ledger.add(1))
+        self.cluster.error(self.node.propose(Ledger.add(7007)), zc.CallFailed)
 
     def test_text_of_an_exception_is_shown_only_to_a_client_that_may_read(self) -> None:
         for path in ("/v1/status", "/v1/cluster", "/v1/events"):

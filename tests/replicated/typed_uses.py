@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, assert_type
 
 import zlayer_consensus as zc
@@ -35,6 +36,32 @@ class Seats(Part, name="seats"):
     @zc.query
     def customer(self, seat: str) -> str | None:
         return None
+
+
+@dataclass
+class Mail(zc.Replicated):
+    @zc.command(cron="0 2 * * *")
+    def send(self) -> None:
+        self._deliver.enqueue("anna")
+        self._notify.enqueue(times=2)
+        self._deliver("anna")  # type: ignore[operator]
+        Mail._notify(2)  # type: ignore[operator]
+        self._deliver.enqueue(1)  # type: ignore[arg-type]
+        self._notify.enqueue()  # type: ignore[call-arg]
+        self.timers.set(Mail.send(), after=timedelta(hours=1))
+        self.timers.set(Mail.send(), at=self.context.now)
+        self.timers.set(Mail.send(), at=60)  # type: ignore[call-overload]
+
+    @zc.task
+    @staticmethod
+    def _deliver(to: str) -> zc.Command[None]:
+        assert_type(zc.current_task().attempt, int)
+        return Mail.send()
+
+    @zc.task(concurrency=1)
+    @staticmethod
+    async def _notify(times: int) -> None:
+        pass
 
 
 class Jobs(ReplicatedDatabase):

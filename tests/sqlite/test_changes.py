@@ -326,7 +326,8 @@ class RecordTests(BatchTestCase):
         self.set_timer()
         self.assertIn("zconsensus_records", self.machine.explain(*self.digests()))
         self.successResultOf(restore_snapshot(self.follower, list(self.machine.snapshot())))
-        self.assertEqual((self.follower.next_due(), self.follower.measure()[0]), (6000, 1))
+        context = zc.ApplyContext(3, NOW_MS, 0)
+        self.assertEqual((self.follower.next_due(context), self.follower.measure()[0]), (6000, 1))
         self.assertEqual(self.follower.records.items, self.machine.records.items)
         self.assertEqual(*self.digests())
 

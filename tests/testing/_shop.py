@@ -2,7 +2,8 @@
 Classes of both kinds for the simulator, in three releases and a broken one, and a model of what they do.
 
 Their commands use the clock, ``uuid4``, random numbers and sets, and many fail after they have written. Each returns
-what it has drawn, so that the model can follow. ``scenario`` has fields for odd seeds, and a database for even ones.
+what it has drawn, so that the model can follow. They have timers of both kinds, a schedule, and a task that may fail.
+``scenario`` has fields for odd seeds, and a database for even ones.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
-from random import Random
+from datetime import timedelta
+from random import Random, choice
 from typing import Any
 from uuid import uuid4
 
 import zlayer_consensus as zc
+from zlayer_consensus.replicated._records import task_id
 from zlayer_consensus.sqlite import Database, ReplicatedDatabase
 from zlayer_consensus.testing.simulation import Propose, Scenario
 from zlayer_consensus.testing.simulation._actions import Logged
@@ -28,6 +31,7 @@ from zlayer_consensus.testing.simulation._scenario import Version
 
 _KEYS = 4
 _RECENT = 5
+_PERIOD_MS = 500
 _ENDINGS = {"return": 12, "refuse": 2, "raise": 2, "exit": 1, "wrong result": 1, "break": 1}
 
 
@@ -37,6 +41,7 @@ class Receipt:
 
     index: int
     elapsed_ms: int
+    time_ms: int
     note: str
     count: int
     recent: list[int]
@@ -50,6 +55,11 @@ class Contents:
     notes: dict[int, str]
     tags: set[int]
     recent: list[int]
+
+
+def _parcels(token: int, index: int) -> list[str]:
+    """Return the arguments of the tasks that ``add`` enqueues: none, one or two."""
+    return [f"{token}/{index}/{number}" for number in range(token % 4 - 1)]
 
 
 class Shop(zc.Replicated):
@@ -78,6 +88,9 @@ class Shop(zc.Replicated):
         note = self.write(token, key, f"{uuid4()} {time.time()} {self.context.now}")
         if after is not None:
             self.timers.set(Shop._ring(key), after=after)
+            self.timers.set(Shop._alarm(key), at=self.context.now + timedelta(seconds=after))
+        for parcel in _parcels(token, self.context.index):
+            self._ship.enqueue(parcel)
         if ending == "refuse":
             raise zc.DomainError("refused", details={"count": count})
         if ending == "raise":
@@ -88,7 +101,8 @@ class Shop(zc.Replicated):
             self.break_storage()
         if ending == "wrong result":
             return count  # type: ignore[return-value]
-        return Receipt(self.context.index, self.context.elapsed_ms, note, count, self.dump().recent)
+        context = self.context
+        return Receipt(context.index, context.elapsed_ms, context.time_ms, note, count, self.dump().recent)
 
     @zc.command(frees_space=True)
     def take(self, token: int) -> int:
@@ -106,6 +120,24 @@ class Shop(zc.Replicated):
         if count % 5 == 0:
             raise zc.DomainError("refused")
         return count // bool(count % 7)
+
+    @zc.command
+    def _alarm(self, key: int) -> int:
+        return self.context.time_ms
+
+    @zc.command(every=_PERIOD_MS / 1000)
+    def _tick(self) -> int:
+        self.raise_count(0, 1)
+        return self.context.time_ms
+
+    @zc.task(concurrency=2)
+    @staticmethod
+    def _ship(parcel: str) -> zc.Command[None] | None:
+        raise NotImplementedError("only its substitute runs")
+
+    @zc.command
+    def _shipped(self, parcel: str) -> None:
+        self.raise_count(1, 1)
 
     @zc.query
     def contents(self) -> Contents:
@@ -275,12 +307,24 @@ class Database3(Database2, name="shop"):
 
 
 class Model:
-    """Follows the logged calls with plain objects, and says what does not fit."""
+    """Follows the logged calls with plain objects, and says what does not fit.
 
-    def __init__(self) -> None:
+    :param attempts: the id and the parcel of each task that has run.
+    """
+
+    def __init__(self, attempts: set[tuple[str, str]]) -> None:
+        self._attempts = attempts
+        self._parcels = dict(attempts)
         self._state = Contents({}, {}, set(), [])
         self._timers: dict[int, int] = {}
         """The earliest time at which each may run."""
+        self._alarms: dict[int, float] = {}
+        """The same, by the wall clock."""
+        self._tasks: set[str] = set()
+        self._returned: set[str] = set()
+        """The parcels whose tasks have returned a call that has not run yet."""
+        self._last_tick: int | None = None
+        self._has_tick_failed = False
         self._migrations: list[str] = []
         self._bonus = self._last_index = 0
 
@@ -288,15 +332,34 @@ class Model:
         try:
             if entry.call is None:
                 self._migrate(entry.migrations)
+                if self._last_tick is None:
+                    self._start(machine)
             elif entry.call.name == "reward":
                 self._reward(entry, machine.definition.migrations)
             elif not is_timeout(entry.error):
                 getattr(self, f"_{entry.call.name.lstrip('_')}")(entry, **entry.call.arguments)
+            else:
+                self._time_out(entry.call, machine)
             _expect("the state", machine.read(lambda shop: shop.dump()), self._state)
-            _expect("the number of timers", machine.measure()[0], len(self._timers))
+            timers = len(self._timers) + len(self._alarms) + len(self._returned)
+            _expect("the number of timers", machine.measure()[0], timers)
+            _expect("the tasks", {each.arguments["parcel"] for each in machine.pending_tasks()}, self._tasks)
+            _expect("the last run of the schedule", machine.last_runs(), [("_tick", self._last_tick)])
         except AssertionError as error:
             return str(error)
         return ""
+
+    def _start(self, machine: Any) -> None:
+        [(_, self._last_tick)] = machine.last_runs()
+        _expect("the number of ids of tasks", len(self._parcels), len(self._attempts))
+        _expect("the number of parcels", len(set(self._parcels.values())), len(self._attempts))
+
+    def _time_out(self, call: Any, machine: Any) -> None:
+        """Allow a call to be tried again at any time of day. The entry does not say at which it has failed."""
+        if call.name == "_alarm":
+            self._alarms[call.arguments["key"]] = -math.inf
+        elif call.name == "_tick":
+            [(_, self._last_tick)], self._has_tick_failed = machine.last_runs(), True
 
     def _migrate(self, names: str) -> None:
         for name in filter(None, names.split(", ")):
@@ -323,6 +386,8 @@ class Model:
             self._last_index = receipt.index
             if after is not None:
                 self._timers[key] = receipt.elapsed_ms + math.ceil(1000 * after)
+                self._alarms[key] = receipt.time_ms + math.floor(1000 * after)
+            self._tasks.update(_parcels(token, receipt.index))
 
     def _take(self, entry: Logged, token: int) -> None:
         tags = self._state.tags
@@ -341,6 +406,33 @@ class Model:
             del self._timers[key]
         if entry.error is None:
             self._state.counts[key] = count
+
+    def _alarm(self, entry: Logged, key: int) -> None:
+        _expect("whether the alarm is due", self._alarms.pop(key, math.inf) <= entry.result, True)
+
+    def _tick(self, entry: Logged) -> None:
+        assert self._last_tick is not None
+        periods = (entry.result - self._last_tick) // _PERIOD_MS
+        _expect("whether a period has passed", periods > 0 or self._has_tick_failed, True)
+        if periods > 0:
+            self._last_tick = self._last_tick + _PERIOD_MS if periods == 1 else entry.result
+        self._has_tick_failed = False
+        self._raise_count(0)
+
+    def _zconsensus_end_task(self, entry: Logged, key: bytes, returned: bytes, error: str, **_: object) -> None:
+        _expect("whether the task has run", task_id(key) in self._parcels, True)
+        if (parcel := self._parcels[task_id(key)]) in self._tasks and not error:
+            self._tasks.remove(parcel)
+            if returned:
+                self._returned.add(parcel)
+
+    def _shipped(self, entry: Logged, parcel: str) -> None:
+        _expect("whether the call has yet to run", parcel in self._returned, True)
+        self._returned.remove(parcel)
+        self._raise_count(1)
+
+    def _raise_count(self, key: int) -> None:
+        self._state.counts[key] = self._state.counts.get(key, 0) + 1
 
     def _reward(self, entry: Logged, known: dict[str, Any]) -> None:
         # After a rollback, the second release finds its bonus renamed.
@@ -382,15 +474,26 @@ class Releases(Scenario):
             upgrade_to=classes[-1],
             commands=lambda random, client: _commands(unit, random, client),
             read=lambda shop: shop.dump(),
+            substitutes={"_ship": self._ship},
         )
+        self._attempts: set[tuple[str, str]] = set()
         self.versions[1:1] = [Version(classes[1], self.new), Version(classes[2], self.new, is_broken=True)]
         self.has_bugs = True
+
+    def _ship(self, parcel: str) -> zc.Command[None] | None:
+        self._attempts.add((zc.current_task().id, parcel))
+        ending = choice(["call"] * 6 + ["raise", "raise", "refuse", "nothing"])
+        if ending == "raise":
+            raise ConnectionError("the carrier is down")
+        if ending == "refuse":
+            raise zc.DomainError("refused")
+        return Shop._shipped(parcel) if ending == "call" else None
 
     def deploys(self, random: Random) -> list[int]:
         return random.choice(([1, 3], [1, 0, 3], [1, 2, 3], [2, 1, 3], [3, 1, 3], [3, 0], [1, 2, 1], [1, 3, 1]))
 
     def make_model(self) -> Model:
-        return Model()
+        return Model(self._attempts)
 
     def for_plan(self, plan: Plan) -> Scenario:
         classes = _FIELDS if plan.seed % 2 else _DATABASES

@@ -94,6 +94,36 @@ class Buggy(Tickets):
         return uuid4().hex + str(time.perf_counter_ns())
 
 
+@dataclass
+class Mailing(Tickets):
+    @zc.command
+    def order(self, number: int) -> None:
+        self._print.enqueue(number)
+        self._mail.enqueue(number)
+
+    @zc.task
+    @staticmethod
+    def _print(number: int) -> None:
+        REAL_EFFECTS.append(number)
+
+    @zc.task
+    @staticmethod
+    def _mail(number: int) -> zc.Command[None] | None:
+        REAL_EFFECTS.append(number)
+        return None
+
+    @zc.command
+    def _mailed(self, number: int) -> None:
+        raise LookupError("no such letter")
+
+
+REAL_EFFECTS: list[int] = []
+
+
+def orders(random: Random, client: int) -> Any:
+    return Mailing.order(random.getrandbits(32)) if random.random() < 0.3 else calls(random, client)
+
+
 def calls(random: Random, client: int) -> Any:
     return Tickets.draw(random.getrandbits(32)) if random.random() < 0.7 else Tickets.all()
 
@@ -116,10 +146,11 @@ def test_run_of_a_class_that_uses_the_clock_and_chance_follows_from_its_seed() -
 
 @pytest.mark.slow
 def test_run_of_a_database_through_deploys_follows_from_its_seed() -> None:
-    first = run_seed(SEED, _shop.scenario)
+    first = run_seed(10, _shop.scenario)
     assert first.verdict == "passed"
     assert first.counts["migration"] > 1
-    assert run_seed(SEED, _shop.scenario) == first
+    assert first.counts["task started"]
+    assert run_seed(10, _shop.scenario) == first
 
 
 @pytest.mark.slow
@@ -156,6 +187,29 @@ def test_bug_in_a_method_fails_the_run(call: Any, invariant: str, text: str) -> 
     outcome = failure(Buggy, commands=lambda random, client: random.choice([call, calls(random, client)]))
     assert outcome.invariant == invariant
     assert text in outcome.text
+
+
+@pytest.mark.slow
+def test_only_the_substitutes_of_tasks_run() -> None:
+    mailed: list[int] = []
+    simulate(Mailing, commands=orders, substitutes={"_mail": lambda number: mailed.append(number)}, seeds=[SEED])
+    assert mailed
+    assert not REAL_EFFECTS
+
+
+@pytest.mark.slow
+def test_call_that_an_async_substitute_returns_is_run() -> None:
+    async def mail(number: int) -> zc.Command[None]:
+        return Mailing._mailed(number)
+
+    outcome = failure(Mailing, commands=orders, substitutes={"_mail": mail})
+    assert outcome.invariant == "application"
+    assert "no such letter" in outcome.text
+
+
+def test_substitute_for_a_method_that_is_no_task_is_refused() -> None:
+    with pytest.raises(TypeError, match="no task order"):
+        simulate(Mailing, commands=orders, substitutes={"order": print})
 
 
 def test_read_may_see_an_older_state_than_another_only_if_they_overlap() -> None:

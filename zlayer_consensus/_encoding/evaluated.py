@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from enum import IntEnum
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
+
+from . import cbor
+from .plain import CBOR_DEPTH, Problem, unwrap
 
 MAX_ENTRY_BYTES: Final = 8 << 20
 """The limit for the call, the result and the changes of one command together."""
+OWN_PREFIX: Final = "_zconsensus_"
+"""Begins the names of the commands and queries that every class has for the toolkit's own use."""
 _HEAD: Final = Struct("<BIII")
 """The kind, the checksum, and the lengths of the call and of the outcome."""
 _NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
@@ -67,6 +72,18 @@ class Evaluated(NamedTuple):
 def next_checksum(payload: bytes) -> int:
     """Return the checksum by which the next entry refers to this one. It covers all earlier ones, by ``builds_on``."""
     return crc32(payload)
+
+
+def without_types(data: bytes) -> Any:
+    """Decode a call or a result without its class. An object is a dict.
+
+    Since a dict can be no key and no member of a set, a value with such a one stays as it is on the wire.
+    """
+    wire = cbor.loads(data, max_depth=CBOR_DEPTH)
+    try:
+        return unwrap(wire)
+    except Problem:
+        return wire
 
 
 def method_in(call: bytes) -> str:

@@ -7,10 +7,15 @@ import os
 import sys
 import traceback
 from collections.abc import Iterable
+from itertools import dropwhile
 from threading import Thread
+from types import FrameType
 from typing import Final
 
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_FRAMEWORKS: Final = frozenset((*sys.stdlib_module_names, "twisted", "klein", __name__.partition(".")[0])) - {
+    "__main__"
+}
 
 
 class Interrupted(SystemExit):
@@ -33,6 +38,26 @@ def stack_of(thread: Thread) -> list[traceback.FrameSummary]:
     """Return the frames of the application that a thread is executing, outermost first."""
     frame = sys._current_frames().get(thread.ident or 0)
     return [] if frame is None else application_frames(traceback.extract_stack(frame))
+
+
+def blocking_call(thread: Thread) -> tuple[str, str] | None:
+    """Return the function of the application that a reactor's thread is executing, with its line, and the stack.
+
+    The application is the first package, other than a framework, that the reactor has called. None if there is none.
+    """
+    top = sys._current_frames().get(thread.ident or 0)
+    frames = [] if top is None else list(traceback.walk_stack(top))[::-1]
+    frames = list(dropwhile(lambda each: _package_of(each[0]) != "twisted", frames))  # these have started the reactor
+    frames = list(dropwhile(lambda each: _package_of(each[0]) in _FRAMEWORKS, frames))
+    if not frames:
+        return None
+    frame, line = [each for each in frames if _package_of(each[0]) == _package_of(frames[0][0])][-1]
+    name = f"{frame.f_code.co_qualname} ({os.path.basename(frame.f_code.co_filename)}:{line})"
+    return name, "".join(traceback.StackSummary.extract(frames).format()).rstrip()
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def application_frames(frames: Iterable[traceback.FrameSummary]) -> list[traceback.FrameSummary]:

@@ -22,7 +22,7 @@ from twisted.internet.defer import Deferred
 from .._util.sync import sync_directory_of, sync_file
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
 from ..kv import ConsensusClient
-from ..node import application_of, decode_members
+from ..node import application_of, decode_members, shapes_in
 from ..storage import BACKUP_MAGIC, BackupFile, DirectoryBackup, DirectorySummary
 from ._cluster._remote import Remote, cluster_command
 from ._exit import CommandFailed
@@ -213,10 +213,12 @@ def check(path: str, out: Output) -> ExitCode:
 
 def _show(backup: BackupFile, path: str, out: Output) -> None:
     header, end = backup.header, backup.end
+    is_class = application_of(end.membership) and "evaluated" in shapes_in(end.membership.schema)
+    version = "" if is_class else f", version {end.membership.levels.application}"
     lines = [
         f"{out.heading('backup')}  {path}: {backup.size:,} bytes, {out.good('whole')}",
         f"  cluster      {header.cluster_id.hex()}" + (f", {header.cluster_name!r}" if header.cluster_name else ""),
-        f"  application  {application_of(end.membership) or 'unknown'}, version {end.membership.levels.application}",
+        f"  application  {application_of(end.membership) or 'unknown'}{version}",
         f"  state        as of entry {end.last.index} (term {end.last.term}), {at_time(end.time_ms)}",
         f"  members      {describe_membership(end.membership)}",
     ]

@@ -99,8 +99,9 @@ def raise_if_failed(application: Application, found: ReleaseCheck, path: str) ->
 def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None:
     """Try APPLICATION, such as jobs:Jobs, on a copy of the data in BACKUP. This needs no cluster.
 
-    For a class, it lists the calls that were removed or changed, runs the pending migrations, and decodes every item
-    and timer. The exit code is 9 if the class cannot use the data, 1 if it cannot decode some timers, and else 0.
+    For a class, it lists the calls that were removed or changed, runs the pending migrations, and decodes every item,
+    timer and task. The exit code is 9 if the class cannot use the data, 1 if it cannot decode some timers or tasks, and
+    else 0.
     """
     application = import_application(name, "APPLICATION")
     with open_regular(path) as file, converted(application, verified(file, path, out), path, None) as backup:
@@ -113,7 +114,7 @@ def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None
     for heading, text in lines:
         out.text(f"{out.heading(heading.ljust(9))} {printable(text)}")
     verdict = "" if found.error else out.good(f"{application.name} can use the data in {printable(path)}")
-    out.put("release_check", found._asdict(), verdict)
+    out.put("release_check", {name: each for name, each in found._asdict().items() if name != "tasks"}, verdict)
     out.flush()
     raise_if_failed(application, found, path)
     ctx.exit(ExitCode.HARMLESS if found.timers else ExitCode.OK)

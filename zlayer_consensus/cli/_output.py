@@ -62,6 +62,14 @@ def passed(elapsed_ms: int) -> str:
     return f"{hours // 24} d {hours % 24:02}:{minutes % 60:02}:{seconds % 60:02}.{ms:03}"
 
 
+def duration(seconds: float) -> str:
+    """Return a duration, rounded to a unit that suits it."""
+    for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:,.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
 def plain(value: Any) -> Any:
     """Return a decoded value as JSON. Bytes become ``{"utf8": …}``, or ``{"hex": …}`` if they are not UTF-8."""
     if value is None or isinstance(value, str) or (isinstance(value, bool | int) and not isinstance(value, enum.Enum)):

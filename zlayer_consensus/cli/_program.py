@@ -29,6 +29,8 @@ _COMMANDS: Final = {
     "lock": ("_cluster._lock", "Run a command while holding a lock."),
     "propose": ("_cluster._calls", "Propose a command of your application."),
     "query": ("_cluster._calls", "Send a query to your application."),
+    "sql": ("_cluster._data", "Run SQL on the database of your application."),
+    "timers": ("_cluster._data", "List, cancel and run timers, schedules and tasks."),
     "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),
     "check": ("_check", "Try a release of your application on the data in a backup."),
     "restore": ("_restore", "Create a new cluster from backups, or from an SQLite file."),

@@ -18,6 +18,7 @@ from .._util.addresses import address_rule, name_rule
 from .._util.sync import sync_directory_of
 from ..errors import ExitCode
 from ..node import InitialMember, application_of, encode_members
+from ..replicated import PendingTasks
 from ..storage import BackupDamage, BackupFile, NewMember, RealFileSystem, RestorePlan, restore_backup
 from ._application import import_application
 from ._backup import backup_fields, left_out
@@ -104,8 +105,12 @@ def _warnings(plan: RestorePlan) -> Iterator[str]:
 # The application
 
 
-def _checked(plan: RestorePlan, path: str, name: str, directory: str, stack: ExitStack, out: Output) -> RestorePlan:
-    """Try an application on the chosen backup; return the plan to follow, which differs if that had to be converted.
+def _checked(
+    plan: RestorePlan, path: str, name: str, directory: str, stack: ExitStack, out: Output
+) -> tuple[RestorePlan, PendingTasks]:
+    """Try an application on the chosen backup; return the plan to follow, and the tasks in the data.
+
+    The plan is another one if the backup had to be converted.
 
     :param directory: where the nodes' files are going to be. Temporary files are kept on its disk.
     :param stack: removes a converted backup.
@@ -118,7 +123,15 @@ def _checked(plan: RestorePlan, path: str, name: str, directory: str, stack: Exi
     raise_if_failed(application, found, path)
     for warning in found.timers:
         out.note(warning)
-    return plan if backup is plan.chosen else RestorePlan([backup])
+    return plan if backup is plan.chosen else RestorePlan([backup]), found.tasks
+
+
+def _show_tasks(tasks: PendingTasks, are_dropped: bool, out: Output) -> None:
+    fate = "dropped" if are_dropped else "the new cluster runs them, even if the old one has done so; see --drop-tasks"
+    for method, count, calls in tasks.summary():
+        lines = [f"{count:,} of {method}: {fate}", *calls, *["..."] * (count > len(calls))]
+        text = f"{out.heading('tasks')}     " + "\n            ".join(map(printable, lines))
+        out.put("pending_tasks", {"method": method, "count": count, "calls": calls, "dropped": are_dropped}, text)
 
 
 def _require_no_application(backup: BackupFile, writes_configurations: bool) -> None:
@@ -217,6 +230,7 @@ def _members(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ..
     metavar="ID=PEER,CLIENT[,NAME]",
     help="Instead of --node: a member's id, its two addresses as host:port, and its name. It gets only its data.",
 )
+@click.option("--drop-tasks", is_flag=True, help="Remove the pending tasks of a class, as in a copy for staging.")
 @YES
 @common_options
 @click.pass_context
@@ -231,6 +245,7 @@ def restore_command(
     client_port: int | None,
     members: list[InitialMember],
     cluster_name: str | None,
+    drop_tasks: bool,
     yes: bool,
     out: Output,
 ) -> None:
@@ -271,15 +286,18 @@ def restore_command(
             opened = [open_regular(path) for path in files]
         paths = {verified(stack.enter_context(each), path, out): path for each, path in zip(opened, files, strict=True)}
         plan = followed = RestorePlan(list(paths))
+        tasks = PendingTasks()
         if application:
-            followed = _checked(plan, paths[plan.chosen], application, directory, stack, out)
+            followed, tasks = _checked(plan, paths[plan.chosen], application, directory, stack, out)
         else:
             _require_no_application(plan.chosen, setup is not None)
+        followed.added_commands = list(tasks.removal()) if drop_tasks else ()
         if not is_import:
             _show(plan, paths, out)
-            out.flush()
-            for warning in _warnings(plan):
-                out.note(warning)
+        _show_tasks(tasks, drop_tasks, out)
+        out.flush()
+        for warning in () if is_import else _warnings(plan):
+            out.note(warning)
         if not confirmed(f"Create a new cluster with {amount(len(places), 'member')}?", yes):
             out.note("nothing was written")
             ctx.exit(ExitCode.CANCELLED)

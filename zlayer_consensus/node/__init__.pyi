@@ -35,3 +35,4 @@ from ._replies import open_reply as open_reply
 from ._state._recovery import refuse_exceptions as refuse_exceptions
 from ._state._sessions import read_sessions as read_sessions
 from ._events import without_details as without_details
+from ._replies import kept_result as kept_result

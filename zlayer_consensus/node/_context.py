@@ -13,6 +13,7 @@ from .._util.admission import TimeBudget
 from ._events import RecentEvents
 from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
+from ._slow_functions import SlowFunctions
 from ._upgrades import ApplicationVersion
 from ._workers import Worker
 
@@ -64,6 +65,7 @@ class NodeContext:
     chunk_sizes: ChunkSizes
     release: ApplicationVersion
     make_worker: Callable[[str], Worker]
+    slow_functions: SlowFunctions
     check_command: Callable[[Any, Any, int], object] | None = None
 
 

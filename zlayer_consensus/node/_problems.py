@@ -202,6 +202,37 @@ TIMERS_FAIL: Final = ProblemKind(
     "fix the application; the leader's log has the traceback",
     ended="no longer has timers of {subject} that fail",
 )
+SCHEDULE_FAILS: Final = ProblemKind(
+    "schedule_fails",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "The run changes nothing, and is tried again until the next one is due.",
+    "fix the application; the leader's log has the traceback",
+    ended="no longer has a run of {subject} that fails",
+)
+SCHEDULE_AHEAD: Final = ProblemKind(
+    "schedule_ahead",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It does not run again before that time.",
+    "correct the clocks of the members, and then reset the schedule with zconsensus timers",
+)
+TASKS_FAIL: Final = ProblemKind(
+    "tasks_fail",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "They are tried again, after ten minutes at most.",
+    "repair what they call, or fix the application; the leader's log has the traceback",
+    ended="no longer has tasks of {subject} that fail",
+)
+TASK_HANGS: Final = ProblemKind(
+    "task_hangs",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Each keeps one of the slots of its method.",
+    "give what it waits for a timeout; to run it again, restart this node",
+    ended="no longer has tasks of {subject} that hang",
+)
 SLOW_METHOD: Final = ProblemKind(
     "slow_method",
     ExitCode.HARMLESS,

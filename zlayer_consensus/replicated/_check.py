@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple, cast
@@ -12,15 +12,48 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from .._encoding import cbor
-from .._encoding.evaluated import Evaluated, EvaluatedKind, method_in, next_checksum
+from .._encoding.evaluated import OWN_PREFIX, Evaluated, EvaluatedKind, method_in, next_checksum
 from .._encoding.shapes import Shape, changes
-from ..node import describe, read_sessions
+from ..node import describe, kept_result, read_sessions
 from ..raft import Entry, EntryKind
 from ..storage import ApplyContext, IWorkingDirectory, SavedState
+from ._listing import call_text
 from ._machine import ClassMachine
-from ._records import CALLS
+from ._records import CALLS, SCHEDULE, TASK, join_changes
 
 _MAX_ERROR_TEXT: Final = 2000
+_TASKS_SHOWN: Final = 10
+_TASKS_PER_ENTRY: Final = 1000
+
+
+class PendingTasks(NamedTuple):
+    """The tasks in saved data.
+
+    :param calls: the key and the call of each.
+    :param checksum: that on which an entry after the data has to build.
+    """
+
+    calls: tuple[tuple[bytes, bytes], ...] = ()
+    checksum: int = 0
+
+    def summary(self) -> Iterator[tuple[str, int, list[str]]]:
+        """Yield each method, the number of its tasks, and the text of the first few."""
+        by_method = defaultdict[str, list[bytes]](list)
+        for _, call in self.calls:
+            by_method[method_in(call)].append(call)
+        for method, calls in sorted(by_method.items()):
+            yield method, len(calls), [call_text(each) for each in calls[:_TASKS_SHOWN]]
+
+    def removal(self) -> Iterator[bytes]:
+        """Yield the payloads of commands that remove all of them, if they directly follow the data."""
+        checksum = self.checksum
+        for start in range(0, len(self.calls), _TASKS_PER_ENTRY):
+            removed = dict.fromkeys(key for key, _ in self.calls[start : start + _TASKS_PER_ENTRY])
+            call = cbor.dumps({f"{OWN_PREFIX}drop_tasks": {"count": len(removed)}})
+            outcome = kept_result(cbor.dumps(None))
+            payload = Evaluated(EvaluatedKind.CALL, checksum, call, outcome, join_changes(removed, b"")).encode()
+            checksum = next_checksum(payload)
+            yield payload
 
 
 class ReleaseCheck(NamedTuple):
@@ -31,7 +64,8 @@ class ReleaseCheck(NamedTuple):
     :param migrations: the names of its pending migrations.
     :param seconds: how long it took to run and to apply them.
     :param change_bytes: the size of their changes in the log.
-    :param timers: a sentence for each method that has timers which the release cannot decode.
+    :param timers: a sentence for each method that has timers or tasks which the release cannot decode.
+    :param tasks: those in the data.
     """
 
     error: str = ""
@@ -40,6 +74,7 @@ class ReleaseCheck(NamedTuple):
     seconds: float = 0.0
     change_bytes: int = 0
     timers: tuple[str, ...] = ()
+    tasks: PendingTasks = PendingTasks()
 
 
 class StateCopy:
@@ -53,6 +88,7 @@ class StateCopy:
         self._machine = cast("Any", machine)
         """Each kind of machine has the methods that are used here, but their base class does not declare all."""
         self._context = ApplyContext(0, 0, 0)
+        self._checksum = 0
         self._has_files = IWorkingDirectory.providedBy(machine)
         if self._has_files:
             self._machine.open(directory)
@@ -67,13 +103,31 @@ class StateCopy:
 
         :raises ValueError: if the data cannot be read.
         """
-        checksum = 0
         if saved.chunks is not None:
-            checksum = read_sessions(saved.chunks).checksum
+            self._checksum = read_sessions(saved.chunks).checksum
             _wait(self._machine.restore(_asynchronous(saved.chunks)))
         self._continue_after(saved)
-        for batch in _batches(saved.entries, checksum):
+        for batch in self._batches(saved.entries):
             _wait(self._machine.apply(batch, self._context))
+
+    def _batches(self, entries: Iterable[Entry]) -> Iterator[list[bytes]]:
+        """Yield the changes that a member would apply. Those of a migration come alone, and only if complete."""
+        batch: list[bytes] = []
+        parts: list[bytes] = []
+        for payload in (entry.payload for entry in entries if entry.kind == EntryKind.COMMAND):
+            kind, builds_on, _, outcome, own = Evaluated.decode(payload)
+            if kind == EvaluatedKind.REPETITION or builds_on != self._checksum:
+                continue
+            self._checksum = next_checksum(payload)
+            if kind < EvaluatedKind.PART:
+                batch += [own] if own else []
+                continue
+            parts[int.from_bytes(outcome) :] = [own]
+            if kind == EvaluatedKind.LAST_PART:
+                yield from filter(None, (batch, [b"".join(parts)]))
+                batch = []
+        if batch:
+            yield batch
 
     def load_former(self, saved: SavedState) -> None:
         """Load a snapshot of version 0.2.0 or earlier, whose session table has been read already.
@@ -102,7 +156,8 @@ class StateCopy:
         release, known = machine.release(cluster_id), machine.records.releases
         former = cbor.loads(known[CALLS]) if CALLS in known else {}
         calls = tuple(_changed_calls(former, machine.definition.types.call_shapes))
-        found = ReleaseCheck(release.unfit, calls, release.pending)
+        tasks = sorted((key, each.call) for key, each in machine.records.stored_calls() if key.startswith(TASK))
+        found = ReleaseCheck(release.unfit, calls, release.pending, tasks=PendingTasks(tuple(tasks), self._checksum))
         if found.error:
             return found
         started = time.perf_counter()
@@ -120,15 +175,19 @@ class StateCopy:
 
     def _unknown_timers(self) -> Iterator[str]:
         types = self._machine.definition.types
-        counts, errors = Counter[str](), dict[str, str]()
-        for timer in self._machine.records.timers():
+        counts, errors = Counter[tuple[str, str]](), dict[str, str]()
+        for key, timer in self._machine.records.stored_calls():
             try:
-                types.decode_request(timer.call)
+                if key.startswith(TASK):
+                    types.decode_task(timer)
+                elif not key.startswith(SCHEDULE):  # one that the class lacks does not run
+                    types.decode_request(types.without_unknown_defaults(timer))
             except Exception as error:  # the constructor of an argument may raise anything
-                counts[method := method_in(timer.call)] += 1
+                method = method_in(timer.call)
+                counts[method, "task" if key.startswith(TASK) else "timer"] += 1
                 errors[method] = describe(error) if method in types.call_shapes else "there is no such method"
-        for method, count in sorted(counts.items()):
-            timers = "a timer" if count == 1 else f"{count:,} timers"
+        for (method, kind), count in sorted(counts.items()):
+            timers = f"a {kind}" if count == 1 else f"{count:,} {kind}s"
             yield f"{timers} of {method} cannot be decoded, and would fail until a release can: {errors[method]}"
 
 
@@ -139,26 +198,6 @@ def _changed_calls(old: Mapping[str, list[Shape]], new: Mapping[str, list[Shape]
             continue
         yield from (each.sentence.removeprefix(".") for each in changes(arguments, new[name][0], ""))
         yield from (each.sentence for each in changes(result, new[name][1], f"{name}()"))
-
-
-def _batches(entries: Iterable[Entry], checksum: int) -> Iterator[list[bytes]]:
-    """Yield the changes that a member would apply. Those of a migration come alone, and only if they are complete."""
-    batch: list[bytes] = []
-    parts: list[bytes] = []
-    for payload in (entry.payload for entry in entries if entry.kind == EntryKind.COMMAND):
-        kind, builds_on, _, outcome, own = Evaluated.decode(payload)
-        if kind == EvaluatedKind.REPETITION or builds_on != checksum:
-            continue
-        checksum = next_checksum(payload)
-        if kind < EvaluatedKind.PART:
-            batch += [own] if own else []
-            continue
-        parts[int.from_bytes(outcome) :] = [own]
-        if kind == EvaluatedKind.LAST_PART:
-            yield from filter(None, (batch, [b"".join(parts)]))
-            batch = []
-    if batch:
-        yield batch
 
 
 async def _asynchronous(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:

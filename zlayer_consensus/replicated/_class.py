@@ -9,12 +9,15 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
+from .._encoding.evaluated import OWN_PREFIX
 from .._encoding.raft_types import Describable
 from .._util.addresses import name_rule
 from .._util.functions import check_function
 from ._definition import Definition, check_fields, definition_of
-from ._methods import Method
-from ._running import Timers, running
+from ._listing import change_call
+from ._methods import Method, command
+from ._records import RETURNED, StoredCall
+from ._running import StoredCalls, Timers, running
 
 if TYPE_CHECKING:
     from ..storage import ApplyContext
@@ -27,8 +30,10 @@ _ATTRIBUTE: Final = re.compile(r"(?!_application_name$|_decimal_context$|_abc_|m
 class Replicated(Describable):
     """The base class of an application: a dataclass or an attrs class whose fields are the replicated state.
 
-    Its methods with :func:`command` change the state, and those with :func:`query` read it. Methods and fields can be
-    inherited. Every field needs a default, and one of the types that :func:`~zlayer_consensus.declare_raft_types`
+    Its methods with :func:`command` change the state, and those with :func:`query` read it, and those with
+    :func:`task` call the outside world. Methods and fields can be inherited.
+
+    Every field needs a default, and one of the types that :func:`~zlayer_consensus.declare_raft_types`
     lists. Pass the class itself wherever an :class:`~zlayer_consensus.Application` is expected.
 
     :param name: the name of the application, as in ``class Seats(Replicated, name="seats")``; by default that of the
@@ -85,6 +90,30 @@ class Replicated(Describable):
         It runs like a migration, before any command.
         """
 
+    @command(frees_space=True)
+    def _zconsensus_end_task(self, task: str, key: bytes, failures: int, returned: bytes, error: str) -> None:
+        """Remove a task, or postpone it after an error. It may have run twice, so only the first outcome counts.
+
+        :param task: the name of its method, for readers of the log.
+        :param failures: how often it had failed before this attempt.
+        """
+        calls: StoredCalls = running(self, "calls")
+        stored, now_ms = calls.get(key), self.context.elapsed_ms
+        if stored is None or (error and stored.failures != failures):
+            return
+        calls.put(key, stored.failed(error, now_ms) if error else None)
+        if returned:
+            calls.put(RETURNED + key[1:], StoredCall(returned, now_ms, now_ms))
+
+    @command(frees_space=True)
+    def _zconsensus_change_timer(self, client: str, action: str, id: str) -> str:
+        """Do what an operator has asked for; see :func:`change_call`.
+
+        :param client: its name, for readers of the log.
+        """
+        schedules = definition_of(self.__class__).schedules  # ``type(self)`` can be a subclass that has the fields
+        return change_call(running(self, "calls"), schedules, action, id)
+
     @classmethod
     def _describe(cls) -> Definition:
         return definition_of(cls)
@@ -101,7 +130,7 @@ class Replicated(Describable):
         return b""
 
     @classmethod
-    def _shape(cls) -> object:
+    def _shape(cls) -> dict[str, Any]:
         """Return the types of the fields as plain data. They are a part of the release."""
         from ._fields import shape_of_fields  # a client does not need it
 
@@ -120,17 +149,19 @@ def _problem_with(cls: type, name: str, is_annotated: bool) -> str:
     inherited = next((vars(base)[name] for base in cls.__mro__[1:] if name in vars(base)), None)
     if name in _RESERVED and isinstance(inherited, property):
         return f"would hide self.{name}; choose another name"
+    if name.startswith(OWN_PREFIX):
+        return "has a name that is reserved"
     if name == "from_previous":
         return "would never be called: change the stored data with a function in migrations"
     if isinstance(value, Method):
         if value.name != name:
             return f"is the function {value.name}; a decorator below this one has to use functools.wraps"
         if isinstance(inherited, Method) and type(value) is not type(inherited):
-            return "cannot be a command in one class, and a query in another"
+            return "cannot be a command, a query or a task in one class, and another of these in another"
     elif isinstance(inherited, Method):
-        return "overrides a command or a query, so it needs the same decorator"
+        return "overrides a command, a query or a task, so it needs the same decorator"
     elif isinstance(getattr(value, "__wrapped__", None), Method):
-        return "needs @command or @query as its first, outermost decorator"
+        return "needs @command, @query or @task as its first, outermost decorator"
     elif isinstance(value, cached_property):
         return "would store something that is not replicated; use a property"
     elif _ATTRIBUTE.fullmatch(name) and not (is_annotated or callable(value) or hasattr(value, "__get__")):

@@ -1,9 +1,12 @@
-"""Evaluates the commands, timers and migrations of a class, wherever its data is kept."""
+"""Evaluates the commands, timers, schedules and migrations of a class, wherever its data is kept."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple, Protocol
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Any, NamedTuple, Protocol
 
 from zope.interface import implementer
 
@@ -14,12 +17,23 @@ from ..node import call_failed, describe
 from ..storage import ApplyContext, ChangesTooLarge, Evaluation, IDraft, IStoredCall
 from ._definition import Definition
 from ._methods import Call
-from ._records import CALLS, LEADING, MIGRATION, PAUSE, RELEASE, Leading, Records, Timer, join_changes
-from ._running import Running, Timers
-
-_FIRST_PAUSE_MS, _LAST_PAUSE_MS = 1000, 600_000
-"""The pause after a timer has failed doubles from the first to the last."""
-_MAX_DOUBLINGS: Final = 20
+from ._records import (
+    CALLS,
+    FIELD,
+    KEYS,
+    LEADING,
+    MIGRATION,
+    PAUSE,
+    RELEASE,
+    SCHEDULE,
+    TIMER,
+    Leading,
+    Records,
+    StoredCall,
+    join_changes,
+)
+from ._running import Running, StoredCalls
+from ._schedules import NEVER_MS, Schedule
 
 Method = Callable[[Any, Any], object]
 """Gets an instance of the class, and its database or None."""
@@ -63,22 +77,39 @@ class Workspace(Protocol):
 
 
 @implementer(IStoredCall)
-class _DueTimer(NamedTuple):
+class _Due(NamedTuple):
+    """A timer, a schedule, or a call that a task has returned."""
+
     key: bytes
-    timer: Timer
+    stored: StoredCall
+    schedule: Schedule | None
 
     @property
     def call(self) -> bytes:
-        return self.timer.call
+        return self.stored.call
 
-    def postponed(self, error: str, context: ApplyContext) -> dict[bytes, bytes | None]:
-        failures, now_ms = self.timer.failures, context.elapsed_ms
-        pause_ms = min(_FIRST_PAUSE_MS << min(failures, _MAX_DOUBLINGS), _LAST_PAUSE_MS)
-        return {self.key: Timer(self.call, now_ms + pause_ms, now_ms, failures + 1, error).encode()}
+    def after(self, error: str, context: ApplyContext) -> dict[bytes, bytes | None]:
+        """Return how its record changes after a run, or with an error after a failure."""
+        stored, now_ms = self.stored, context.time_ms
+        if self.schedule is None:
+            failed = stored.failed(error, context.elapsed_ms)._replace(is_by_wall_clock=False)
+            return {self.key: failed.encode() if error else None}
+        last_ms = self.schedule.last_run(stored.last_run_ms, now_ms)
+        following = _scheduled(stored.call, self.schedule, last_ms, context)
+        if error:
+            failed = following._replace(failures=stored.failures * (last_ms == stored.last_run_ms)).failed(
+                error, now_ms
+            )
+            following = failed._replace(due_ms=min(failed.due_ms, following.due_ms))
+        return {self.key: following.encode()}
 
     def after_timeout(self, error: str, context: ApplyContext, pause_ms: int) -> bytes:
         pause = {PAUSE + method_in(self.call).encode(): (context.elapsed_ms + pause_ms).to_bytes(8)}
-        return join_changes(self.postponed(error, context) | pause, b"")
+        return join_changes(self.after(error, context) | pause, b"")
+
+
+def _scheduled(call: bytes, schedule: Schedule, last_ms: int, context: ApplyContext) -> StoredCall:
+    return StoredCall(call, schedule.next_run(last_ms), context.elapsed_ms, is_by_wall_clock=True, last_run_ms=last_ms)
 
 
 @implementer(IDraft)
@@ -93,6 +124,7 @@ class Draft:
         self._types = definition.types
         self._records = records
         self._workspace = workspace
+        self._cluster_id = records.leading.cluster_id
 
     @property
     def is_batch_over(self) -> bool:
@@ -101,28 +133,31 @@ class Draft:
 
     def evaluate(self, call: bytes, context: ApplyContext, max_bytes: int) -> Evaluation:
         """See :meth:`IDraft.evaluate`."""
-        return self._evaluate(self._decode(call), context, max_bytes, {})
+        return self._evaluate(partial(self._decode, call), context, max_bytes, {})
 
     def next_due(self, context: ApplyContext) -> IStoredCall | None:
         """See :meth:`IDraft.next_due`."""
-        first = self._records.next_timer()
+        first = self._records.next_command(context)
         if first is None or first[0] > context.elapsed_ms:
             return None
-        timer = Timer.decode(self._records.items[first[1]])
-        # One that sets itself again with no delay must not fill the batch.
-        return _DueTimer(first[1], timer) if timer.set_ms < context.elapsed_ms else None
+        key, stored = first[1], StoredCall.decode(self._records.items[first[1]])
+        if stored.set_ms >= context.elapsed_ms:  # one that sets itself again with no delay must not fill the batch
+            return None
+        return _Due(
+            key, stored, self._definition.schedules.get(method_in(stored.call)) if key[:1] == SCHEDULE else None
+        )
 
     def evaluate_stored(self, stored: IStoredCall, context: ApplyContext, max_bytes: int) -> Evaluation:
         """See :meth:`IDraft.evaluate_stored`."""
-        assert isinstance(stored, _DueTimer)
+        assert isinstance(stored, _Due)
         try:
-            evaluation = self._evaluate(self._decode(stored.call), context, max_bytes, {stored.key: None})
+            decode = partial(self._decode, self._types.without_unknown_defaults(stored.stored))
+            evaluation = self._evaluate(decode, context, max_bytes, stored.after("", context))
         except UnknownCall as error:  # a later release may know it again
             evaluation = Evaluation(error=error)
         if evaluation.error is None:
             return evaluation
-        is_refused = isinstance(evaluation.error, DomainError)
-        changed = {stored.key: None} if is_refused else stored.postponed(_text_of(evaluation.error), context)
+        changed = stored.after("" if isinstance(evaluation.error, DomainError) else text_of(evaluation.error), context)
         self._records.update(changed.items())
         return evaluation._replace(changes=join_changes(changed, b""))
 
@@ -136,17 +171,19 @@ class Draft:
         return call
 
     def _evaluate(
-        self, call: Call, context: ApplyContext, max_bytes: int, changed: dict[bytes, bytes | None]
+        self, decode: Callable[[], Call], context: ApplyContext, max_bytes: int, changed: dict[bytes, bytes | None]
     ) -> Evaluation:
         """Run a call. ``changed`` has the changes of the records to which it adds its own."""
         result = changes = b""
-        initial = changed
+        initial, unused = changed, [decode()]
 
         def run(instance: object, db: object) -> None:
             nonlocal result, changed
-            changed = initial.copy()  # a workspace may discard a run, and start another
-            timers = Timers(self._types, self._records, changed, context)
-            running = Running(instance, context, timers, db)
+            calls = StoredCalls(self._types, self._records, context, self._cluster_id)
+            # A workspace may discard a run, and start another. The first may have changed its arguments.
+            changed = calls.changed = initial.copy()
+            call = unused.pop() if unused else decode()
+            running = Running(instance, context, calls, db)
             result = self._definition.run(call, running, self._types.response_codec(call).encode)
 
         def accept(data: bytes) -> None:
@@ -173,16 +210,20 @@ class Draft:
         pending = definition.pending_migrations(known)
         key = RELEASE + definition.release_id.encode()
         number = int.from_bytes(known[key]) if key in known else 1 + sum(each.startswith(RELEASE) for each in known)
-        changed: dict[bytes, bytes | None] = {
+        calls = StoredCalls(self._types, self._records, context, cluster_id)
+        calls.changed = {
             **{MIGRATION + name.encode(): definition.migration_hashes[name] for name in pending},
             key: number.to_bytes(4),
             LEADING: Leading(number, context.index, cluster_id).encode(),
             CALLS: cbor.dumps(self._types.call_shapes),
+            KEYS: cbor.dumps(self._types.key_shapes),
+            **{FIELD + name.encode(): b"" for name in definition.cls._shape()},
         }
+        definition.call(None, partial(self._renew_keys, calls))
+        self._reschedule(calls)
 
         def on_new_cluster(instance: Any, db: object) -> None:
-            running = Running(instance, context, Timers(self._types, self._records, changed, context), db)
-            definition.call(running, instance.on_new_cluster)
+            definition.call(Running(instance, context, calls, db), instance.on_new_cluster)
 
         is_restored = LEADING in known and self._records.leading.cluster_id != cluster_id
         try:
@@ -191,7 +232,44 @@ class Draft:
             )
         except BaseException as error:
             return self._failed(error)
-        return Evaluation(changes=join_changes(changed, data))
+        return Evaluation(changes=join_changes(calls.changed, data))
+
+    def _renew_keys(self, calls: StoredCalls) -> None:
+        """Give timers the keys by which this release finds them, where the parameters or their defaults differ."""
+        records, shapes = self._records, self._types.key_shapes
+        former = cbor.loads(records.releases[KEYS]) if KEYS in records.releases else {}
+        queues = [
+            each
+            for (kind, method, _), each in records.queues.items()
+            if kind == TIMER and method in shapes and shapes[method] != former.get(method)
+        ]
+        moved = {}
+        for key in (key for each in queues for _, key in each.due):
+            with suppress(Exception):  # one that this release cannot decode keeps its key
+                new = TIMER + self._types.key_of_stored(StoredCall.decode(records.items[key]))
+                if new != key:
+                    moved[key] = new
+        calls.changed |= dict.fromkeys(moved)
+        for key, new in moved.items():
+            # Timers that have become equal all stay, although only one of them can be cancelled by its call.
+            free = next(each for extra in count() if calls.get(each := new + bytes(extra)) is None)
+            calls.changed[free] = records.items[key]
+
+    def _reschedule(self, calls: StoredCalls) -> None:
+        """Compute the next runs from the last ones, by the schedules of this release. Other methods do not run."""
+        context, schedules = calls.context, self._definition.schedules
+        for queue in self._records.queues:
+            if queue.kind == SCHEDULE and (stored := calls.get(key := SCHEDULE + queue.method.encode())):
+                calls.put(key, stored._replace(due_ms=NEVER_MS, failures=0, error=""))
+        for name, schedule in schedules.items():
+            value = self._records.items.get(key := SCHEDULE + name.encode())
+            old = None if value is None else StoredCall.decode(value)
+            call = self._types.encode_request(self._definition.methods[name].make())
+            new = _scheduled(call, schedule, context.time_ms if old is None else old.last_run_ms, context)
+            if old and schedule.is_cron and new.due_ms <= context.time_ms < old.due_ms < NEVER_MS and not old.failures:
+                # Only an edited expression has a time since the last run. No run was missed, so none is made up.
+                new = new._replace(due_ms=schedule.next_run(context.time_ms))
+            calls.put(key, old._replace(due_ms=min(old.due_ms, new.due_ms)) if old and old.failures else new)
 
     def end_batch(self) -> None:
         """See :meth:`IDraft.end_batch`."""
@@ -206,6 +284,7 @@ class Draft:
         self._workspace.close()
 
 
-def _text_of(error: BaseException) -> str:
+def text_of(error: BaseException) -> str:
+    """Return the exception of a stored call as its record keeps it: the name of its type, a colon, and its text."""
     failed = call_failed(error)
     return f"{failed.exception}: {failed.text}"

@@ -3,20 +3,39 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from itertools import islice, takewhile
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
+from .._encoding.evaluated import method_in
 from ..errors import ConversionError
-from ..status import ReleaseStatus
-from ..storage import ApplyContext, IDraft, IExecutor, InlineExecutor
+from ..status import ReleaseStatus, TaskStatus
+from ..storage import ApplyContext, IDraft, IExecutor, InlineExecutor, ITask
 from ._definition import Definition
 from ._draft import Draft, Workspace
-from ._records import LEADING, MIGRATION, RELEASE, TIMER, Leading, RecordChange, Records, Timer, split_changes
+from ._methods import DEFAULT_CONCURRENCY, Task
+from ._records import (
+    LEADING,
+    MIGRATION,
+    RELEASE,
+    SCHEDULE,
+    TASK,
+    TIMER,
+    Leading,
+    RecordChange,
+    Records,
+    StoredCall,
+    split_changes,
+    task_id,
+)
 from ._running import Running
+from ._schedules import NEVER_MS
+from ._tasks import DueTask
 
 T = TypeVar("T")
 
@@ -90,12 +109,13 @@ class ClassMachine(ABC):
             MIGRATION + name.encode(): hashes[name] for name in hashes if name.isdecimal() and int(name) <= version
         }
         items[LEADING] = Leading().encode()  # so that ``on_new_cluster`` is pending
-        for key, due_ms, set_ms in timers:
+        for data, due_ms, set_ms in timers:
             try:
-                call = types.encode_stored(types.decode_request(key))  # it lacks the arguments that had their defaults
+                call = types.decode_request(data)  # it lacks the arguments that had their defaults
+                key, stored = types.key_of(call), types.stored(call, due_ms, set_ms)
             except ConversionError:
-                call = key
-            items[TIMER + key] = Timer(call, due_ms, set_ms).encode()
+                key, stored = data, StoredCall(data, due_ms, set_ms)
+            items[TIMER + key] = stored.encode()
         return Records(items.items())
 
     def _query(self, call: Any, instance: object, db: object, convert: Callable[[Any], T]) -> T:
@@ -162,14 +182,82 @@ class ClassMachine(ABC):
             unfit=unfit,
         )
 
-    def next_due(self) -> int | None:
+    def next_due(self, context: ApplyContext) -> int | None:
         """See :meth:`IEvaluatingMachine.next_due`."""
-        first = self.records.next_timer()
-        return None if first is None else first[0]
+        first = self.records.next_command(context)
+        if first is None:
+            return NEVER_MS if self.has_tasks() else None  # the node records the time only while something waits
+        return first[0]
 
-    def failing_calls(self) -> list[tuple[str, int, str]]:
+    def waits_for_cluster_time(self) -> bool:
+        """See :meth:`IEvaluatingMachine.waits_for_cluster_time`."""
+        return any(not queue.is_by_wall_clock for queue in self.records.queues)
+
+    def failing_calls(self) -> list[tuple[str, str, int, str]]:
         """See :meth:`IEvaluatingMachine.failing_calls`."""
-        return self.records.failing()
+        counts, errors = Counter[tuple[str, str]](), {}
+        for queue, calls in self.records.queues.items():
+            if calls.errors:
+                key = {TASK: "task", SCHEDULE: "schedule"}.get(queue.kind, "timer"), queue.method
+                counts[key] += len(calls.errors)
+                errors[key] = next(reversed(calls.errors.values()))
+        return [(*key, count, errors[key]) for key, count in counts.items()]
+
+    def last_runs(self) -> list[tuple[str, int]]:
+        """See :meth:`IEvaluatingMachine.last_runs`."""
+        items, queues = self.records.items, self.records.queues
+        schedules = [
+            (each.method, StoredCall.decode(items[SCHEDULE + each.method.encode()]))
+            for each in queues
+            if each.kind == SCHEDULE
+        ]
+        return [(method, stored.last_run_ms) for method, stored in schedules if stored.due_ms != NEVER_MS]
+
+    def has_tasks(self) -> bool:
+        """See :meth:`IEvaluatingMachine.has_tasks`."""
+        return any(queue.kind == TASK for queue in self.records.queues)
+
+    def due_tasks(self, elapsed_ms: int, running: Mapping[str, str]) -> list[ITask]:
+        """See :meth:`IEvaluatingMachine.due_tasks`."""
+        found: list[ITask] = []
+        busy = Counter(running.values())
+        for (kind, method, _), calls in self.records.queues.items():
+            if kind == TASK:
+                slots = getattr(self.definition.methods.get(method), "concurrency", DEFAULT_CONCURRENCY) - busy[method]
+                due = takewhile(lambda each: each[0] <= elapsed_ms, calls.due)
+                for key in islice((key for _, key in due if task_id(key) not in running), max(0, slots)):
+                    found.append(DueTask(self.definition, key, StoredCall.decode(self.records.items[key])))
+        return found
+
+    def all_tasks(self, substitutes: Mapping[str, Callable[..., object]]) -> list[ITask]:
+        """Return every task, oldest first, for a test that runs them itself.
+
+        :param substitutes: by the name of a method, the function that runs in its place.
+        :raises TypeError: if one of these is no task.
+        """
+        if unknown := [name for name in substitutes if not isinstance(self.definition.methods.get(name), Task)]:
+            raise TypeError(f"{self.definition.cls.__name__} has no task {', '.join(unknown)}")
+        return [
+            DueTask(self.definition, key, each, substitutes.get(method_in(each.call))) for key, each in self._tasks()
+        ]
+
+    def pending_tasks(self) -> list[Any]:
+        """Return the call of every task, oldest first."""
+        return [self.definition.types.decode_task(each) for _, each in self._tasks()]
+
+    def _tasks(self) -> list[tuple[bytes, StoredCall]]:
+        tasks = [(key, each) for key, each in self.records.stored_calls() if key.startswith(TASK)]
+        return sorted(tasks, key=lambda each: (each[1].set_ms, each[0]))
+
+    def count_tasks(self, elapsed_ms: int) -> dict[str, TaskStatus]:
+        """See :meth:`IEvaluatingMachine.count_tasks`."""
+        found = {}
+        for (kind, method, _), calls in self.records.queues.items():
+            if kind == TASK:
+                exception, _, text = next(reversed(calls.errors.values()), "").partition(": ")
+                age = max(0, elapsed_ms - calls.set[0]) / 1000
+                found[method] = TaskStatus(len(calls.due), 0, len(calls.errors), age, exception, text)
+        return found
 
     def decode_logged(self, call: bytes, result: bytes) -> tuple[Any, Any]:
         """See :meth:`IEvaluatingMachine.decode_logged`."""

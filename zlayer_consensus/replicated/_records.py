@@ -1,4 +1,4 @@
-"""What a state has beside the application's data: its timers, and the migrations and releases that it has seen.
+"""What a state has beside the application's data: its stored calls, and the migrations and releases that it has seen.
 
 Each record is a pair of byte strings. A machine keeps all of them in memory, and saves them with its data.
 """
@@ -7,15 +7,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from struct import Struct
-from typing import Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from sortedcontainers import SortedList
 
 from .._encoding import cbor
 from .._encoding.evaluated import method_in
+from ._schedules import NEVER_MS, moment_at
+
+if TYPE_CHECKING:
+    from ..storage import ApplyContext
 
 TIMER: Final = b"T"
-"""Followed by the call without its default arguments. The value is a :class:`Timer`."""
+"""Followed by the key of the call, which is the same for equal calls. The value is a :class:`StoredCall`."""
+SCHEDULE: Final = b"S"
+"""Followed by the name of a method. The value is a :class:`StoredCall`. No release removes it."""
+TASK: Final = b"K"
+"""Followed by the id of a cluster, a ``context.index`` in 8 bytes, and a number in 4. The value is a
+:class:`StoredCall`."""
+RETURNED: Final = b"F"
+"""Followed by the rest of the key of a task. The value is the :class:`StoredCall` that the task has returned."""
 PAUSE: Final = b"P"
 """Followed by the name of a method. The value is the cluster time before which none of its timers runs."""
 MIGRATION: Final = b"M"
@@ -26,40 +37,101 @@ LEADING: Final = b"L"
 """The value is a :class:`Leading`."""
 CALLS: Final = b"C"
 """The value has the shapes of the calls of the release that leads, by the names of their methods."""
+KEYS: Final = b"Y"
+"""The value has, by the name of a command, the shape with which the keys of its timers were made."""
+FIELD: Final = b"D"
+"""Followed by the name of a field that a release has declared. The value is empty."""
 
 RecordChange: TypeAlias = tuple[bytes, bytes | None]
 """A key, and its new value; None to remove the record."""
 
-_TIMER_HEAD: Final = Struct("<QQIH")
+_STORED_CALLS: Final = (TIMER, SCHEDULE, TASK, RETURNED)
+_HEAD: Final = Struct("<qQ?qIHH")
 _LENGTH: Final = Struct("<I")
+_FIRST_PAUSE_MS, _LAST_PAUSE_MS = 1000, 600_000
+"""The pause after a stored call has failed doubles from the first to the last."""
+_MAX_DOUBLINGS: Final = 20
 
 
-class Timer(NamedTuple):
-    """A call that is due at a cluster time.
+class StoredCall(NamedTuple):
+    """A timer, a schedule or a task.
 
     :param call: with all its arguments, so that a change of a default does not affect it.
+    :param due_ms: in cluster time, or else by the wall clock.
     :param set_ms: the cluster time at which it was stored.
+    :param is_by_wall_clock: whether ``due_ms`` is in milliseconds since 1970.
+    :param last_run_ms: for a schedule, the time of its last run by the wall clock.
     :param failures: how often it has failed.
     :param error: with what it has failed last.
+    :param defaulted: the names of the arguments that its caller has left to their defaults, separated by spaces.
     """
 
     call: bytes
     due_ms: int
     set_ms: int
+    is_by_wall_clock: bool = False
+    last_run_ms: int = 0
     failures: int = 0
     error: str = ""
+    defaulted: str = ""
 
     def encode(self) -> bytes:
         """Return the value of its record."""
-        error = self.error.encode()
-        return _TIMER_HEAD.pack(self.due_ms, self.set_ms, self.failures, len(error)) + error + self.call
+        error, defaulted = self.error.encode(), self.defaulted.encode()
+        return _HEAD.pack(*self[1:-2], len(error), len(defaulted)) + error + defaulted + self.call
 
     @classmethod
-    def decode(cls, value: bytes) -> Timer:
-        """Return the timer in a record."""
-        due_ms, set_ms, failures, length = _TIMER_HEAD.unpack_from(value)
-        end = _TIMER_HEAD.size + length
-        return cls(value[end:], due_ms, set_ms, failures, value[_TIMER_HEAD.size : end].decode())
+    def decode(cls, value: bytes) -> StoredCall:
+        """Return the call in a record."""
+        due_ms, set_ms, is_by_wall_clock, last_run_ms, failures, error_bytes, name_bytes = _HEAD.unpack_from(value)
+        middle = _HEAD.size + error_bytes
+        end = middle + name_bytes
+        error, defaulted = value[_HEAD.size : middle].decode(), value[middle:end].decode()
+        return cls(value[end:], due_ms, set_ms, is_by_wall_clock, last_run_ms, failures, error, defaulted)
+
+    def failed(self, error: str, now_ms: int) -> StoredCall:
+        """Return the call as it is after a failure: due again after a pause."""
+        pause_ms = min(_FIRST_PAUSE_MS << min(self.failures, _MAX_DOUBLINGS), _LAST_PAUSE_MS)
+        return self._replace(due_ms=now_ms + pause_ms, failures=self.failures + 1, error=error)
+
+
+def task_key(cluster_id: bytes, index: int, number: int) -> bytes:
+    """Return the key of a task. Within a cluster, keys are in the order in which their tasks were enqueued."""
+    return TASK + cluster_id + index.to_bytes(8) + number.to_bytes(4)
+
+
+def task_id(key: bytes) -> str:
+    """Return the id of a task, or of the call that it has returned."""
+    return f"{key[1:-12].hex()}-{int.from_bytes(key[-12:-4])}-{int.from_bytes(key[-4:])}"
+
+
+class Queue(NamedTuple):
+    """Names the stored calls that are kept in one order.
+
+    :param kind: the first byte of their keys.
+    """
+
+    kind: bytes
+    method: str
+    is_by_wall_clock: bool
+
+
+class Calls:
+    """The stored calls of one :class:`Queue`."""
+
+    def __init__(self) -> None:
+        self.due: SortedList[tuple[int, bytes]] = SortedList()
+        """Their deadlines and keys."""
+        self.set: SortedList[int] = SortedList()
+        """For tasks, when each was enqueued."""
+        self.errors: dict[bytes, str] = {}
+        """By key, for those that have failed; the latest last."""
+
+    def copy(self) -> Calls:
+        """Return calls that can be changed independently."""
+        made = Calls()
+        made.due, made.set, made.errors = self.due.copy(), self.set.copy(), self.errors.copy()
+        return made
 
 
 class Leading(NamedTuple):
@@ -80,25 +152,22 @@ class Leading(NamedTuple):
 
 
 class Records:
-    """The records of a state, with an index of its timers."""
+    """The records of a state, with an index of its stored calls."""
 
     def __init__(self, items: Iterable[RecordChange] = ()) -> None:
         self.items: dict[bytes, bytes] = {}
         """Change it only with :meth:`update`."""
         self.releases: dict[bytes, bytes] = {}
         """The records that are about releases and migrations. Each change replaces the dict."""
-        self._due: dict[str, SortedList[tuple[int, bytes]]] = {}
-        """For each method that has timers, their deadlines and keys."""
-        self._failing: dict[str, dict[bytes, str]] = {}
-        """For each method that has timers that have failed, their errors by key."""
+        self.queues: dict[Queue, Calls] = {}
+        """None of them is empty."""
         self.update(items)
 
     def copy(self) -> Records:
         """Return records that can be changed independently."""
         made = Records()
         made.items, made.releases = self.items.copy(), self.releases
-        made._due = {method: each.copy() for method, each in self._due.items()}
-        made._failing = {method: each.copy() for method, each in self._failing.items()}
+        made.queues = {queue: each.copy() for queue, each in self.queues.items()}
         return made
 
     def update(self, changes: Iterable[RecordChange]) -> None:
@@ -107,45 +176,52 @@ class Records:
             old = self.items.pop(key, None)
             if value is not None:
                 self.items[key] = value
-            if key.startswith(TIMER):
+            if key.startswith(_STORED_CALLS):
                 self._index(key, old, value)
             elif value is not None and not key.startswith(PAUSE):
                 self.releases = {**self.releases, key: value}
 
     def _index(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        method = method_in(key[1:])
+        kind = key[:1]
         if old is not None:
-            self._due[method].remove((Timer.decode(old).due_ms, key))
-            self._failing[method].pop(key, None)
-            if not self._due[method]:
-                del self._due[method], self._failing[method]
+            stored = StoredCall.decode(old)
+            calls = self.queues[queue := Queue(kind, method_in(stored.call), stored.is_by_wall_clock)]
+            calls.due.remove((stored.due_ms, key))
+            calls.set.discard(stored.set_ms)
+            calls.errors.pop(key, None)
+            if not calls.due:
+                del self.queues[queue]
         if new is not None:
-            if method not in self._due:
-                self._due[method], self._failing[method] = SortedList(), {}
-            timer = Timer.decode(new)
-            self._due[method].add((timer.due_ms, key))
-            if timer.failures:
-                self._failing[method][key] = timer.error
+            stored = StoredCall.decode(new)
+            queue = Queue(kind, method_in(stored.call), stored.is_by_wall_clock)
+            calls = self.queues.get(queue) or self.queues.setdefault(queue, Calls())
+            calls.due.add((stored.due_ms, key))
+            if kind == TASK:
+                calls.set.add(stored.set_ms)
+            if stored.failures:
+                calls.errors[key] = stored.error
 
-    def next_timer(self) -> tuple[int, bytes] | None:
-        """Return the cluster time at which the first timer may run, and its key."""
-        firsts = ((max(each[0][0], self._paused_until(method)), each[0][1]) for method, each in self._due.items())
+    def next_command(self, context: ApplyContext) -> tuple[int, bytes] | None:
+        """Return the cluster time at which the first stored call other than a task may run, and its key."""
+        firsts = []
+        for (kind, method, is_by_wall_clock), calls in self.queues.items():
+            due_ms, key = calls.due[0]
+            if kind != TASK and due_ms != NEVER_MS:
+                due_ms += is_by_wall_clock * (context.elapsed_ms - context.time_ms)
+                firsts.append((max(due_ms, self._paused_until(method)), key))
         return min(firsts, default=None)
 
     def _paused_until(self, method: str) -> int:
-        return int.from_bytes(self.items.get(PAUSE + method.encode(), b""))
+        pause = self.items.get(PAUSE + method.encode())
+        return -NEVER_MS if pause is None else int.from_bytes(pause)
 
     def count_timers(self) -> int:
-        """Return the number of timers."""
-        return sum(map(len, self._due.values()))
+        """Return the number of timers, including the calls that tasks have returned."""
+        return sum(len(calls.due) for queue, calls in self.queues.items() if queue.kind in (TIMER, RETURNED))
 
-    def timers(self) -> Iterator[Timer]:
-        """Iterate over all timers, in no particular order."""
-        return (Timer.decode(value) for key, value in self.items.items() if key.startswith(TIMER))
-
-    def failing(self) -> list[tuple[str, int, str]]:
-        """Return the methods whose timers have failed, each with the number of these timers and the latest error."""
-        return [(method, len(each), next(reversed(each.values()))) for method, each in self._failing.items() if each]
+    def stored_calls(self) -> Iterator[tuple[bytes, StoredCall]]:
+        """Iterate over the keys and calls of all timers, schedules and tasks, in no particular order."""
+        return ((key, StoredCall.decode(value)) for key, value in self.items.items() if key.startswith(_STORED_CALLS))
 
     @property
     def leading(self) -> Leading:
@@ -156,12 +232,14 @@ class Records:
 def for_new_cluster(records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     """Return records for a cluster whose time starts over, as after the import of a database file.
 
-    The old cluster's time had reached at least the moment at which the newest timer was set.
+    The old cluster's time had reached at least the moment at which the newest call was stored.
     """
-    timers = {key: Timer.decode(value) for key, value in records.items() if key.startswith(TIMER)}
-    now_ms = max((each.set_ms for each in timers.values()), default=0)
+    calls = {key: StoredCall.decode(value) for key, value in records.items() if key.startswith(_STORED_CALLS)}
+    now_ms = max((each.set_ms for each in calls.values()), default=0)
     made = {key: value for key, value in records.items() if not key.startswith(PAUSE)}
-    made |= {key: each._replace(due_ms=max(0, each.due_ms - now_ms), set_ms=0).encode() for key, each in timers.items()}
+    for key, each in calls.items():
+        due_ms = each.due_ms if each.is_by_wall_clock else max(0, each.due_ms - now_ms)
+        made[key] = each._replace(due_ms=due_ms, set_ms=0).encode()
     made.setdefault(LEADING, Leading().encode())  # so that ``on_new_cluster`` is pending
     return made
 
@@ -174,18 +252,33 @@ def join_changes(records: Mapping[bytes, bytes | None], data: bytes) -> bytes:
     return b"".join((_LENGTH.pack(len(encoded)), encoded, data))  # unlike +, it lets other threads run meanwhile
 
 
+def _describe_call(key: bytes, value: bytes | None) -> str:
+    kind, rest = key[:1], key[1:]
+    if kind in (TIMER, SCHEDULE):
+        what = f"a timer of {method_in(rest)}" if kind == TIMER else f"the schedule of {rest.decode(errors='replace')}"
+    else:
+        what = f"the task {task_id(key)}" if kind == TASK else f"the call that the task {task_id(key)} has returned"
+    if value is None or (stored := StoredCall.decode(value)).due_ms == NEVER_MS:
+        return f"remove {what}"
+    if kind in (TASK, RETURNED):
+        what += f" ({method_in(stored.call)})"
+    if stored.failures:
+        return f"retry {what}, after failure {stored.failures}"
+    if kind == TASK:
+        return f"enqueue {what}"
+    if stored.is_by_wall_clock:
+        return f"set {what}, due at {moment_at(stored.due_ms):%Y-%m-%d %H:%M:%S} UTC"
+    return f"set {what}, due in {(stored.due_ms - stored.set_ms) / 1000:g} s"
+
+
 def describe_records(changes: Iterable[RecordChange]) -> Iterator[str]:
     """Yield a line for each change of a record that an operator may want to see."""
     for key, value in changes:
         kind, name = key[:1], key[1:].decode(errors="replace")
-        if kind == TIMER and value is None:
-            yield f"remove a timer of {method_in(key[1:])}"
-        elif kind == TIMER and value is not None:
-            timer = Timer.decode(value)
-            verb = "postpone" if timer.failures else "set"
-            yield f"{verb} a timer of {method_in(key[1:])}, due in {(timer.due_ms - timer.set_ms) / 1000:g} s"
+        if kind in _STORED_CALLS:
+            yield _describe_call(key, value)
         elif kind == PAUSE:
-            yield f"pause the timers of {name}"
+            yield f"{'pause' if value else 'resume'} the timers of {name}"
         elif kind == MIGRATION:
             yield f"record the migration {name}"
         elif kind == RELEASE:

@@ -4,81 +4,173 @@ from __future__ import annotations
 
 import math
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, overload
 
 from typing_extensions import TypeVar
 
 from .._encoding.raft_types import Command
 from ..errors import DomainError
-from ._records import TIMER, Records, Timer
+from ._records import TIMER, Records, StoredCall, task_key
+from ._schedules import seconds_in
 
 if TYPE_CHECKING:
     from ..storage import ApplyContext
 
 _Owner = TypeVar("_Owner", default=Any)
 _MAX_SECONDS: Final = 10**15
-_MAX_CALL_BYTES: Final = 1 << 20
+MAX_CALL_BYTES: Final = 1 << 20
 
 
 class _CallTypes(Protocol):
     """The methods of ``ClassTypes`` that encode stored calls."""
 
-    def encode_stored(self, call: Any) -> bytes: ...
+    def stored(self, call: Any, due_ms: int, set_ms: int, is_task: bool = False) -> StoredCall: ...
     def key_of(self, call: Any) -> bytes: ...
 
 
+class StoredCalls:
+    """The stored calls as one command sees them.
+
+    :param records: as they were before the command.
+    :param cluster_id: a part of the ids of new tasks.
+    :ivar changed: what the command has changed in the records.
+    """
+
+    def __init__(self, types: _CallTypes, records: Records, context: ApplyContext, cluster_id: bytes) -> None:
+        self.types = types
+        self.context = context
+        self.changed: dict[bytes, bytes | None] = {}
+        self.records = records
+        self._cluster_id = cluster_id
+        self._enqueued = 0
+
+    def get(self, key: bytes) -> StoredCall | None:
+        """Return a stored call, if there is one with that key."""
+        value = self.changed.get(key, self.records.items.get(key))
+        return None if value is None else StoredCall.decode(value)
+
+    def put(self, key: bytes, stored: StoredCall | None) -> None:
+        """Store a call, or with None remove one."""
+        self.changed[key] = None if stored is None else stored.encode()
+
+    def enqueue(self, call: Any) -> None:
+        """Store a task.
+
+        :raises DomainError: with the reason ``invalid_task``, if the call takes more than 1 MiB.
+        """
+        now_ms = self.context.elapsed_ms
+        task = _within_limit("task", self.types.stored(call, now_ms, now_ms, is_task=True))
+        self.put(task_key(self._cluster_id, self.context.index, self._enqueued), task)
+        self._enqueued += 1
+
+
+def _within_limit(what: str, stored: StoredCall) -> StoredCall:
+    if (size := len(stored.call)) > MAX_CALL_BYTES:
+        raise DomainError(f"invalid_{what}", f"the call has {size} bytes, and a {what} at most {MAX_CALL_BYTES}")
+    return stored
+
+
 class Timers(Generic[_Owner]):
-    """The timers of a :class:`Replicated`: commands that are stored in the state, and run at a later cluster time.
+    """The timers of a :class:`Replicated`: commands that are stored in the state, and run at a later time.
 
     They run in the order of their deadlines, take effect once, and are never early. They can be late, as during an
     election. A timer whose call is refused is dropped. One that fails stays, and is tried again after a pause that
     doubles from a second to ten minutes.
 
-    Two calls are equal if they have the same method and the same arguments, of the same types.
+    Two calls are equal if they have the same method, and their arguments are equal in Python, as 10 and 10.0 are. An
+    ``__eq__`` of your own is not used: objects are compared field by field.
     """
 
-    def __init__(
-        self, types: _CallTypes, records: Records, changed: dict[bytes, bytes | None], context: ApplyContext
+    def __init__(self, calls: StoredCalls) -> None:
+        self._calls = calls
+        self._types = calls.types
+
+    @overload
+    def set(self, call: Command[Any, _Owner], *, after: float | timedelta) -> None: ...
+    @overload
+    def set(self, call: Command[Any, _Owner], *, at: datetime) -> None: ...
+
+    def set(
+        self, call: Command[Any, _Owner], *, after: float | timedelta | None = None, at: datetime | None = None
     ) -> None:
-        self._types = types
-        self._records = records
-        self._changed = changed
-        self._now_ms = context.elapsed_ms
+        """Store a copy of a call, and run it later. This replaces the timer of an equal call.
 
-    def set(self, call: Command[Any, _Owner], *, after: float) -> None:
-        """Store a copy of a call, and run it after so many seconds. This replaces the timer of an equal call.
-
-        :raises DomainError: with the reason ``invalid_timer``, if the time is negative, NaN or above 10^15, or
+        :param after: seconds or a ``timedelta``, in cluster time. That stands still while nobody can write.
+        :param at: an aware ``datetime``, by the leader's wall clock. If it is over, that is like ``after=0``.
+        :raises DomainError: with the reason ``invalid_timer``, if ``after`` is negative, NaN or above 10^15 seconds, or
             if the call takes more than 1 MiB. So a value from a client refuses its command, and is no bug.
         :raises ConversionError: if it is not a command of this class, or an argument has the wrong type.
-        :raises TypeError: if the time is no ``int`` or ``float``.
+        :raises TypeError: unless exactly one time is given, and has its type; or if ``at`` has no time zone.
         """
-        data = self._types.encode_stored(call)
-        if not isinstance(after, int | float):
-            raise TypeError(f"after must be a number of seconds, such as timedelta.total_seconds(), not {after!r}")
-        if not 0 <= after <= _MAX_SECONDS:
-            raise DomainError("invalid_timer", f"after must be a number of seconds from 0 to 10^15, not {after!r}")
-        if len(data) > _MAX_CALL_BYTES:
-            raise DomainError("invalid_timer", f"the call has {len(data)} bytes, and a timer at most {_MAX_CALL_BYTES}")
-        timer = Timer(data, self._now_ms + math.ceil(after * 1000), self._now_ms)
-        self._changed[TIMER + self._types.key_of(call)] = timer.encode()
+        now_ms = self._calls.context.elapsed_ms
+        if (after is None) == (at is None):
+            raise TypeError("a timer needs either after or at")
+        if at is None:
+            if not 0 <= (seconds := seconds_in("after", after)) <= _MAX_SECONDS:
+                raise DomainError("invalid_timer", f"after must be a number of seconds from 0 to 10^15, not {after!r}")
+            timer = self._types.stored(call, now_ms + math.ceil(seconds * 1000), now_ms)
+        elif not isinstance(at, datetime):
+            raise TypeError(f"at must be a datetime, not {at!r}")
+        elif at.utcoffset() is None:
+            raise TypeError(f"at must have a time zone, and {at} has none; use self.context.now, or datetime.now(UTC)")
+        else:
+            # With a deadline in the past, a timer that sets itself again would always be ahead of all others.
+            due_ms = max(math.ceil(at.timestamp() * 1000), self._calls.context.time_ms)
+            timer = self._types.stored(call, due_ms, now_ms)._replace(is_by_wall_clock=True)
+        self._calls.put(TIMER + self._types.key_of(call), _within_limit("timer", timer))
 
     def cancel(self, call: Command[Any, _Owner]) -> bool:
         """Remove the timer of an equal call; return whether there was one."""
         key = TIMER + self._types.key_of(call)
-        is_set = self._changed.get(key, self._records.items.get(key)) is not None
+        is_set = self._calls.get(key) is not None
         if is_set:
-            self._changed[key] = None
+            self._calls.put(key, None)
         return is_set
 
 
+@dataclass(frozen=True)
+class TaskInfo:
+    """What :func:`current_task` returns.
+
+    :param id: is the same in every attempt, and no other task has it, also after a restore. Use it as a key for
+        idempotency. It has at most 64 letters, digits and hyphens.
+    :param attempt: 1, plus the number of attempts that have failed. One that ended with its leader is not counted.
+    """
+
+    id: str
+    attempt: int
+
+
+CURRENT_TASK: Final = ContextVar[TaskInfo]("task")
+
+
+def current_task() -> TaskInfo:
+    """Return the ``id`` and the ``attempt`` of the task that is running.
+
+    The ``id`` is text that is the same in every attempt, and that no other task has, also after a restore. The
+    ``attempt`` starts at 1, and rises with each failure.
+
+    :raises RuntimeError: if the caller is not in a task.
+    """
+    if (found := CURRENT_TASK.get(None)) is None:
+        raise RuntimeError("current_task() works only in a task. In a test, run tasks with Cluster.run_tasks()")
+    return found
+
+
 class Running(NamedTuple):
-    """The call that is being executed. ``context`` and ``timers`` are None in a query."""
+    """The call that is being executed. ``context`` and ``calls`` are None in a query."""
 
     instance: object
     context: ApplyContext | None
-    timers: Timers | None
+    calls: StoredCalls | None
     db: Any
+
+    @property
+    def timers(self) -> Timers | None:
+        """The timers; None in a query."""
+        return None if self.calls is None else Timers(self.calls)
 
 
 RUNNING: Final = ContextVar[Running | None]("running", default=None)

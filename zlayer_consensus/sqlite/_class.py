@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from ..replicated import Replicated, declared_fields, running
+from ..replicated import Replicated, command, declared_fields, query, running
+from ._console import run_sql
 from ._database import Database, Migration, check_migration
 
 
@@ -31,6 +32,19 @@ class ReplicatedDatabase(Replicated):
         db: Database = running(self, "db")
         return db
 
+    @query
+    def _zconsensus_read_sql(self, sql: str) -> str:
+        """Run the statement of an operator; see :func:`run_sql`."""
+        return run_sql(self.db, sql, may_write=False)
+
+    @command
+    def _zconsensus_write_sql(self, client: str, sql: str) -> str:
+        """Run the statements of an operator; see :func:`run_sql`.
+
+        :param client: its name, for readers of the log.
+        """
+        return run_sql(self.db, sql, may_write=True)
+
     @classmethod
     def _check(cls) -> None:
         for name in declared_fields(cls):
@@ -42,8 +56,8 @@ class ReplicatedDatabase(Replicated):
         return check_migration(title, migration)
 
     @classmethod
-    def _shape(cls) -> object:
-        return None  # the migrations describe the tables
+    def _shape(cls) -> dict[str, Any]:
+        return {}  # the migrations describe the tables
 
     @classmethod
     def _make_machine(cls) -> Any:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import apsw
 
-from ._database import SCHEMA_PRAGMAS, Database, InvalidValue, Parameters, Rows, as_text, statements_of, words_of
+from ._database import SCHEMA_PRAGMAS, Database, InvalidValue, Parameters, Rows, as_storable, statements_of, words_of
 from ._functions import MAX_ARGUMENTS, UNSAFE
 from ._library import WriterVfs, translated
 
@@ -67,7 +67,7 @@ class Connection(Database):
             raw.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)
             raw.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, MAX_ARGUMENTS)
             raw.drop_modules(None)  # tables such as dbstat, which describe the file; those for JSON stay
-            raw.convert_binding = lambda _cursor, position, value: as_text(position, value)
+            raw.convert_binding = lambda _cursor, position, value: as_storable(position, value)
             for setting in ("synchronous = OFF", *settings):
                 self.run(f"PRAGMA {setting}")
             self.read_schema()

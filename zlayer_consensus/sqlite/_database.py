@@ -19,6 +19,7 @@ from uuid import UUID
 import msgspec
 from typing_extensions import TypeVar
 
+from .._encoding.times import TIMES, standard_time
 from .._util.functions import check_function
 
 if TYPE_CHECKING:
@@ -61,12 +62,19 @@ def shortened(sql: str) -> str:
     return line if len(line) <= _SHOWN else f"{line[:_SHOWN]}..."
 
 
-def as_text(position: int | str, value: object) -> str:
+def as_storable(position: int | str, value: object) -> str | float:
     """Convert a parameter of a type that SQLite lacks."""
     if isinstance(value, Enum):
-        return str(value.value)
+        return str.__str__(str(value.value))
+    if isinstance(value, TIMES):
+        try:
+            value = standard_time(value)
+        except ValueError as error:
+            raise InvalidValue(f"parameter {position}: {error}") from None
+    if isinstance(value, dt.timedelta):
+        return value.total_seconds()  # so that SQL can compare and add durations
     if isinstance(value, Decimal | UUID | dt.date | dt.time):
-        return str(value)  # a datetime has a space between date and time, as in SQLite's functions
+        return str.__str__(str(value))  # a datetime has a space between date and time, as in SQLite's functions
     raise InvalidValue(f"parameter {position} is of type {type(value).__qualname__}, which SQLite cannot store")
 
 
@@ -92,7 +100,7 @@ def _plain(position: int | str, value: Any) -> object:
         return str.__str__(value)
     with suppress(TypeError):
         return memoryview(value).tobytes()
-    return str.__str__(as_text(position, value))
+    return as_storable(position, value)
 
 
 def words_of(sql: str, keywords: Container[str] = ()) -> Iterator[str]:
@@ -184,8 +192,8 @@ class Rows(Iterator[_Row], Generic[_Row]):
         """Return the remaining rows by the names of their columns: each as a ``dict``, a dataclass or an attrs class.
 
         A class gets each column that has the name of a field, converted to the field's type. That turns text back into
-        a ``Decimal``, ``UUID``, date, time or enum, and 0 and 1 into ``bool``. A row that does not fit raises
-        ``sqlite3.DataError`` when it is fetched.
+        a ``Decimal``, ``UUID``, date, time or enum, seconds into a ``timedelta``, and 0 and 1 into ``bool``. A row that
+        does not fit raises ``sqlite3.DataError`` when it is fetched.
         """
 
         def convert(row: Any) -> _T:
@@ -207,7 +215,8 @@ class Database:
         """Run one statement. All its rows are fetched at once, except in a query.
 
         :param parameters: None, numbers, text or bytes. A ``Decimal``, ``UUID``, ``date``, ``time`` or ``datetime`` is
-            passed as text, and so is the value of an enum, unless the enum is derived from ``int``.
+            passed as text, and so is the value of an enum, unless the enum is derived from ``int``. A
+            ``timedelta`` is passed as its seconds.
         """
         raise NotImplementedError
 

@@ -37,6 +37,7 @@ class Writer(Connection):
     _refused_functions = LOCAL
 
     def __init__(self, path: str) -> None:
+        path = os.path.realpath(path)  # with a VFS in Python, APSW cannot open a path that has a symbolic link
         self._vfs = WriterVfs(os.path.dirname(path))
         settings = ("journal_mode = WAL", "foreign_keys = ON", f"cache_size = -{_CACHE_KIB}")
         try:

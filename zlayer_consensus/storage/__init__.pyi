@@ -9,6 +9,7 @@ from ._evaluation import Evaluation as Evaluation
 from ._evaluation import IDraft as IDraft
 from ._evaluation import IEvaluatingMachine as IEvaluatingMachine
 from ._evaluation import IStoredCall as IStoredCall
+from ._evaluation import ITask as ITask
 from ._executor import IExecutor as IExecutor
 from ._executor import InlineExecutor as InlineExecutor
 from ._executor import ThreadExecutor as ThreadExecutor

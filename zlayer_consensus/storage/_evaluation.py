@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from zope.interface import Attribute, Interface
 
-from ..status import ReleaseStatus
+from ..status import ReleaseStatus, TaskStatus
 from ._interfaces import ApplyContext
 
 
@@ -41,6 +41,19 @@ class IStoredCall(Interface):
         """Return the changes that postpone the call after it has run for too long. The draft is closed by then.
 
         :param pause_ms: for so long, no stored call of the same method is due.
+        """
+
+
+class ITask(Interface):
+    """A stored call that runs outside the state, at least once."""
+
+    id: str = Attribute("The same in every attempt.")
+    method: str = Attribute("The name of its method.")
+
+    def run(max_bytes: int) -> tuple[bytes, BaseException | None]:
+        """Make one attempt, in any thread; return the encoded command that records its outcome, and its exception.
+
+        :param max_bytes: the limit for that command. If the call that the task returns is too large, it has failed.
         """
 
 
@@ -99,11 +112,34 @@ class IEvaluatingMachine(Interface):
     def release(cluster_id: bytes) -> ReleaseStatus:
         """Return how the code of this member relates to the applied state. It must be quick."""
 
-    def next_due() -> int | None:
-        """Return the cluster time in ms at which a stored call of the applied state is due, or None."""
+    def next_due(context: ApplyContext) -> int | None:
+        """Return the cluster time in ms at which a draft of the applied state has a stored call that is due, or None.
 
-    def failing_calls() -> list[tuple[str, int, str]]:
-        """Return the methods whose stored calls have failed, each with the number of these calls and an error."""
+        If only tasks wait, that is a time that is never reached.
+
+        :param context: has the present time of both clocks.
+        """
+
+    def waits_for_cluster_time() -> bool:
+        """Return whether a timer or a task would be late if cluster time were lost in an election."""
+
+    def failing_calls() -> list[tuple[str, str, int, str]]:
+        """Return the stored calls that have failed: timer, schedule or task; their method; how many; the last error."""
+
+    def last_runs() -> list[tuple[str, int]]:
+        """Return the methods that have a schedule, each with the time of its last run in ms since 1970."""
+
+    def has_tasks() -> bool:
+        """Return whether the applied state has any task. It must be quick."""
+
+    def due_tasks(elapsed_ms: int, running: Mapping[str, str]) -> list[ITask]:
+        """Return the tasks to start, within the limit of each method. The cost does not grow with their backlog.
+
+        :param running: the method of each task that is running, by its id.
+        """
+
+    def count_tasks(elapsed_ms: int) -> dict[str, TaskStatus]:
+        """Return the tasks by method. All count as waiting."""
 
     def answer(query: Any) -> object:
         """Return a ``ThreadedQuery`` or a ``PausingQuery`` that answers a query."""

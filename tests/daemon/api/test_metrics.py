@@ -37,7 +37,15 @@ from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Compact, Grant, KeyValueMachine, Put, Watch
 from zlayer_consensus.network import Traffic
-from zlayer_consensus.status import CallStatus, DigestStatus, LoopStatus, MethodStatus, Problem, ReleaseStatus
+from zlayer_consensus.status import (
+    CallStatus,
+    DigestStatus,
+    LoopStatus,
+    MethodStatus,
+    Problem,
+    ReleaseStatus,
+    TaskStatus,
+)
 
 PAGE = DOCS / "metrics.rst"
 TABLE = """\
@@ -203,6 +211,7 @@ def families() -> list[Metric]:
         loop=LoopStatus(0.02, 0.0, 0.0, 0),
         digest=DigestStatus("kind", 0, 0, "", 0),
         methods={"add": MethodStatus(1, failed=1)},
+        tasks={"_ship": TaskStatus(1, failing=1)},
         pending_timers=0,
         state_bytes=0,
         release=ReleaseStatus("id", pending=("first",)),

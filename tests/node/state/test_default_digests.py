@@ -188,7 +188,7 @@ class SlowDigestTests(DigestCase):
         run_by_turns(self.cluster.clock, lambda: node.machine.busy)
         stopped = node.shutdown()
         run_by_turns(self.cluster.clock, lambda: stopped.called)
-        self.assertFalse(parts(node).pauses.is_paused)
+        self.assertEqual(len(parts(node).pauses._pauses), 1)  # that of the shutdown
 
 
 class AlarmTests(DigestCase):

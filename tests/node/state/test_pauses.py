@@ -97,7 +97,7 @@ class PauseTests(SynchronousTestCase):
         stopped = leader.shutdown()
         run_by_turns(self.cluster.clock, lambda: stopped.called)
         self.assertLess(self.cluster.clock.seconds() - started, 10)
-        self.assertFalse(parts(leader).pauses.is_paused)
+        self.assertEqual(len(parts(leader).pauses._pauses), 1)  # that of the shutdown
 
     def test_snapshot_from_leader_cancels_slow_local_snapshot(self) -> None:
         leader = self.start_cluster(1, 2, 3, max_in_snapshot_log_to_keep=0)

@@ -332,7 +332,7 @@ class SnapshotTests(NodeTestCase):
 class ReceiverTests(NodeTestCase):
     """Snapshot chunks that a correct leader would not send."""
 
-    settings = {"snapshot_policy": "never"}  # noqa: RUF012
+    settings = {"snapshot_policy": "never"}
 
     def setUp(self) -> None:
         super().setUp()

@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 from collections import Counter, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from typing import Any
 from uuid import uuid4
@@ -305,10 +305,45 @@ class FormerSnapshotTests(SynchronousTestCase):
         member.machine.import_former(self.chunks(state), 1)
         member.machine.verify()
         member.lead()
-        self.assertEqual((member.state(), member.machine.next_due()), (state, 5000))
+        self.assertEqual((member.state(), member.machine.next_due(CONTEXT)), (state, 5000))
         self.assertEqual(member.run("r = self.timers.cancel(Shop.later([1]))"), "True")
 
     def test_a_class_with_other_fields_is_refused(self) -> None:
         machine = Member(Prices, leads=False).machine
         error = self.assertRaises(ConversionError, machine.import_former, self.chunks(Shop(n=1)), 1)
         self.assertIn("the class must have the fields of the release that made the backup", str(error))
+
+
+@dataclass(unsafe_hash=True)
+class Visitor:
+    name: str
+    visits: int = field(default=0, compare=False)
+
+
+@dataclass
+class Heap(zc.Replicated):
+    numbers: list[int] = field(default_factory=list)
+
+    @zc.command
+    def push(self, numbers: list[int]) -> list[int]:
+        while numbers:
+            heapq.heappush(self.numbers, numbers.pop())
+        return sorted(self.numbers)
+
+    @zc.query
+    def with_others(self, numbers: list[int]) -> list[int]:
+        return Heap.push.__wrapped__(self, numbers)  # type: ignore[attr-defined, no-any-return]
+
+
+class LostChangeTests(SynchronousTestCase):
+    def test_a_second_run_with_real_lists_gets_the_original_arguments(self) -> None:
+        member = Member(Heap)
+        self.assertEqual(member.call(Heap.push([1, 2])), [1, 2])
+        self.assertEqual(member.machine.answer(Heap.with_others([3, 4])).run(str), "[1, 2, 3, 4]")
+
+    def test_a_mutable_class_is_refused_as_a_key_or_a_member_of_a_set(self) -> None:
+        for kind, factory in [(set[Visitor], set), (dict[tuple[Visitor, int], str], dict)]:
+            cls = make_dataclass("Site", [("seen", kind, field(default_factory=factory))], bases=(zc.Replicated,))
+            self.assertIn(
+                "Visitor must be frozen to be used in Site.seen", str(self.assertRaises(TypeError, Member, cls))
+            )

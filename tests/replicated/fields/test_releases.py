@@ -145,6 +145,13 @@ class AdditionTests(SynchronousTestCase):
         self.assertIn("holds['b']: 2 is not", str(self.assertRaises(ConversionError, back.run, "self.holds['b']")))
         self.assertIn("holds['b']", str(self.assertRaises(ConversionError, back.machine.verify)))
 
+    def test_a_class_that_is_split_needs_a_migration_if_both_parts_gain_the_same_attribute(self) -> None:
+        address = item(CUSTOMER)
+        old = Member(seats(item(("billing", address), ("shipping", address))))
+        billing, shipping = (item(CUSTOMER, ("is_verified", bool, default)) for default in (False, True))
+        new = Member(seats(item(("billing", billing), ("shipping", shipping))), old, leads=False)
+        self.assertIn("shipping.is_verified is new in several classes that are stored as one", new.unfit())
+
     def test_any_other_difference_makes_a_member_unfit(self) -> None:
         old = Member(seats(item(CUSTOMER, ("ttl", int, 60)), sold=SOLD))
         hold = old.cls.HOLD
@@ -235,7 +242,9 @@ class MigrationTests(SynchronousTestCase):
 
     def test_a_migration_that_raises_is_named(self) -> None:
         cls = seats(item(BUYER), {"buyer": rename_customer, "again": rename_customer}, sold=SOLD)
-        self.assertEqual(self.failure(cls), "the migration again raised KeyError: 'customer'")
+        self.assertRegex(
+            self.failure(cls), r"^the migration again raised KeyError: 'customer' \(test_releases.py, line"
+        )
 
     def test_a_migration_that_returns_its_result_is_refused(self) -> None:
         cls = seats(item(CUSTOMER), {"copy": lambda data: {**data, "sold": 0}}, sold=SOLD)
@@ -266,6 +275,15 @@ class MigrationTests(SynchronousTestCase):
     def test_a_later_release_without_a_migration_that_has_run_can_add_a_field(self) -> None:
         later = Member(seats(item(BUYER), sold=SOLD, limit=SOLD), Member(self.new_class, self.old))
         self.assertEqual(later.run("self.limit += 1; r = self.limit, self.sold"), "(1, 3)")
+
+    def test_a_later_release_without_a_migration_that_has_run_is_unfit_if_its_fields_differ(self) -> None:
+        later = Member(seats(item(BUYER), sold=(str, str)), Member(self.new_class, self.old), leads=False)
+        self.assertIn("(it lacks buyer, which the cluster has run): sold has changed its type", later.unfit())
+
+    def test_a_fix_of_old_code_does_not_bring_back_a_field_that_a_migration_has_removed(self) -> None:
+        new = Member(seats(item(CUSTOMER), {"unsold": lambda data: data.__delitem__("sold")}), self.old)
+        fixed = Member(seats(item(CUSTOMER), sold=SOLD, limit=SOLD), new, leads=False)
+        self.assertIn("sold no longer exists", fixed.unfit())
 
     def test_on_new_cluster_sees_the_migrated_data(self) -> None:
         def on_new_cluster(self: Any) -> None:

@@ -15,6 +15,7 @@ from .. import cbor
 from ..plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
 from ..shapes import Shape
 from ._declared import Configure, declared_name, field_names, form_of, is_class_type, members_of
+from ._equality import equality_key
 from ._forms import (
     ANY,
     OMITTED,
@@ -53,6 +54,7 @@ __all__ = [
     "TypedCodec",
     "Union",
     "codec_for",
+    "equality_key",
     "field_names",
     "form_of",
     "is_class_type",

@@ -18,6 +18,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
+from math import inf
 from typing import Any, NamedTuple
 
 from .. import cbor
@@ -143,7 +144,7 @@ class Writer:
 
     def _whole(self, form: Form, value: Any, depth: int, *, divide: bool = True) -> Generator[Step, None, Any]:
         """Return the wire form of a value, or ``_LARGE``."""
-        walk = Walk(MAX_STEP_VALUES) if divide and _divisible(form, value) else Walk()
+        walk = Walk(MAX_STEP_VALUES if divide and _divisible(form, value) else inf, exact=True)
         try:
             wire = form.write(value, depth, walk)
         except TooLarge:
@@ -223,7 +224,7 @@ class Writer:
         position, length = 0, 1
         while ahead := ahead + list(islice(rest, max(0, length - len(ahead)))):
             batch = ahead[:length]
-            walk = Walk() if is_set and len(batch) == 1 else Walk(MAX_STEP_VALUES)
+            walk = Walk(inf if is_set and len(batch) == 1 else MAX_STEP_VALUES, exact=True)
             try:
                 wires = yield from self._batch(form, batch, depth, position, walk)
             except TooLarge:
@@ -303,7 +304,7 @@ def _check_round_trip(form: Record, value: Any, fields: Iterator[Step]) -> Itera
 
 
 def _compared(before: Any, after: Any) -> Iterator[Step]:
-    return (Step() for _ in islice(compare(before, after), 0, None, max(1, MAX_STEP_VALUES // 4)))
+    return (Step() for _ in islice(compare(before, after, exact=True), 0, None, max(1, MAX_STEP_VALUES // 4)))
 
 
 class Loader:

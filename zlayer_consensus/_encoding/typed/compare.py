@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import functools
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Any
 
 from ..plain import MAPPINGS, SCALARS, Problem, StandIn, real, shown
+from ..times import TIMES, standard_time
 from ._declared import field_names, is_class_type
 from ._forms import slot_names, type_name
 
@@ -15,20 +17,24 @@ _EXACT = frozenset((type(None), bool, int, str, bytes))
 """Types whose equal values cannot be told apart."""
 
 
-def compare(before: Any, after: Any) -> Iterator[None]:
+def compare(before: Any, after: Any, *, exact: bool = False) -> Iterator[None]:
     """Compare two values, with types and the order of keys. Yields after each step, so that it can be done in slices.
 
+    :param exact: whether times must also have the same zone and subclass.
     :raises Problem: at the first difference.
     """
-    return _compare(before, after, set())
+    return _compare(before, after, set(), exact)
 
 
-def _compare(before: Any, after: Any, active: set[int]) -> Iterator[None]:
+def _compare(before: Any, after: Any, active: set[int], exact: bool) -> Iterator[None]:
     yield
+    if not exact and isinstance(before, TIMES) and isinstance(after, TIMES):
+        with suppress(ValueError):
+            before, after = standard_time(before), standard_time(after)
     kind = type(before)
     if kind is not type(after):
         if isinstance(before, StandIn):
-            yield from _compare(real(before), after, active)
+            yield from _compare(real(before), after, active, exact)
             return
         raise Problem(f"{type_name(kind)} would come back as {type_name(type(after))}")
     if kind in (list, tuple, deque, set, frozenset, *MAPPINGS) and len(before) != len(after):
@@ -37,27 +43,42 @@ def _compare(before: Any, after: Any, active: set[int]) -> Iterator[None]:
         raise Problem(f"its maximum length would come back as {after.maxlen}")
     if kind in (set, frozenset, *MAPPINGS):
         for key, other in zip(before, after, strict=True):
-            if key not in after or (kind in MAPPINGS and key != other):
+            is_there = key in after and (kind not in MAPPINGS or key == other)
+            if not is_there and (exact or not _is_same_moment(key, [other] if kind in MAPPINGS else after)):
                 raise Problem(f"{shown(key)} would not come back" + (" in its place" if key in after else ""))
             yield
     if _fields(kind) is not None or kind in (list, tuple, deque, *MAPPINGS):
         if id(before) in active:  # a constructor has set a reference to an object's parent
             return
         active.add(id(before))
-        others = map(after.__getitem__, before) if kind in MAPPINGS else (item for _, item in contents(after))
+        others = (item for _, item in contents(after))
         for (step, item), other in zip(contents(before), others, strict=True):
             try:
-                yield from _compare(item, other, active)
+                yield from _compare(item, other, active, exact)
             except Problem as problem:
                 raise problem.inside(f".{step}" if _fields(kind) is not None else f"[{shown(step)}]") from None
-        yield from _compare_other_attributes(before, after, active)
+        yield from _compare_other_attributes(before, after, active, exact)
         active.remove(id(before))
     # Times in different zones may compare equal, and NaN never does.
     elif kind not in (set, frozenset) and not (repr(before) == repr(after) if kind in _INEXACT else before == after):
         raise Problem(f"{shown(before)} would come back as {shown(after)}")
 
 
-def _compare_other_attributes(before: Any, after: Any, active: set[int]) -> Iterator[None]:
+def _is_same_moment(key: Any, candidates: Iterable[Any]) -> bool:
+    """Return whether a key with times is among some others, which ``==`` denies if its hour is repeated or skipped."""
+    for other in candidates if _has_times(key) else ():
+        with suppress(Problem):
+            deque(compare(key, other), maxlen=0)
+            return True
+    return False
+
+
+def _has_times(key: Any) -> bool:
+    parts = key if type(key) is frozenset else (item for _, item in contents(key))
+    return isinstance(key, TIMES) or any(map(_has_times, parts))
+
+
+def _compare_other_attributes(before: Any, after: Any, active: set[int], exact: bool) -> Iterator[None]:
     """Compare the attributes that are not fields. They are not encoded, so only the constructor can restore them."""
     kind = type(before)
     if _fields(kind) is None and not hasattr(before, "__dict__"):
@@ -68,7 +89,7 @@ def _compare_other_attributes(before: Any, after: Any, active: set[int]) -> Iter
         if name in (_fields(kind) or ()) or name.endswith("__") or is_cache:
             continue
         try:
-            yield from _compare(item, getattr(after, name), active)
+            yield from _compare(item, getattr(after, name), active, exact)
         except (Problem, AttributeError):
             advice = f"declare {name} as a field of {type_name(kind)}, with a type annotation"
             raise Problem(f"it is not saved, and would be lost; {advice}").inside(f".{name}") from None

@@ -16,6 +16,7 @@ from ._doctor_node import examine_node, load_node
 from ._finding import Finding, first_error, show_findings
 from ._remote import cluster_options, remote_from
 from ._survey import Response, check_writes, query_members
+from ._tasks import show_tasks
 
 
 @click.command("doctor")
@@ -46,6 +47,7 @@ def doctor_command(ctx: click.Context, /, out: Output, config: str | None, **giv
     else:
         remote = remote_from(config=config, **given)
         responses = remote.ask(examine)
+        show_tasks(responses, out)
         findings = [*examine_cluster(responses)] if node is None else examine_node(node, responses)
     show_findings(findings, out)
     ctx.exit(_verdict(findings, out))

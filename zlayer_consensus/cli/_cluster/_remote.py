@@ -175,8 +175,9 @@ class Remote(Settings):
         except ConsensusError as caught:
             error = for_python(caught)
             # Here the value that does not convert is an argument, and not a node's state.
-            is_unknown = isinstance(error, RequestRefused) and error.reason == "unknown_method"
-            code = ExitCode.CONFIGURATION if is_unknown or isinstance(error, ConversionError) else error.exit_code
+            code = ExitCode.CONFIGURATION if isinstance(error, ConversionError) else error.exit_code
+            if isinstance(error, RequestRefused):
+                code = _EXIT_CODES.get(error.reason, code)
             raise CommandFailed(f"{error}{self._advice(error)}", code) from error
 
     def client(self, reactor: Any) -> ConsensusClient:
@@ -217,6 +218,12 @@ class Remote(Settings):
         advice = advice_on(error)
         return f"\n{advice}" if advice else ""
 
+
+_EXIT_CODES = {
+    **dict.fromkeys(("unknown_method", "wrong_kind"), ExitCode.CONFIGURATION),
+    **dict.fromkeys(("invalid_sql", "constraint", "timer_not_found", "invalid_action"), ExitCode.REFUSED),
+}
+"""By the reason of a refusal that has nothing to do with the cluster's health."""
 
 _ADVICE = {
     "unauthorized": "name the file with your token in --token-file, or your certificate in --certificate",

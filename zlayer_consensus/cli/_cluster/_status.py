@@ -18,6 +18,7 @@ from ._doctor_cluster import examine_cluster
 from ._finding import first_error, show_findings
 from ._remote import Remote, cluster_command
 from ._survey import Response, best_informed, peer_reports, query_members
+from ._tasks import show_tasks
 
 _POLL_INTERVAL: Final = 1.0
 """Seconds between two polls, with ``--watch`` and ``--wait``."""
@@ -42,7 +43,7 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
     is that of its class, and APP the version of any other application. If this machine cannot reach a member, its row
     shows the status that it reported to its peers.
 
-    Below are the problems that the members report, and those of the cluster as a whole.
+    Below are the pending tasks of a class, the problems that the members report, and those of the cluster as a whole.
 
     The exit code is that of the first error, such as 14 if a member does not respond, or else 0.
     """
@@ -82,6 +83,7 @@ def _report(responses: Sequence[Response], out: Output, *, clear: bool = False) 
         out.text(_CLEAR)
     if best.members:  # otherwise the cluster is not bootstrapped yet
         _show(responses, best, out)
+        show_tasks(responses, out)
     findings = [*examine_cluster(responses)]
     show_findings(findings, out)
     return first_error(findings)

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
-from ..._encoding.cbor import MANY_ITEMS
-from ..._encoding.evaluated import Evaluated, EvaluatedKind
-from ..._encoding.plain import PlainCodec
+from ..._encoding.evaluated import OWN_PREFIX, Evaluated, EvaluatedKind, method_in, without_types
 from ...errors import CallFailed, StorageError, for_python
 from ...node import application_of, open_reply, shapes_in
 from ...storage import any_membership
-from .._output import plain
+from .._output import amount, plain
 from ._directory import DataDirectory
-
-_PLAIN: Final = PlainCodec("call", keep_order=True, max_items=MANY_ITEMS)
 
 
 def state_kind_of(directory: DataDirectory) -> str:
@@ -84,17 +80,35 @@ class EvaluatedEntries:
 
 
 def _call(call: bytes, outcome: bytes) -> tuple[dict[str, Any], str]:
-    [(name, arguments)] = _PLAIN.decode(call).items()
+    [(name, arguments)] = without_types(call).items()
     fields = {"payload": {"name": name, "arguments": plain(arguments)}}
-    text = f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})"
+    text = _own_text(name.removeprefix(OWN_PREFIX), arguments) if name.startswith(OWN_PREFIX) else ""
+    text = text or f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})"
     if not outcome:  # a repetition
         return fields, text
     data, refusal = open_reply(outcome)
     if refusal is None:
-        result = _PLAIN.decode(data)
-        return fields | {"result": plain(result)}, f"{text} -> {result!r}"
+        result = without_types(data)
+        return fields | {"result": plain(result)}, text if name.startswith(OWN_PREFIX) else f"{text} -> {result!r}"
     if isinstance(failed := for_python(refusal), CallFailed):
         failure = {"exception": failed.exception, "text": failed.text}
         return fields | {"failure": failure}, f"{text} FAILED with {failed.exception}: {failed.text}"
     refused = {"reason": refusal.reason, "message": refusal.message, "details": plain(refusal.details)}
     return fields | {"refusal": refused}, f"{text} REFUSED with {refusal.reason}: {refusal.message}"
+
+
+def _own_text(name: str, arguments: dict[str, Any]) -> str:
+    """Return the text for one of the toolkit's own commands; an empty string if a later version has written it."""
+    from ...replicated import task_id  # it is slow to import
+
+    match name, arguments:
+        case "end_task", {"task": task, "key": key, "failures": failures, "returned": returned, "error": error}:
+            end = f"FAILED with {error}" if error else f"returned {method_in(returned)}" if returned else "ended"
+            return f"TASK {task} ({task_id(key)}), attempt {failures + 1}, {end}"
+        case "change_timer", {"client": client, "action": action, "id": timer}:
+            return f"TIMERS by {client}: {action} {timer}"
+        case "write_sql", {"client": client, "sql": sql}:
+            return f"SQL by {client}: {sql}"
+        case "drop_tasks", {"count": count}:
+            return f"RESTORE drops {amount(count, 'task')}"
+    return ""

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 _PATH: Final = re.compile(r"(/(?!\.+(/|$))[\w.~-]+)+(/\.\.\.)?", re.ASCII)
 _METHODS: Final = re.compile(r"[A-Z]+( [A-Z]+)*")
 RESERVED: Final = re.compile(
-    r"/(app|health|metrics|ready|ui|v1/(\.\.\.|backup|calls|check|cluster|events|members|sessions|snapshot|status|transfer))"
-    r"(/|$)"
+    r"/(app|health|metrics|ready|ui"
+    r"|v1/(\.\.\.|backup|calls|check|cluster|events|members|sessions|snapshot|sql|status|timers|transfer))(/|$)"
 )
 """Matches the start of the paths that the daemon serves itself."""
 _MOUNTED_SLOTS: Final = {RequestKind.WATCH: 20_000}

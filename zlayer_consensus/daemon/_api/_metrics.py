@@ -383,6 +383,24 @@ def _application(m: Status) -> Iterator[Metric]:
         ("method", "exception"),
         {(method, each.exception): each.failed_at_ms / 1000 for method, each in m.methods.items() if each.failed},
     )
+    for name, text in (
+        ("waiting", "The tasks of a method that are not running at the node. A follower counts all of them."),
+        ("running", "The tasks of a method that are running at the node."),
+        ("failing", "The tasks of a method that have failed at least once, and are not done."),
+        ("oldest_seconds", "The age of the oldest task of a method. Only the leader's is current."),
+    ):
+        yield _gauges(
+            f"zconsensus_tasks_{name}",
+            text,
+            ("method",),
+            {(method,): getattr(each, name) for method, each in m.tasks.items()},
+        )
+    yield _gauges(
+        "zconsensus_tasks_last_error",
+        "1, with the type of the last exception of a method's failing tasks.",
+        ("method", "exception"),
+        {(method, each.exception): 1 for method, each in m.tasks.items() if each.failing},
+    )
     yield _gauge("zconsensus_queries_waiting", "Calls of wait_until that wait at the node.", m.waiting_queries)
     if m.pending_timers is not None and m.state_bytes is not None:
         yield _gauge("zconsensus_timers_pending", "The timers that the application's class has set.", m.pending_timers)

@@ -28,6 +28,7 @@ from ._access import Gate
 from ._admin import AdminApi
 from ._backup import BackupApi
 from ._calls import CALLS, CallsApi
+from ._data import DataApi
 from ._errors import DirectResource, ErrorResponses
 from ._events import EventsApi
 from ._host import Host
@@ -69,6 +70,7 @@ def client_resource(
     if listener.json_calls is not None:
         router.add_direct("POST", "/v1/calls/...", _JSON_CALL, listener.json_calls.serve)
     router.add(AdminApi(node, components, listener.clients))
+    router.add(DataApi(node))
     router.add(MetricsApi(NodeCollector(node, components), clock))
     router.add(BackupApi(node, clock))
     slots = () if components.site is None else (components.site.limits.reserved // 4,)

@@ -78,6 +78,7 @@ def without_texts(status: Status) -> Status:
     return replace(
         status,
         methods={name: replace(each, text="") for name, each in status.methods.items()},
+        tasks={name: replace(each, text="") for name, each in status.tasks.items()},
         release=replace(release, unfit=_HIDDEN) if release is not None and release.unfit else release,
         problems=tuple(replace(each, text=without_details(each.kind, each.text)) for each in status.problems),
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from traceback import FrameSummary, StackSummary, TracebackException
+from traceback import FrameSummary, StackSummary, TracebackException, extract_tb, format_list
 from typing import Any, Final
 
 from msgspec import structs
@@ -16,6 +16,7 @@ from ...errors import CallFailed, DomainError
 from ...status import MethodStatus, Status
 from .._context import NodeContext
 from .._problems import CALLS_FAIL, SLOW_METHOD, Found
+from .._replies import describe
 
 SLOW_SECONDS: Final = 0.5
 """A method that takes longer is reported."""
@@ -36,6 +37,16 @@ def traceback_of(error: BaseException, stack: list[FrameSummary] | None = None) 
 
     :param stack: takes the place of the frames, for an exception that was never raised.
     """
+    try:
+        text = _formatted(error, stack)
+    except BaseException:  # Python uses the exception's attributes, and those of ``self`` to suggest a name
+        frames = stack or application_frames(extract_tb(error.__traceback__))
+        text = "".join(["Traceback (most recent call last):\n", *format_list(frames), describe(error)])
+    lines = text.splitlines()
+    return "\n".join("".join(each if each.isprintable() else "?" for each in line[:_MAX_LINE]) for line in lines)
+
+
+def _formatted(error: BaseException, stack: list[FrameSummary] | None) -> str:
     summary = TracebackException.from_exception(error, compact=True)
     pending = [summary]
     for each in pending:  # the list grows during the loop
@@ -43,8 +54,7 @@ def traceback_of(error: BaseException, stack: list[FrameSummary] | None = None) 
         pending += filter(None, [each.__cause__, each.__context__, *(each.exceptions or ())])
     if stack:
         summary.stack = StackSummary.from_list(stack)
-    lines = "".join(summary.format()).splitlines()
-    return "\n".join("".join(each if each.isprintable() else "?" for each in line[:_MAX_LINE]) for line in lines)
+    return "".join(summary.format())
 
 
 class MethodCounts:

@@ -74,8 +74,9 @@ class QueryCall:
                 return
             if isinstance(result, PausingQuery):
                 self._slow = inf  # it has a limit of its own
-                later = pausing.ask(method_name(query), result, convert)
-            elif isinstance(result, ThreadedQuery):
+                self._result = pausing.ask(method_name(query), result, convert, deadline, timeout)
+                return
+            if isinstance(result, ThreadedQuery):
                 later = result.start(convert_large)
             elif isinstance(result, Deferred):
                 later = result.addCallback(convert)

@@ -17,7 +17,6 @@ from .._context import NodeContext, Part
 from .._deadlines import Deadlines
 from .._driver import Driver
 from .._members._address_book import AddressBook
-from .._slow_functions import SlowFunctions
 from .._state._applied import AppliedState
 from .._state._space import Space
 from ._applier import Applier
@@ -73,7 +72,7 @@ class Reads(Part):
         self._space = space
         self._applier = applier
         self.may_read = may_read
-        self._slow = SlowFunctions(node)
+        self._slow = node.slow_functions
         self._gathered: list[Read] = []
         self._waiting: dict[Deferred[int], list[Read]] = {}
         self.count = 0

@@ -21,6 +21,8 @@ _RECORD_MS = 3000
 _EARLY_RECORD_MS = 500
 """The interval at the start of a term, if the previous one has recorded less than ``_RECORD_MS``. Otherwise frequent
 elections or restarts would keep the cluster time from advancing at all."""
+_WALL_CLOCK_SECONDS = 1.0
+"""How often the leader reads its wall clock, which may be set, while it waits only for that."""
 _STUCK_AFTER = 500
 """So many timer entries in a row that leave something due, without progress through a backlog, are reported. A few are
 normal: ``on_timer`` may do a large job in parts."""
@@ -34,6 +36,7 @@ class Timers(Part):
 
     :param next_timer: see :meth:`IStateTimers.next_timer`.
     :param evaluate: has the leader evaluate what is due. With it, ``TIMER`` entries only record the time.
+    :param needs_time: returns whether the time has to be recorded. An idle cluster writes nothing for the wall clock.
     """
 
     def __init__(
@@ -44,6 +47,7 @@ class Timers(Part):
         applied: AppliedState,
         next_timer: Callable[[], int | None],
         evaluate: Callable[[], object] | None = None,
+        needs_time: Callable[[], bool] = lambda: True,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -51,6 +55,7 @@ class Timers(Part):
         self._applied = applied
         self._next_timer = next_timer
         self._evaluate = evaluate
+        self._needs_time = needs_time
         self._tasks = node.lifecycle.background_tasks
         self._timer = Timer(node.clock, self._check)
         self._term = 0
@@ -115,6 +120,9 @@ class Timers(Part):
         if self._evaluate is not None and due_ms <= now_ms:
             self._evaluate()
             self._check_in(self._config.heartbeat_interval)  # in case that appends nothing
+            return
+        if not self._needs_time():
+            self._check_in(min(max((due_ms - now_ms) / 1000, _SPACING_SECONDS), _WALL_CLOCK_SECONDS))
             return
         wait_ms = min(core.elapsed_ms + record_ms, due_ms) - now_ms
         if wait_ms > 0:

@@ -37,7 +37,8 @@ class LoopProbe:
         self._interval = interval
         self._waits = interval
         """Seconds from the last call to the next."""
-        self._due = 0.0
+        self.due = 0.0
+        """When the next call is due."""
         self._longest = 0.0
         self._longest_work = 0.0
         self._worked = 0.0
@@ -61,13 +62,13 @@ class LoopProbe:
         return LoopStatus(self._interval, self._longest, recent, self._stalls, self._longest_work, self._own_stalls)
 
     def _ask(self) -> None:
-        self._due = self._clock.seconds() + self._waits
+        self.due = self._clock.seconds() + self._waits
         self._clock.callLater(self._waits, self._turn)
 
     def _turn(self) -> None:
         now = self._clock.seconds()
         # Never negative: a reactor whose timers follow the wall clock may call early.
-        late = max(0.0, now - self._due)
+        late = max(0.0, now - self.due)
         if late > self._longest:
             self._longest = late
         if late > STALL_SECONDS:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
 import attrs
 
 from ..._encoding.plain import MAPPINGS, Problem, Walk, dumps, shown
 from ..._encoding.shapes import Shape
+from ..._encoding.times import TIMES
 from ..._encoding.typed import ANY, Choice, Container, Default, FixedTuple, Flags, Form, Optional, Record, Union
 from ..._encoding.typed.compare import compare
 from ...errors import ConversionError
@@ -231,10 +233,16 @@ class FieldCodec:
         self.has_constructors = any(isinstance(each, Record) and each.needs_round_trip for each in _forms_in(declared))
         """Whether encoding may run code of the application."""
         in_keys = list(_forms_in(self._key))
+        for kind in (each.kind for each in in_keys if isinstance(each, Record) and each.mutable):
+            rule = "since a change to a key or to a member of a set would not be saved"
+            raise TypeError(f"{kind.__name__} must be frozen to be used in {owner}.{name}, {rule}")
         self.has_plain_keys = not any(isinstance(each, Record | Choice | Flags) for each in in_keys)
         """Whether the keys of the table are those of the application."""
         self.has_exact_keys = all(_compares_attributes(each.kind) for each in in_keys if isinstance(each, Record))
         """Whether equal keys of the declared type are stored as equal keys."""
+        self._has_times_in_keys = any(
+            each is ANY or (isinstance(each, Union) and not each.scalars.isdisjoint(TIMES)) for each in in_keys
+        )
 
     def decode(self, data: bytes, key: Any) -> Any:
         """Return an item, or the value of the field."""
@@ -257,6 +265,14 @@ class FieldCodec:
         except Problem as problem:
             raise self.error(problem.inside(", in a key"), WHOLE) from problem.__cause__
 
+    def standard_key(self, key: Any) -> Any:
+        """Return a key with its times as they are stored. In a repeated hour, a zone makes them unequal to those."""
+        if self._has_times_in_keys and type(key) is not str:
+            with suppress(Problem):
+                wire = self._key.write(key, _DEPTH, walk := Walk())
+                return self._key.read(wire) if walk.has_changed_times else key
+        return key
+
     def find_key(self, key: Any) -> Any:
         """Return the key that a table would have.
 
@@ -266,6 +282,7 @@ class FieldCodec:
 
     def encode_key(self, key: Any) -> Any:
         """Return the key of a table for a new key of the application."""
+        key = self.standard_key(key)
         try:
             wire = _write(self._key, key)
             if wire is not key and (to_key(wire) != to_key(wire) or self._key.read(wire) != key):

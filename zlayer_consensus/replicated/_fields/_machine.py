@@ -20,7 +20,7 @@ from ...storage import IEvaluatingMachine, IMeasured, IStateDigest, IStateMachin
 from .._definition import Definition
 from .._draft import Workspace
 from .._machine import ClassMachine
-from .._records import LEADING, MIGRATION, RELEASE, RecordChange, Records
+from .._records import FIELD, LEADING, MIGRATION, RELEASE, RecordChange, Records
 from ._changes import batches, pair_size, replacement
 from ._former import read_former
 from ._shapes import Fit
@@ -77,7 +77,8 @@ class FieldsMachine(ClassMachine):
             have_run = [key.removeprefix(MIGRATION).decode() for key in known if key.startswith(MIGRATION)]
             lacked = [name for name in have_run if name not in definition.migrations]
             has_led = RELEASE + definition.release_id.encode() in known
-            fitted = self._fitted = shapes, known, Fit(definition.cls, shapes, lacked, has_led)
+            names = [key.removeprefix(FIELD).decode() for key in known if key.startswith(FIELD)]
+            fitted = self._fitted = shapes, known, Fit(definition.cls, shapes, lacked, has_led, names)
         return fitted[2]
 
     def _misfit(self, pending: Mapping[str, Any]) -> str:
@@ -115,7 +116,11 @@ class FieldsMachine(ClassMachine):
         reading = _Reading(self._idle, self.definition.cls, self._fit)
 
         def run(convert: Callable[[object], object]) -> object:
-            return reading.run(self._store, lambda instance: self._query(query, instance, None, convert))
+            def once(instance: object) -> object:  # it may run twice, and may change its arguments
+                call = self.definition.types.own_query(query) if query.has_mutable_arguments else query
+                return self._query(call, instance, None, convert)
+
+            return reading.run(self._store, once)
 
         return PausingQuery(run, reading.revoke, reading.progress)
 

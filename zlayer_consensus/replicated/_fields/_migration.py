@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
+from traceback import extract_tb
 from typing import Any, Final
 
 from ..._encoding import cbor
@@ -21,7 +23,7 @@ from ..._encoding.plain import (
 )
 from ..._encoding.shapes import Shape
 from ..._encoding.typed import Container, Form
-from ..._util.threads import Interrupted
+from ..._util.threads import Interrupted, application_frames
 from ...errors import ConversionError
 from ._changes import replacement
 from ._codec import WHOLE, FieldCodec
@@ -91,7 +93,9 @@ def migrate(cls: type, store: Store, migrations: Mapping[str, Any]) -> Iterator[
         except Interrupted:
             raise
         except BaseException as error:
-            raise MigrationFailed(f"the migration {name} raised {type(error).__name__}: {error}") from error
+            frames = application_frames(extract_tb(error.__traceback__))
+            place = "".join(f" ({os.path.basename(each.filename)}, line {each.lineno})" for each in frames[-1:])
+            raise MigrationFailed(f"the migration {name} raised {type(error).__name__}: {error}{place}") from error
         if result is not None and result is not data:
             raise MigrationFailed(f"the migration {name} returned a value; it has to change its argument instead")
     after = f"after the migration{'s' * (len(migrations) > 1)} {', '.join(migrations)}"

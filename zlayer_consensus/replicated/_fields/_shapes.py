@@ -6,7 +6,7 @@ default, whatever the class says later. So neither a new attribute nor another d
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from copy import deepcopy
 from functools import cache
 from typing import Any
@@ -90,6 +90,8 @@ class Difference:
                 self._compare(before[name][0], after[name][0], f"{path}.{name}")
             elif after[name][1] is None:
                 self.other.append(f"{path}.{name} is new, and has no constant default")
+            elif name in extended:
+                self.other.append(f"{path}.{name} is new in several classes that are stored as one")
             else:
                 self.added.append(f"{path}.{name} is new")
                 extended[name] = [self._copy(after[name][0]), after[name][1]]
@@ -100,11 +102,10 @@ class Difference:
         for name in sorted(before.keys() | after.keys()):
             if name not in after:
                 self.lacking.append(f"{path} can no longer be {name}")
+            elif extended.setdefault(name, after[name]) != after[name]:
+                self.other.append(f"{path} has another value for {name}")
             elif name not in before:
                 self.added.append(f"{path} can now be {name}")
-                extended[name] = after[name]
-            elif before[name] != after[name]:
-                self.other.append(f"{path} has another value for {name}")
 
     def _copy(self, new: int) -> int:
         """Append a declared node, and those to which it refers, to the extended shape; return its position."""
@@ -128,9 +129,12 @@ class Fit:
     :param recorded: the encoded shapes in the state.
     :param lacked: the migrations that have run, and that the class does not have.
     :param has_led: whether its release has led before.
+    :param known: the names of the fields that any release has had.
     """
 
-    def __init__(self, cls: type, recorded: Mapping[str, bytes], lacked: list[str], has_led: bool) -> None:
+    def __init__(
+        self, cls: type, recorded: Mapping[str, bytes], lacked: list[str], has_led: bool, known: Container[str] = ()
+    ) -> None:
         declared = declared_shapes(cls)
         shapes = {name: cbor.loads(data) for name, data in recorded.items()}
         found = {name: Difference(name, shapes[name], shape) for name, shape in declared.items() if name in shapes}
@@ -140,12 +144,15 @@ class Fit:
         other = [clause for each in found.values() for clause in each.other]
         additions = [clause for clauses in added.values() for clause in clauses]
         # What a release from before a migration seems to add is what that migration has removed.
-        may_add = not lacking and not other and not (lacked and has_led)
+        is_older = bool(lacked) and has_led
+        other += [f"{name} no longer exists" for name in declared if lacked and name in known and name not in shapes]
+        may_add = not lacking and not other and not is_older
 
         self.misfit = ""
         """Why the class needs a migration, or an empty string."""
-        if not lacked and (other or (lacking and additions)):
-            self.misfit = f"its fields need a migration: {'; '.join(other + lacking + additions)}"
+        if not is_older and (other or (lacking and additions)):
+            hint = f" (it lacks {', '.join(lacked)}, which the cluster has run)" if lacked else ""
+            self.misfit = f"its fields need a migration{hint}: {'; '.join(other + lacking + additions)}"
         self.shapes: dict[str, Shape] = {}
         """The fields that the class can use, with the shapes that are recorded once its release has led."""
         self.unusable: dict[str, str] = {}

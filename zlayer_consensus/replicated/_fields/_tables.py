@@ -86,6 +86,7 @@ class _Table(Collection):
 
     def _start(self, stored: Table, reader: Reader) -> None:
         self._reader = reader
+        self._standard = reader.codec.standard_key
         self._base: Any = stored if reader.codec.has_plain_keys else _ByObjects(stored, reader)
         self._is_cleared = False
         self._gone: dict[Any, None] = {}
@@ -102,6 +103,7 @@ class _Table(Collection):
         return len(self._base) - len(self._gone) + len(self._new)
 
     def __contains__(self, key: object) -> bool:
+        key = self._standard(key)
         return key in self._new or (key in self._base and key not in self._gone)
 
     def __iter__(self) -> Iterator[Any]:
@@ -127,11 +129,13 @@ class _Table(Collection):
             raise RuntimeError(self._RESIZED)
 
     def _add(self, key: Any, item: Any) -> None:
+        key = self._standard(key)
         self._resizes += key not in self._new
         self._new[key] = item
 
     def _remove(self, key: Any) -> None:
         """Remove a key that is there."""
+        key = self._standard(key)
         self._resizes += 1
         if self._new.pop(key, _ABSENT) is _ABSENT:
             self._gone[key] = None
@@ -221,6 +225,7 @@ class DictField(_Table, MutableMapping[Any, Any]):
 
     def get(self, key: Any, default: Any = None, /) -> Any:
         """Return the item of a key, or the default."""
+        key = self._standard(key)
         if key in self._used:
             return self._used[key]
         if key in self._base and key not in self._gone:
@@ -236,6 +241,7 @@ class DictField(_Table, MutableMapping[Any, Any]):
         raise KeyError(key)
 
     def __setitem__(self, key: Any, item: Any) -> None:
+        key = self._standard(key)
         if key in self._base and key not in self._gone:
             self._used[key] = item
             self._assigned.add(key)

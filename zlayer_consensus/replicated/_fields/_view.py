@@ -182,7 +182,8 @@ class View:
         if not self._stand_ins:
             return
         if isinstance(error, DomainError):
-            error.details = _without_stand_ins(error.details)
+            if "details" in (attributes := vars(error)):  # a subclass may lack them, or be frozen
+                attributes["details"] = _without_stand_ins(attributes["details"])
             return
         copies = [f"{each.__class__.__name__}(self.{name})" for name, each in self._stand_ins.items()]
         advice = f"a field's collection is a stand-in; where a real one is needed, write {' or '.join(copies)}"

@@ -14,8 +14,8 @@ slowest clock, and allows for:
 The quorum does not count as converged while messages from the fault phase may still arrive. One of them may ask a node
 to take over, for a leadership transfer that was aborted long ago.
 
-A cluster with repeating timers would never converge. Leaders therefore append no timer entries in this phase, except
-during the check that the next timer fires.
+A cluster with repeating timers would never converge. Leaders therefore append no timer entries in this phase, and start
+no tasks, except during the checks that the next timer fires, and that the tasks run.
 
 With a class, the quorum first has to converge with the releases that it has, apart from broken ones.
 
@@ -38,6 +38,7 @@ from ...raft import MAX_TERM_JUMP, NO_LOG, Role
 from ...status import Status
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
+from ._classes._replica import ClassReplica
 from ._cluster import SimulatedCluster
 from ._context import Context
 from ._coordination._coordination import Coordination
@@ -51,6 +52,8 @@ from ._workload import Workload
 
 _ELECTIONS = 20
 _ENTRY_BYTES = 100
+_PAUSE_TIMEOUTS = 10
+"""After a stored call has reached ``method_timeout``, those of its method pause for so many times that limit."""
 _STALE_STREAM = ("the connection was lost", "it has stopped responding", "another connection to it has died")
 """The reasons with which a stream is closed if it broke before the calm phase."""
 _NEVER_MS = 10**12
@@ -178,12 +181,21 @@ class Calm:
         link.loss = link.duplicate = link.reply_loss = link.straggle = 0.0
         self._network.restore()
         self._latest = self._network.latest
+        self._give_up_skipped_releases()
         for host in self._cluster.hosts.values():
             host.files.before = host.when_down = None  # these faults may hit other nodes, too
             if host.node_id in self._core:
                 self._heal(host, keeps_release=self._workload.is_class)
             else:
                 self._break(host)
+
+    def _give_up_skipped_releases(self) -> None:
+        """Count a release as broken if a later one was deployed before it has led. It may not fit the data now."""
+        context, hosts = self._context, self._cluster.hosts.values()
+        have_led = {h.release for h in hosts if h.node is not None and (own := h.node.metrics().release) and own.number}
+        context.broken |= set(range(1, context.newest)) - have_led
+        if context.release in context.broken:
+            context.release = context.newest
 
     def _heal(self, host: Host, keeps_release: bool = False) -> None:
         host.files.capacity = None
@@ -330,6 +342,7 @@ class Calm:
             text = f"node {leader[0]} led term {leader[1]}, but was needlessly replaced by {self._leader()}"
             raise self._checker.violated("liveness", text)
         else:
+            self._await_tasks()
             self._await_timer()
             if self._coordination is not None:
                 self._coordination.finish(self._await_timer, {m.node_id for m in self._metrics()}, self._limit())
@@ -353,6 +366,31 @@ class Calm:
                 self._heal(host)
         if self._await_rest() is not None:
             self._trials.run(self._limit())
+
+    def _await_tasks(self) -> None:
+        """Check that each task with a substitute is tried, and then the call that it returns.
+
+        :raises Violation: ``liveness``.
+        """
+        timeline, leader_id = self._timeline, self._leader()[0]
+        leader = next(p for p in self._processes() if p.host.node_id == leader_id)
+        replica = leader.replica
+        if not isinstance(replica, ClassReplica) or not (waiting := replica.untried_tasks()):
+            return
+        self._context.timers_held = False
+        leader.clock.enter(leader.internals.check_timers)
+        limit = self._limit() + self._slow * (1.0 + _PAUSE_TIMEOUTS * self._config.method_timeout)
+
+        def has_progressed() -> bool:
+            return not waiting <= replica.untried_tasks()
+
+        while waiting:  # a backlog may take any time
+            if not timeline.run(timeline.now + limit, has_progressed, self._config.election_timeout_max / 4):
+                text = f"none of {len(waiting)} tasks, such as {min(waiting)}, has ended in {limit:.3f} s"
+                raise self._checker.violated("liveness", text)
+            waiting &= replica.untried_tasks()
+        self._context.timers_held = True
+        self._context.count("calm: tasks")
 
     def _await_timer(self) -> bool:
         """Check that the application's next timer fires at every node, although nobody proposes anything.

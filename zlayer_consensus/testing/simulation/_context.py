@@ -35,12 +35,14 @@ class Context:
         """Whether the calm phase has started: there are no further faults, and clients start no operations."""
         self.release = 0
         """Which of the scenario's versions is being deployed. It is never a broken one."""
+        self.newest = 0
+        """The latest version that was deployed, apart from broken ones."""
         self.broken: set[int] = set()
-        """Those that were deployed, and make their members unfit."""
+        """The versions that were deployed, and make their members unfit."""
         self.after_command: list[Callable[[int], object]] = []
         """Each is called once, with the node's id, when a leader has evaluated a command and has yet to append it."""
         self.timers_held = False
-        """Whether leaders are kept from appending timer entries."""
+        """Whether leaders are kept from appending timer entries, and from starting tasks."""
         self._recorder = recorder
         self._error: BaseException | None = None
 

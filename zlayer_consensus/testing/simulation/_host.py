@@ -431,7 +431,7 @@ class Process:
         observers = self._applied, self._timers_hidden
         self.replica: Replica | ClassReplica
         if isinstance(ledger, ClassLedger):
-            self.replica = ClassReplica(machine, self.version, ledger, self.threads, *observers)
+            self.replica = ClassReplica(machine, self.version, ledger, self.threads, scenario.substitutes, *observers)
         else:
             self.replica = Replica(machine, self.version, host.node_id, ledger, checker, *observers)
         self.node = self._make(application)

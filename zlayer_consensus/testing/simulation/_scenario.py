@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from random import Random
 from typing import Any
@@ -13,6 +13,7 @@ from ..._encoding.typed import Codec
 from ...errors import CommandTooNew, ConversionError, UnknownCall
 from ...node import Application, ApplicationVersion, as_application
 from ...raft import Membership
+from ...replicated import Task
 from ...storage import IPlainState, IStateMachine, verify_machine
 from ..linearizability import Model
 from ._actions import Action, Logged, Propose, Query
@@ -43,7 +44,9 @@ class Scenario:
         of both. For a state machine class, it must return equal values in both.
     :param model: checks the history of the actions that have records; see
         :mod:`zlayer_consensus.testing.linearizability`. None: no history is kept.
-    :raises TypeError: if an argument has the wrong type.
+    :param substitutes: by the name of a task, a function that runs in its place, with the same arguments. Other tasks
+        stay pending. With ``upgrade_to``, it returns calls of the later release.
+    :raises TypeError: if an argument has the wrong type, or the class has no task with the name of a substitute.
     :raises TypesChanged: if the types of ``upgrade_to`` have changed in a way that nodes refuse.
     :raises ValueError: if ``upgrade_to`` is a state machine whose version is not higher.
     """
@@ -56,6 +59,7 @@ class Scenario:
         read: Callable[[Any], Any] | None = None,
         upgrade_to: Application[Any, Any, Any] | type[Any] | None = None,
         model: Model | None = None,
+        substitutes: Mapping[str, Callable[..., object]] | None = None,
     ) -> None:
         self.new = Version(application if upgrade_to is None else upgrade_to)
         """The version whose classes the clients use."""
@@ -70,6 +74,9 @@ class Scenario:
             _check_upgrade(self.old, self.new)
         self.read = None if read is None else lambda state: copy.deepcopy(read(state))
         self.model = model
+        self.substitutes = dict(substitutes or {})
+        if unknown := [name for name in self.substitutes if not any(each.has_task(name) for each in self.versions)]:
+            raise TypeError(f"substitutes: the application has no task {', '.join(unknown)}")
         self.has_bugs = False
         """Whether methods of the class may raise exceptions that are no refusals. Otherwise that fails the run."""
         self.coordinates = False
@@ -180,6 +187,10 @@ class Version:
     def release(self) -> ApplicationVersion:
         """The version as a node describes it."""
         return ApplicationVersion(self.application, verify_machine(self.application.make_machine()))
+
+    def has_task(self, name: str) -> bool:
+        """Return whether it is a release of a class, and has a task with this name."""
+        return isinstance(getattr(self.application.description, "methods", {}).get(name), Task)
 
     def own_call(self, call: Any) -> Any:
         """Return a command or a query of the clients in the classes of this release.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -43,6 +43,7 @@ def simulate(
     read: Callable[[Any], Any] | None = None,
     upgrade_to: Application[Any, Any, Any] | type[Any] | None = None,
     model: Model | None = None,
+    substitutes: Mapping[str, Callable[..., object]] | None = None,
     seeds: Iterable[int] = range(20),
     plan: Plan | str | Path | None = None,
     shrink_seconds: float = 20.0,
@@ -51,8 +52,8 @@ def simulate(
     """Run clusters of an application under faults, one for each seed, in this process and without its reactor.
 
     :param application: the :class:`~zlayer_consensus.Application` to replicate. Or a :class:`Scenario`, which includes
-        the next four arguments; by default that of the key-value store.
-    :param commands, read, upgrade_to, model: see :class:`Scenario`. An application needs ``commands``.
+        the next five arguments; by default that of the key-value store.
+    :param commands, read, upgrade_to, model, substitutes: see :class:`Scenario`. An application needs ``commands``.
     :param seeds: each seed determines a whole run: settings, faults, client requests and timing.
     :param plan: a plan to run instead of the seeds, or the name of its file.
     :param shrink_seconds: how many seconds to search for a smaller plan if a run fails.
@@ -67,13 +68,17 @@ def simulate(
     if isinstance(plan, str | Path):
         plan = read_plan(plan)
     if application is None or isinstance(application, Scenario):
-        if any(each is not None for each in (commands, read, upgrade_to, model)):
-            raise TypeError("commands, read, upgrade_to and model belong to an Application; a Scenario has its own")
+        if any(each is not None for each in (commands, read, upgrade_to, model, substitutes)):
+            raise TypeError(
+                "commands, read, upgrade_to, model and substitutes belong to an Application; a Scenario has its own"
+            )
         scenario = application or key_value_store()
     elif commands is None:
         raise TypeError("commands is needed: a function commands(random, client) that returns what a client proposes")
     else:
-        scenario = Scenario(application, commands=commands, read=read, upgrade_to=upgrade_to, model=model)
+        scenario = Scenario(
+            application, commands=commands, read=read, upgrade_to=upgrade_to, model=model, substitutes=substitutes
+        )
     report = Report()
     for each in [plan] if plan is not None else map(scenario.plan, seeds):
         outcome = run_plan(each, scenario)

@@ -173,6 +173,7 @@ class FieldsTests(EvaluatorTestCase):
     def test_command_at_the_time_limit_fails_and_the_others_of_its_batch_take_effect_once(self) -> None:
         calls = [Methods.add(), Methods.slowly(inf), Methods.add()]
         first, error, last = self.cluster.result(self.leader.propose_many(calls))
+        assert isinstance(error, zc.CallFailed)
         self.assertEqual((first, error.exception, last), (1, "TimeoutError", 2))
         self.assertIn("method_timeout (5 s)", error.text)
         self.assertEqual((self.propose(Methods.slowly(0.1)), self.leader.term), (102, self.term))

@@ -170,8 +170,8 @@ class DeployTests(ReleaseTestCase):
 
     def test_argument_that_equals_the_old_default_keeps_its_value_and_an_omitted_one_gets_the_new_default(self) -> None:
         self.propose(First.hold("A2", expires=15))
-        new, expired = self.deploy(self.one, Second), []
-        new.on_state_change(lambda change: isinstance(change, zc.TimerFired) and expired.extend(change.result))
+        new, expired = self.deploy(self.one, Second), list[Any]()
+        new.on_state_change(lambda change: expired.extend(change.result if isinstance(change, zc.TimerFired) else ()))
         self.assertEqual(
             [self.propose(call, self.leader) for call in (First.hold("B", 60), First.hold("C"))], [60, 120]
         )
@@ -230,8 +230,8 @@ class DeployTests(ReleaseTestCase):
         self.assertEqual(self.leader.metrics().methods["buy"].calls, 1)
 
     def test_migration_runs_once_and_an_older_member_stays_ready(self) -> None:
-        for node_id in (self.one, self.other):
-            new = self.deploy(node_id, Renamed)
+        self.deploy(self.one, Renamed)
+        new = self.deploy(self.other, Renamed)
         self.assertEqual((self.propose(Renamed.buyers(), new), MIGRATED), (["anna"], ["buyer"]))
         self.assertTrue(self.leader.metrics().ready)
         self.cluster.error(self.leader.query(First.count()), zc.CallFailed)
@@ -342,7 +342,7 @@ class DatabaseTests(ReleaseTestCase):
 
 
 def test_cluster_for_tests_takes_calls_of_both_classes_through_a_deploy_and_its_rollback() -> None:
-    with Cluster(First) as cluster:
+    with Cluster[Any, Any, Any](First) as cluster:
         cluster.propose(First.hold("A1"))
         cluster.restart(1, Second)
         assert cluster.propose(Second.buy("A1"))

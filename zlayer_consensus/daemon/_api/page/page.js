@@ -237,43 +237,63 @@ function migrationsOf(members) {
 
 let counted = {}; // the methods in the last state that a rate was taken from, and which node had them when
 
-function showMethods(methods, node, seconds) {
-  const table = find("methods");
-  const elapsed = seconds - counted.seconds;
-  if (counted.node === node && elapsed < MIN_RATE_SECONDS) return;
-  const earlier = counted.node === node ? counted.methods : undefined;
-  counted = { methods, node, seconds };
+/** Fills a table that has a row for each method. Its last column counts failures. */
+function fillMethods(table, rows) {
   const labels = [...table.tHead.rows[0].cells].map((each) => each.textContent);
-  const rows = Object.keys(methods).sort().map((name) => {
-    const { calls = 0, seconds: total = 0, refused = 0, failed = 0 } = methods[name];
-    const rate = earlier ? number.format(Math.round(Math.max(0, calls - (earlier[name]?.calls ?? 0)) / elapsed)) : "–";
-    const mean = !calls || !total ? "–" : total / calls < 0.001 ? `${Math.round((1e6 * total) / calls)} µs` : durations([(1000 * total) / calls]);
-    const cells = [name, rate, mean, ...[calls, refused, failed].map(number.format)].map((text, at) => {
+  const made = rows.map((texts) => {
+    const cells = texts.map((text, at) => {
       const cell = make("td", at ? "number" : "method", text);
       cell.setAttribute("role", "cell");
       cell.dataset.label = labels[at];
       return cell;
     });
-    cells.at(-1).classList.toggle("failed", failed > 0);
+    cells.at(-1).classList.toggle("failed", texts.at(-1) !== number.format(0));
     const row = make("tr", "", ...cells);
     row.setAttribute("role", "row");
     return row;
   });
   table.hidden = !rows.length;
-  table.tBodies[0].replaceChildren(...rows);
+  table.tBodies[0].replaceChildren(...made);
+}
+
+function showMethods(methods, node, seconds) {
+  const elapsed = seconds - counted.seconds;
+  if (counted.node === node && elapsed < MIN_RATE_SECONDS) return;
+  const earlier = counted.node === node ? counted.methods : undefined;
+  counted = { methods, node, seconds };
+  const rows = Object.keys(methods).sort().map((name) => {
+    const { calls = 0, seconds: total = 0, refused = 0, failed = 0 } = methods[name];
+    const rate = earlier ? number.format(Math.round(Math.max(0, calls - (earlier[name]?.calls ?? 0)) / elapsed)) : "–";
+    const mean = !calls || !total ? "–" : total / calls < 0.001 ? `${Math.round((1e6 * total) / calls)} µs` : durations([(1000 * total) / calls]);
+    return [name, rate, mean, ...[calls, refused, failed].map(number.format)];
+  });
+  fillMethods(find("methods"), rows);
   const failures = Object.entries(methods).filter(([, each]) => each.failed);
   const [name, last] = failures.sort(([, a], [, b]) => b.failed_at_ms - a.failed_at_ms)[0] ?? [];
   const exception = last && [last.exception, last.text].filter(Boolean).join(": ");
   write(find("last-failure"), last ? `Last failure at ${clock.format(last.failed_at_ms)}, in ${name}: ${exception}` : "");
 }
 
+/** Only the leader knows which tasks are running, and the present cluster time. */
+function showTasks(tasks, isLeader) {
+  const sorted = Object.entries(tasks).sort(([a], [b]) => a.localeCompare(b));
+  const rows = sorted.map(([name, { waiting = 0, running = 0, failing = 0, oldest_seconds: age = 0 }]) => {
+    const oldest = age < 120 ? `${Math.round(age)} s` : age < 7200 ? `${Math.round(age / 60)} min` : `${Math.round(age / 3600)} h`;
+    return [name, number.format(waiting), isLeader ? number.format(running) : "–", oldest, number.format(failing)];
+  });
+  fillMethods(find("tasks"), rows);
+  const errors = sorted.filter(([, each]) => each.failing).map(([name, { exception, text }]) => `Last error of ${name}: ${[exception, text].filter(Boolean).join(": ")}`);
+  write(find("task-errors"), errors.join("\n"));
+}
+
 function showApplication({ application_status: added = {}, node, members, seconds }) {
-  const { methods = {}, pending_timers, waiting_queries, state_bytes } = members.find((each) => each.id === node)?.status ?? {};
+  const { methods = {}, tasks = {}, role, pending_timers, waiting_queries, state_bytes } = members.find((each) => each.id === node)?.status ?? {};
   const ofClass = state_bytes == null ? {} : { pending_timers, waiting_queries, state_bytes };
   const fields = [...deployOf(members), ...migrationsOf(members), ...Object.entries({ ...ofClass, ...added })]
     .flatMap(([name, value]) => (value?.constructor === Object ? Object.entries(value) : [[name, value]]))
     .filter(([, value]) => typeof value !== "object");
   showMethods(methods, node, seconds);
+  showTasks(tasks, role === "leader");
   const list = find("application-fields");
   find("application-status").hidden = !fields.length && find("methods").hidden;
   list.hidden = !fields.length;

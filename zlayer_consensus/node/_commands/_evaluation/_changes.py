@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred
@@ -15,7 +16,7 @@ from ....status import Status
 from ....storage import ApplyContext, IEvaluatingMachine
 from ..._context import NodeContext, Part
 from ..._members._address_book import AddressBook
-from ..._problems import TIMERS_FAIL, VOID_ENTRY, Found
+from ..._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY, Found
 from ..._replies import KeptReply, open_reply
 from ..._state._applied import AppliedState
 from ..._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
@@ -23,6 +24,8 @@ from .._method_counts import MethodCounts
 
 _MAX_BATCH: Final = 256
 """The most entries whose changes are applied together. Their callers get their results in one turn of the loop."""
+_CLOCK_SECONDS: Final = 60.0
+"""So far may the wall clocks of the members be apart."""
 _VOID_SECONDS: Final = 3600.0
 """For so long, a void entry is reported."""
 
@@ -132,21 +135,26 @@ class Changes(Part):
         if session:
             sessions.record(session, sequence, state.elapsed_ms, call, entry.index, outcome)
         result, refusal = open_reply(outcome)
-        error = None if refusal is None else self._own_error(refusal)
+        error = None if refusal is None else _failure_or(refusal)
         self._counts.applied(method_in(call), error, entry.index)
         if not has_subscribers:
             return KeptReply(outcome), None
+        error = self._types.own_refusal(error) if isinstance(error, DomainError) else error
         applied = CommandApplied(entry.index, *self._machine.decode_logged(call, result), error)
         return KeptReply(outcome), applied if kind == EvaluatedKind.CALL else TimerFired(entry.index, [applied])
 
-    def _own_error(self, refusal: DomainError) -> DomainError | CallFailed:
-        error: ConsensusError = for_python(refusal)
-        return error if isinstance(error, CallFailed) else self._types.own_refusal(refusal)
-
     def _find_problems(self, _status: Status) -> Iterator[Found]:
-        for method, count, error in self._machine.failing_calls():
-            timers = "a timer" if count == 1 else f"{count:,} timers"
+        for kind, method, count, error in self._machine.failing_calls():
+            calls = f"a {kind}" if count == 1 else f"{count:,} {kind}s"
             # Only the type: the text may have data, which not every client may read.
-            yield Found(
-                TIMERS_FAIL, f"has {timers} of {method} that failed, last with {error.partition(':')[0]}", method
-            )
+            text = f"has {calls} of {method} that failed, last with {error.partition(':')[0]}"
+            yield Found({"task": TASKS_FAIL, "schedule": SCHEDULE_FAILS}.get(kind, TIMERS_FAIL), text, method)
+        for method, last_ms in self._machine.last_runs():
+            if last_ms / 1000 > self._wall_clock() + _CLOCK_SECONDS:
+                at = datetime.fromtimestamp(last_ms // 1000, UTC)
+                yield Found(SCHEDULE_AHEAD, f"finds that the last run of {method} was in the future, at {at}", method)
+
+
+def _failure_or(refusal: DomainError) -> DomainError | CallFailed:
+    error: ConsensusError = for_python(refusal)
+    return error if isinstance(error, CallFailed) else refusal

@@ -197,12 +197,13 @@ class Evaluator(Part):
             self._checksum = self._state.sessions.checksum
         return self._draft
 
-    def _context(self) -> ApplyContext:
+    def context(self) -> ApplyContext:
+        """Return the context of a call that starts now (rule 8)."""
         elapsed_ms = self._core.advance_time(self._clock.seconds())
         return ApplyContext(self._core.last.index + 1, int(self._wall_clock() * 1000), elapsed_ms)
 
     def _start_batch(self) -> None:
-        full, context, limits = self._space.refusal(), self._context(), self._node.chunk_sizes
+        full, context, limits = self._space.refusal(), self.context(), self._node.chunk_sizes
         is_resting = self._clock.seconds() < self._timers_rest_until
         has_timers = self._timers_are_due and not full and not is_resting
         refused: list[tuple[Proposal, ConsensusError]] = []
@@ -295,7 +296,7 @@ class Evaluator(Part):
         if stored is None:
             failed = batch.entry_for(batch.calls[len(done)][0], checksum, Evaluation(error=error))
         else:
-            changes = stored.after_timeout(describe(error), self._context(), int(_PAUSE_FACTOR * limit * 1000))
+            changes = stored.after_timeout(describe(error), self.context(), int(_PAUSE_FACTOR * limit * 1000))
             failed = batch.entry_for(NewEntry(stored.call), checksum, Evaluation(error=error, changes=changes))
         return failed._replace(seconds=limit * is_late)
 
@@ -331,7 +332,7 @@ class Evaluator(Part):
         if names and self._core.full_members:
             self._timer.start(_FULL_SECONDS)
             return
-        draft, context, evaluations = self._open_draft(), self._context(), list[Evaluation]()
+        draft, context, evaluations = self._open_draft(), self.context(), list[Evaluation]()
 
         def steps() -> Iterator[None]:
             evaluations.append(draft.migrate(context, self._me.identity.cluster_id))

@@ -12,9 +12,10 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ...._encoding.raft_types import PausingQuery
-from ....errors import DomainError, NodeStopped
+from ....errors import DeadlineExceeded, DomainError, NodeStopped
 from ..._clock import Timer
 from ..._context import NodeContext, Part
+from ..._deadlines import Deadlines
 from ..._lifecycle import end_all
 from ..._replies import call_failed
 from ..._state._applied import SLICE_SECONDS
@@ -23,11 +24,18 @@ from .._method_counts import SLOW_SECONDS, MethodCounts
 from ._runner import Job, Runner, still_running_error, time_limit_error
 
 
-class _Asked(NamedTuple):
+class _Asked(Deferred[Any]):
+    """A query whose result a caller waits for. Cancelling it ends the wait."""
+
     method: str
     query: PausingQuery
     convert: Callable[[object], object]
-    result: Deferred[Any]
+    deadline: float
+    timeout: float
+
+    def expire(self) -> None:
+        """Fail, because the deadline has passed."""
+        self.errback(DeadlineExceeded("query", self.timeout))
 
 
 class _Answer(NamedTuple):
@@ -40,29 +48,41 @@ class _Answer(NamedTuple):
 class PausingQueries(Part):
     """Runs the queries of one turn of the event loop as a batch, which ends after about 10 ms."""
 
-    def __init__(self, node: NodeContext, pauses: Pauses, counts: MethodCounts) -> None:
+    def __init__(self, node: NodeContext, pauses: Pauses, deadlines: Deadlines, counts: MethodCounts) -> None:
         super().__init__(node)
         self._pauses = pauses
+        self._deadlines = deadlines
         self._counts = counts
         self._runner = Runner(node, "queries")
         self._timer = Timer(node.clock, self._start)
         self._queue: deque[_Asked] = deque()
         self._running: list[_Asked] = []
 
-    def ask(self, method: str, query: PausingQuery, convert: Callable[[object], object]) -> Deferred[Any]:
+    def ask(
+        self, method: str, query: PausingQuery, convert: Callable[[object], object], deadline: float, timeout: float
+    ) -> Deferred[Any]:
         """Answer a query from the present state or a later one; fires with the converted result.
 
+        :param deadline, timeout: of the caller.
         :raises DomainError: if it refuses.
         :raises CallFailed: if it raises anything else, or does not end within ``method_timeout``.
         """
-        asked = _Asked(method, query, convert, Deferred())
+        asked = _Asked()
+        asked.method, asked.query, asked.convert, asked.deadline, asked.timeout = (
+            method,
+            query,
+            convert,
+            deadline,
+            timeout,
+        )
+        self._deadlines.add(asked, timeout == self._config.effective_proposal_timeout)
         self._queue.append(asked)
         if len(self._queue) == 1 and not self._running:
             self._timer.start(0)
-        return asked.result
+        return asked
 
     def _start(self) -> None:
-        self._running = [each for each in self._queue if not each.result.called]
+        self._running = [each for each in self._queue if not each.called]
         self._queue.clear()
         if self._running:
             job, answers = Job(), list[_Answer]()
@@ -74,12 +94,13 @@ class PausingQueries(Part):
         seconds = self._clock.seconds
         now = seconds()
         end = now + SLICE_SECONDS
-        for job.method, query, convert, _ in batch:
+        for asked in batch:
+            job.method, query = asked.method, asked.query
             started, value, error = now, None, None
             try:
                 if job.method in hanging:
                     raise still_running_error()
-                value = query.run(convert)
+                value = query.run(asked.convert)
             except BaseException as raised:  # also SystemExit: it must not end the thread
                 error = raised
             yield
@@ -94,8 +115,6 @@ class PausingQueries(Part):
         self, answers: list[_Answer], resume: Callable[[], None], stack: list[FrameSummary] | None = None
     ) -> None:
         batch, self._running, answers = self._running, [], answers[:]
-        for asked, answer in zip(batch, answers, strict=False):
-            self._counts.report_if_slow(asked.method, answer.seconds, answer.progress)
         if stack is not None and len(answers) < len(batch):
             query = batch[len(answers)].query
             answers.append(_Answer(error=time_limit_error(self._config.method_timeout, query.progress())))
@@ -109,15 +128,16 @@ class PausingQueries(Part):
 
     def _deliver(self, asked: _Asked, answer: _Answer, stack: list[FrameSummary] | None) -> None:
         error = answer.error
+        self._counts.report_if_slow(asked.method, answer.seconds, answer.progress)
         if error is not None and not isinstance(error, DomainError):
             self._counts.log_exception(asked.method, error, stack)
             error = call_failed(error)
             self._counts.failed(asked.method, error)
-        if not asked.result.called:
-            asked.result.callback(answer.value if error is None else Failure(error))
+        if not asked.called:
+            asked.callback(answer.value if error is None else Failure(error))
 
     def stop(self) -> None:
         """Fail all queries with ``NodeStopped``."""
         self._runner.stop()
         waiting, self._running, self._queue = [*self._running, *self._queue], [], deque()
-        end_all((each.result for each in waiting), Failure(NodeStopped(self._lifecycle.cause)))
+        end_all(waiting, Failure(NodeStopped(self._lifecycle.cause)))

@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 
 from twisted.internet.defer import maybeDeferred
 
-from ...._encoding.evaluated import Evaluated, EvaluatedKind, method_in, next_checksum
+from ...._encoding.evaluated import OWN_PREFIX, Evaluated, EvaluatedKind, method_in, next_checksum
 from ...._encoding.raft_types import PausingQuery, Query
 from ....errors import CallFailed, ConversionError, DomainError, for_python
 from ....node import call_failed, open_reply
 from ....raft import Entry, EntryKind, LogId
+from ....replicated import TASK, split_changes, task_id
 from ....storage import ApplyContext, ChangesDiffer
 from ..._contracts._state_machine import digest_of, result_now
 from ..._difference import short
@@ -71,6 +72,8 @@ class ClassLedger(Ledger):
         """For each of :attr:`entries`, what it says, and its changes."""
         self._digests: dict[int, tuple[bytes, str]] = {}
         """The digest of the state after an entry, and the first node that has had it."""
+        self._tasks: set[str] = set()
+        """The ids of all tasks that committed entries have enqueued."""
 
     # The log
 
@@ -114,9 +117,12 @@ class ClassLedger(Ledger):
             error = refusal and for_python(refusal)
             logged = logged._replace(call=known, is_timer=kind == EvaluatedKind.TIMER, result=value, error=error)
             self._check_failure(f"{method_in(call)} at entry {entry.index}", error)
-            raw = None if logged.is_timer else self._types.encode_request(known)
+            is_from_client = not logged.is_timer and not method_in(call).startswith(OWN_PREFIX)
+            raw = self._types.encode_request(known) if is_from_client else None
             outcome = outcome if raw is None else self.outcome(raw, refusal or value)
         self._logged[entry.index] = logged, changes
+        if changes:
+            self._tasks.update(task_id(key) for key, value in split_changes(changes)[0] if value and key[:1] == TASK)
         context, source = ApplyContext(entry.index, time_ms, elapsed_ms), Source("the leader", self._scenario.new)
         self._add(Executed(raw, context, self._indexes[-1], outcome, Summary("", b"", ()), b"", source))
 
@@ -158,6 +164,12 @@ class ClassLedger(Ledger):
         known, first = self._digests.setdefault(index, (digest, name))
         if digest != known:
             raise self._checker.violated("determinism", f"{name} and {first} have different states after entry {index}")
+
+    def starts_task(self, name: str, task: str) -> None:
+        """Check that the task with this id may run."""
+        self._counts["task started"] += 1
+        if task not in self._tasks:
+            raise self._checker.violated("validity", f"{name} starts the task {task}, whose command is not committed")
 
     # The clients
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
-from ...._encoding.raft_types import Query
+from ...._encoding.evaluated import method_in
+from ...._encoding.raft_types import Command, Query
 from ....errors import CallFailed, DomainError, UnknownCall
 from ....node import Change, ConsensusNode, SnapshotRestored
-from ....storage import ApplyContext
+from ....replicated import RETURNED, TASK, task_id
+from ....storage import ApplyContext, ITask
 from ..._contracts._state_machine import digest_of
 from ..._node_internals import NodeInternals
 from .._replica import Proxy
@@ -19,12 +23,16 @@ from .._scenario import Version
 from ._ledger import ClassLedger, Reading, is_timeout
 from ._threads import Threads
 
+_LONG_AGO = ApplyContext(0, -(10**15), 0)
+"""A time of day from which calls that follow the wall clock are too far away to be waited for."""
+
 
 class ClassReplica:
     """Like ``Replica``, for the machine of a class. Call :meth:`attach` before the node starts.
 
+    :param substitutes: see :class:`Scenario`.
     :param changed: called with the index after each change, and with whether a snapshot was restored.
-    :param timers_hidden: returns whether the machine should currently report that it has no timers.
+    :param timers_hidden: returns whether the machine should currently report that no timer or task is due.
     """
 
     def __init__(
@@ -33,6 +41,7 @@ class ClassReplica:
         version: Version,
         ledger: ClassLedger,
         threads: Threads,
+        substitutes: Mapping[str, Callable[..., object]],
         changed: Callable[[int, bool], object],
         timers_hidden: Callable[[], bool],
     ) -> None:
@@ -42,10 +51,15 @@ class ClassReplica:
         self._version = version
         self._ledger = ledger
         self._threads = threads
+        self._substitutes = substitutes
         self._changed = changed
         self._name = f"node {threads.clock.node_id}"
         machine.use_threads(threads.make_executor)
-        replaced = {"apply": self._apply, "next_due": lambda: None if timers_hidden() else machine.next_due()}
+        replaced = {
+            "apply": self._apply,
+            "next_due": lambda context: None if timers_hidden() else machine.next_due(context),
+            "due_tasks": lambda *arguments: [] if timers_hidden() else self._due_tasks(*arguments),
+        }
         self.watched: Any = Proxy(machine, replaced)
         """The proxy of the machine that is passed to the node."""
 
@@ -56,8 +70,37 @@ class ClassReplica:
 
     def next_timer(self) -> int | None:
         """Return the cluster time at which the next timer is due."""
-        due_ms: int | None = self.machine.next_due()
+        due_ms: int | None = self.machine.next_due(_LONG_AGO)
         return due_ms
+
+    def untried_tasks(self) -> set[str]:
+        """Return the ids of the tasks with substitutes that have no outcome yet, or whose returned call has none."""
+        return {
+            task_id(key)
+            for key, stored in self.machine.records.stored_calls()
+            if not stored.failures
+            and (key.startswith(RETURNED) or (key.startswith(TASK) and method_in(stored.call) in self._substitutes))
+        }
+
+    def _due_tasks(self, elapsed_ms: int, running: Mapping[str, str]) -> list[ITask]:
+        """Return only substitutes. A task's own function would have real effects, outside the simulation."""
+        tasks = [each for each in self.machine.due_tasks(elapsed_ms, running) if each.method in self._substitutes]
+        for task in tasks:
+            self._reach()
+            self._ledger.starts_task(self._name, task.id)
+        return [task.replaced(partial(self._substitute, task.method)) for task in tasks]
+
+    def _substitute(self, method: str, /, **arguments: Any) -> object:
+        """Run a substitute; return its call in the classes of this release."""
+
+        def converted(result: object) -> object:
+            return self._version.own_call(result) if isinstance(result, Command) else result
+
+        async def awaited(result: Awaitable[object]) -> object:
+            return converted(await result)
+
+        result = self._substitutes[method](**arguments)
+        return awaited(result) if inspect.iscoroutine(result) else converted(result)
 
     def _reach(self) -> int:
         """Let the ledger read the log as far as this node knows it to be committed; return that index."""

@@ -52,7 +52,8 @@ class Threads:
 
     def make_worker(self, name: str) -> _Worker:
         """Return a worker for the node."""
-        return _Worker(self, self._evaluated if name == "commands" else lambda: None)
+        duration = self._task_duration if name.startswith("task ") else self.duration
+        return _Worker(self, duration, self._evaluated if name == "commands" else lambda: None)
 
     def _evaluated(self) -> None:
         if waiting := self._context.after_command:
@@ -76,6 +77,10 @@ class Threads:
         context.harm("method over its limit" if seconds > context.config.method_timeout else "slow method")
         context.trace("slow method", f"node {self.clock.node_id} for {seconds:.3f} s")
         return seconds
+
+    def _task_duration(self) -> float:
+        """Draw how many seconds a task takes. Some outlast their leader."""
+        return self.latency() if self._context.calm else self._context.span(self.random)
 
     @contextmanager
     def seeded(self) -> Iterator[None]:
@@ -104,11 +109,13 @@ class _Worker:
 
     Like a thread, it goes on when its job was revoked.
 
+    :param duration: draws how many seconds a step takes.
     :param stepped: called after each step.
     """
 
-    def __init__(self, threads: Threads, stepped: Callable[[], object]) -> None:
+    def __init__(self, threads: Threads, duration: Callable[[], float], stepped: Callable[[], object]) -> None:
         self._threads = threads
+        self._duration = duration
         self._stepped = stepped
         self._timer: Timer | None = None
 
@@ -134,7 +141,7 @@ class _Worker:
             done.errback()
         else:
             self._stepped()
-            self._step_in(threads.duration(), steps, done)
+            self._step_in(self._duration(), steps, done)
 
     def stack(self) -> list[FrameSummary]:
         return []

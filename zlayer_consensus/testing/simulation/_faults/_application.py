@@ -77,6 +77,7 @@ class ApplicationFaults:
             self._context.broken.add(releases[0])
         else:
             self._context.release = releases[0]
+            self._context.newest = max(self._context.newest, releases[0])
         undone = random.choice((0.0, 0.0, 0.3))
         self._step(random, random.randint(1, 8) if len(releases) == 1 else 1, undone)
 

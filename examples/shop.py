@@ -1,0 +1,132 @@
+"""A shop in three web servers. For N = 1, 2 and 3, run: NODE=N CARRIER=URL uvicorn shop:app --port 900N"""
+
+import asyncio
+import os
+import signal
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from datetime import date, timedelta
+from urllib.request import Request, urlopen
+
+from fastapi import FastAPI
+from fastapi.responses import PlainTextResponse
+
+import zlayer_consensus as zc
+from zlayer_consensus import aio
+
+
+@dataclass
+class Order:
+    item: str
+    address: str
+    paid: bool = False
+    label: str | None = None
+
+
+@dataclass
+class Shop(zc.Replicated):
+    stock: dict[str, int] = field(default_factory=dict)
+    orders: dict[int, Order] = field(default_factory=dict)
+    shipped: int = 0
+    reports: dict[date, int] = field(default_factory=dict)
+
+    @zc.command
+    def restock(self, item: str, count: int) -> None:
+        self.stock[item] = self.stock.get(item, 0) + count
+
+    @zc.command
+    def reserve(self, item: str, address: str) -> int:
+        if self.stock.get(item, 0) < 1:
+            raise zc.DomainError("sold_out", f"{item} is sold out")
+        self.stock[item] -= 1
+        self.orders[self.context.index] = Order(item, address)
+        self.timers.set(Shop._expire(self.context.index), after=timedelta(minutes=15))
+        return self.context.index
+
+    @zc.command
+    def _expire(self, id: int) -> None:
+        self.stock[self.orders.pop(id).item] += 1
+
+    @zc.command
+    def pay(self, id: int) -> None:
+        order = self.order(id)
+        if not order.paid:  # a customer may send it again
+            order.paid = True
+            self.timers.cancel(Shop._expire(id))
+            self._ship.enqueue(id, order.address)
+
+    @zc.task(concurrency=8)
+    @staticmethod
+    def _ship(id: int, address: str) -> zc.Command[None]:
+        request = Request(os.environ["CARRIER"], address.encode(), {"Idempotency-Key": zc.current_task().id})
+        with urlopen(request, timeout=5) as response:
+            return Shop._shipped(id, response.read().decode())
+
+    @zc.command
+    def _shipped(self, id: int, label: str) -> None:
+        self.orders[id].label = label
+        self.shipped += 1
+
+    @zc.command(cron="0 2 * * *", timezone="Europe/Berlin")
+    def _report(self) -> None:
+        self.reports[self.context.now.date()] = self.shipped
+
+    @zc.query
+    def order(self, id: int) -> Order:
+        if id not in self.orders:
+            raise zc.DomainError("no_order", f"order {id} does not exist, or has expired")
+        return self.orders[id]
+
+    @zc.query
+    def totals(self) -> tuple[int, dict[date, int]]:
+        return self.shipped, self.reports
+
+
+async def exit_if_it_fails(node):
+    if await node.when_stopped():
+        signal.raise_signal(signal.SIGTERM)
+
+
+@asynccontextmanager
+async def lifespan(app):
+    number = int(os.environ["NODE"])
+    members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
+    app.state.node = aio.Node(number, members, f"shop{number}", Shop, wait=False)
+    async with app.state.node:
+        monitor = asyncio.create_task(exit_if_it_fails(app.state.node))
+        yield
+        monitor.cancel()
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.post("/stock")
+async def restock(item: str, count: int):
+    await app.state.node.propose(Shop.restock(item, count))
+
+
+@app.post("/orders")
+async def reserve(item: str, address: str):
+    return await app.state.node.propose(Shop.reserve(item, address))
+
+
+@app.post("/orders/{id}/payment")
+async def pay(id: int):
+    await app.state.node.propose(Shop.pay(id))
+
+
+@app.get("/orders/{id}")
+async def order(id: int):
+    return await app.state.node.query(Shop.order(id))
+
+
+@app.get("/totals")
+async def totals():
+    return await app.state.node.query(Shop.totals())
+
+
+@app.exception_handler(zc.ConsensusError)
+async def refuse(request, error):
+    status = 409 if isinstance(error, zc.DomainError) else 504 if error.may_have_happened else 503
+    return PlainTextResponse(str(error), status)

@@ -1,0 +1,209 @@
+"""``zconsensus sql`` and ``timers``, and what other commands show of tasks, against a real node."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from shutil import copytree
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+import zlayer_consensus as zc
+from tests.cli._releases import Seats
+from tests.kits.mailer import ATTEMPTS, Bare, Mailer
+from tests.kits.served_node import served
+from zlayer_consensus import kv
+from zlayer_consensus.cli import program
+from zlayer_consensus.cli._demo._local_cluster import free_ports
+
+
+def run(*arguments: object, code: int = 0, address: str = "") -> Result:
+    found = CliRunner().invoke(program, [*map(str, arguments)], env={"ZCONSENSUS_ENDPOINTS": address or None})
+    assert found.exit_code == code, found.output
+    return found
+
+
+class Operator:
+    """Runs commands for one node."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+
+    def __call__(self, *arguments: object, code: int = 0) -> Result:
+        return run(*arguments, code=code, address=self._address)
+
+    def objects(self, *arguments: object) -> list[Any]:
+        return [json.loads(line) for line in self(*arguments, "--json").stdout.splitlines()]
+
+    def notes(self) -> list[Any]:
+        return [body for (body,) in self.objects("sql", "SELECT body FROM notes ORDER BY body")[0]["rows"]]
+
+    def calls(self, *options: object) -> list[Any]:
+        return [each for group in self.objects("timers", *options) for each in group["calls"]]
+
+
+@contextmanager
+def operating(kind: Any, directory: Path | None = None, peer: str = "") -> Iterator[Operator]:
+    with served(zc.Application(kind) if isinstance(kind, type) else kind, directory, peer) as address:
+        operator = Operator(address)
+        operator("status", "--wait", "--timeout", 60, "--only-endpoints")
+        yield operator
+
+
+@pytest.fixture
+def operator() -> Iterator[Operator]:
+    with operating(Mailer) as made:
+        yield made
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    end = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < end
+        time.sleep(0.05)
+
+
+def test_rows_are_printed_as_json_or_as_a_table_that_cannot_control_the_terminal(operator: Operator) -> None:
+    insert = "INSERT INTO notes VALUES (NULL), (9e999); INSERT INTO notes VALUES (char(27) || '[2J'), (x'ff');"
+    assert operator("sql", "--write", insert).stdout == "4 rows changed\n"
+    assert operator.notes() == [None, "inf", "\x1b[2J", {"hex": "ff"}]
+    table = operator("sql", 'SELECT body AS "\x1b" FROM notes ORDER BY 1').stdout
+    assert table.splitlines() == ["\\x1b", "NULL", "inf", "\\x1b[2J", "x'ff'"]
+
+
+def test_endless_or_large_result_is_cut_with_a_note(operator: Operator) -> None:
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {} FROM n"
+    for column, rows in (("i", "10,000 rows"), ("zeroblob(200000)", "2 rows")):
+        assert f"cut after {rows}" in operator("sql", endless.format(column)).stderr
+
+
+def test_refused_sql_changes_nothing_and_is_no_problem_of_the_application(operator: Operator) -> None:
+    for arguments, text in (
+        (["INSERT INTO notes VALUES (1)"], "use --write"),
+        (["SELECT 1; SELECT 2"], "expected one statement"),
+        (["SELECT nothing_here FROM notes"], "no such column"),
+        (["--write", "INSERT INTO notes VALUES (1); INSERT INTO notes VALUES (1)"], "statement 2: UNIQUE"),
+        (["--write", "INSERT INTO notes VALUES (1); COMMIT"], "handles transactions"),
+    ):
+        assert text in operator("sql", *arguments, code=19).stderr
+    assert operator.notes() == []
+    assert "calls_fail" not in operator("status", "--json").stdout
+
+
+def test_sql_cannot_change_the_table_of_the_toolkit(operator: Operator) -> None:
+    for sql in (
+        "DELETE FROM zconsensus_records",
+        "DROP TABLE ZCONSENSUS_RECORDS",
+        "ALTER TABLE zconsensus_records RENAME TO mine",
+        "ALTER TABLE zconsensus_records ADD COLUMN more",
+        "CREATE UNIQUE INDEX mine ON zconsensus_records ((1)) WHERE 0",
+        "CREATE TRIGGER mine BEFORE INSERT ON zconsensus_records BEGIN SELECT RAISE(ABORT, 'no'); END",
+    ):
+        assert "zconsensus_records is not allowed" in operator("sql", "--write", sql, code=19).stderr, sql
+
+
+def test_application_of_another_kind_is_named_in_the_error() -> None:
+    with operating(Seats) as operator:
+        assert "Seats has no SQL database" in operator("sql", "SELECT 1", code=2).stderr
+        assert operator("timers").stdout == "none found\n"
+    with operating(kv.APPLICATION) as operator:
+        assert "not a subclass of Replicated" in operator("timers", code=2).stderr
+
+
+def test_timers_are_listed_in_pages_and_can_be_cancelled_and_run(operator: Operator) -> None:
+    operator("propose", "remind", json.dumps({"bodies": ["x" * 2000, *"abcdefghijklmnopqrstuvwx"]}))
+    assert "_note has 5 more; see --method _note --offset 20" in operator("timers").stderr
+    calls = operator.calls("--method", "_note") + operator.calls("--method", "_note", "--offset", 20)
+    ids = {each["call"]: each["id"] for each in calls}
+    assert (len(ids), "_note(<2,016 bytes>)" in ids) == (25, True)
+    operator("timers", "--cancel", ids["_note(body='a')"])
+    operator("timers", "--run", ids["_note(body='b')"])
+    wait_until(operator.notes)
+    assert (operator.notes(), len(operator.calls("--method", "_note", "--limit", 99))) == (["b"], 23)
+    assert (
+        "no timer, schedule or task has the id" in operator("timers", "--run", ids["_note(body='a')"], code=19).stderr
+    )
+    assert "only a schedule" in operator("timers", "--reset", ids["_note(body='c')"], code=19).stderr
+
+
+def test_schedule_can_be_run_and_reset_but_not_cancelled(operator: Operator) -> None:
+    operator("timers", "--cancel", "_daily", code=19)
+    operator("timers", "--run", "_daily")
+    wait_until(lambda: operator.notes() == ["daily"])
+    operator("timers", "--reset", "_daily")
+    assert [(each["id"], each["failures"], each["due_seconds"] > 0) for each in operator.calls()] == [
+        ("_daily", 0, True)
+    ]
+
+
+def test_failing_task_is_shown_everywhere_also_by_a_release_that_lacks_it(tmp_path: Path) -> None:
+    peer = f"127.0.0.1:{free_ports(1)[0]}"
+    with operating(Mailer, tmp_path, peer) as operator:
+        operator("propose", "mail", json.dumps({"to": "\x1b"}))
+        wait_until(lambda: operator.calls("--failing"))
+        for found in (operator("timers"), operator("status"), operator("doctor", code=1)):
+            assert ("OSError: cannot reach \\x1b" in found.stdout, "\x1b" in found.output) == (True, False)
+        operator("sql", "--write", "DELETE FROM notes")
+        operator("backup", tmp_path / "backup")
+    checked = run("check", "tests.kits.mailer:Bare", tmp_path / "backup", code=1)
+    assert "a task of _send cannot be decoded" in checked.stdout
+    with operating(Bare, tmp_path, peer) as operator:
+        [task] = operator.calls()
+        assert task["call"] == "_send(to='\\x1b')"
+        operator("timers", "--cancel", task["id"])
+        assert operator.calls() == []
+    dump = run("log", "dump", tmp_path, "--changes").stdout
+    for text in (
+        f"enqueue the task {task['id']} (_send)",
+        f"TASK _send ({task['id']}), attempt 1, FAILED with OSError",
+        "SQL by anybody: DELETE FROM notes",
+        f"TIMERS by anybody: cancel {task['id']}",
+    ):
+        assert text in dump
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--drop-tasks"]])
+def test_restore_lists_and_drops_the_tasks_of_the_snapshot_and_of_later_entries(
+    options: list[str], tmp_path: Path
+) -> None:
+    old, copy, backup = tmp_path / "old", tmp_path / "copy", tmp_path / "backup"
+    old.mkdir()
+    with operating(Mailer, old) as operator:
+        operator("propose", "mail", '{"to": "before"}')
+        operator("snapshot", "--only-endpoints")
+        operator("propose", "mail", '{"to": "after", "count": 1100}')
+        copytree(old, copy, ignore=lambda _path, names: {"work"} & set(names))
+    run("backup", backup, "--directory", copy)
+    peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
+    arguments = (
+        "--out",
+        tmp_path,
+        "--member",
+        f"1={peer},{client}",
+        "--application",
+        "tests.kits.mailer:Mailer",
+        "--yes",
+    )
+    shown = run("restore", backup, *arguments, *options).stdout
+    assert ("1,101 of _send" in shown, "_send(to='before')" in shown) == (True, True)
+    ATTEMPTS.clear()
+    with operating(Mailer, tmp_path / "node-1", peer) as operator:
+        if not options:
+            wait_until(lambda: {"before", "after"} <= {*ATTEMPTS})
+            return
+        operator("propose", "mail", '{"to": "fine"}')  # with one slot, it would come after the others
+        wait_until(lambda: not operator.calls("--method", "_send") or len(ATTEMPTS) > 1)
+        assert (ATTEMPTS, "void_entry" in operator("status", "--json").stdout) == (["fine"], False)
+
+
+def test_database_works_in_a_data_directory_behind_a_symbolic_link(tmp_path: Path) -> None:
+    (tmp_path / "real").mkdir()
+    (tmp_path / "link").symlink_to("real")
+    with operating(Mailer, tmp_path / "link") as operator:
+        assert operator.notes() == []

@@ -1,0 +1,84 @@
+"""A node on a real reactor names the function that blocks it."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+import json, os, subprocess, sys, threading, time
+from twisted.internet import task
+from twisted.logger import formatEvent, globalLogPublisher
+import zlayer_consensus as zc
+
+logged = threading.Event()
+lines = []
+
+def observe(event):
+    if "stack" in event:
+        lines.append(formatEvent(event))
+        logged.set()
+
+def call_service(*_):
+    assert logged.wait(60)  # so it is logged while the loop is still blocked
+
+async def block(node, reactor):
+    call_service()
+
+async def apply(node, reactor):
+    await node.propose(1)
+
+async def suspend(node, reactor):
+    subprocess.run(["sh", "-c", f"kill -STOP {os.getpid()}; sleep 3; kill -CONT {os.getpid()}"])
+    time.sleep(0.05)  # it is still in this function when the other thread wakes up
+
+async def main(reactor):
+    members = [zc.InitialMember(1, f"127.0.0.1:{sys.argv[2]}")]
+    application = zc.Application(lambda: zc.FunctionStateMachine([], lambda *_: call_service() or time.sleep(0.5)))
+    service = zc.node_service(1, members, "data", application, reactor=reactor)
+    service.startService()
+    await service.node.wait.ready()
+    await globals()[sys.argv[1]](service.node, reactor)
+    await task.deferLater(reactor, 0.5)
+    problems = [[each.kind, each.text] for each in service.node.metrics().problems if each.kind != "disk_low"]
+    await service.stopService()
+    threads = [each.name for each in threading.enumerate() if "watchdog" in each.name]
+    print(json.dumps({"lines": lines, "problems": problems, "threads": threads}))
+
+globalLogPublisher.addObserver(observe)
+task.react(main)
+"""
+
+
+def run(directory: Path, what: str) -> Any:
+    (directory / "program.py").write_text(PROGRAM, encoding="utf-8")
+    command = [sys.executable, "program.py", what, str(free_ports(1)[0])]
+    return json.loads(subprocess.check_output(command, cwd=directory, env=child_environment(), timeout=120))
+
+
+def test_blocking_function_is_logged_at_once_and_named_in_the_status_and_the_thread_ends(tmp_path: Path) -> None:
+    seen = run(tmp_path, "block")
+    [line], [(kind, text)] = seen["lines"], seen["problems"]
+    assert "call_service (program.py:16) blocks its event loop" in line
+    assert "in block\n" in line and "in wait\n" in line
+    assert kind == "slow_function" and text.endswith(" s by call_service (program.py:16)")
+    assert seen["threads"] == []
+
+
+def test_blocking_apply_is_one_problem_that_names_its_entry(tmp_path: Path) -> None:
+    [(_, text)] = run(tmp_path, "apply")["problems"]
+    assert "by apply, at entry" in text
+
+
+def test_no_function_is_blamed_when_the_process_was_suspended(tmp_path: Path) -> None:
+    seen = run(tmp_path, "suspend")
+    assert (seen["lines"], [kind for kind, _ in seen["problems"]]) == ([], ["stalled"])

@@ -1,0 +1,275 @@
+"""Tests for tasks: they run at the leader after their command, at least once, and their calls take effect once."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+import pytest
+
+import zlayer_consensus as zc
+from tests.kits.classes import ClassTestCase, spend
+from tests.kits.node_cluster import parts, problems_of
+from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.status import TaskStatus
+from zlayer_consensus.testing import Cluster
+
+ATTEMPTS: list[tuple[str, str, int]] = []
+"""The address, the id and the number of each attempt."""
+OUTSIDE: dict[str, list[object]] = {}
+"""By address, what happens at the next attempts: an exception, or so many seconds pass."""
+
+
+class Methods(zc.Replicated):
+    def _store(self, label: str) -> None:
+        raise NotImplementedError
+
+    @zc.command
+    def pay(self, addresses: list[str], then: str = "") -> None:
+        for address in addresses:
+            self._ship.enqueue(address)
+        if then == "mail":
+            self._mail.enqueue()
+        elif then == "call":
+            self._ship("x")  # type: ignore[operator]
+        elif then:
+            raise KeyError(then)
+
+    @zc.task(concurrency=2)
+    @staticmethod
+    def _ship(address: str) -> zc.Command[None] | None:
+        task = zc.current_task()
+        ATTEMPTS.append((address, task.id, task.attempt))
+        for event in OUTSIDE.get(address, [])[:1]:
+            del OUTSIDE[address][0]
+            if isinstance(event, BaseException):
+                raise event
+            if not isinstance(event, int | float):
+                return event  # type: ignore[return-value]
+            spend(event, can_be_interrupted=False)
+        return Methods._shipped(address)
+
+    @zc.task
+    @staticmethod
+    async def _mail() -> zc.Command[None]:
+        await asyncio.sleep(0)
+        return Methods._shipped(f"mail {zc.current_task().attempt}")
+
+    @zc.command
+    def _shipped(self, label: str) -> None:
+        self._store(label)
+
+    @zc.command
+    def cancel(self, label: str) -> bool:
+        return self.timers.cancel(Methods._shipped(label))
+
+    @zc.query
+    def enqueue_in_query(self) -> None:
+        self._mail.enqueue()
+
+
+@dataclass
+class Shop(Methods):
+    stored: list[str] = field(default_factory=list)
+
+    def _store(self, label: str) -> None:
+        self.stored.append(label)
+
+    @zc.query
+    def labels(self) -> list[str]:
+        return sorted(self.stored)
+
+
+class ShopInTable(Methods, ReplicatedDatabase):
+    migrations = {"labels": "CREATE TABLE labels (label TEXT)"}
+
+    def _store(self, label: str) -> None:
+        self.db.execute("INSERT INTO labels VALUES (?)", [label])
+
+    @zc.query
+    def labels(self) -> list[str]:
+        return [label for (label,) in self.db.execute("SELECT label FROM labels ORDER BY label")]
+
+
+@pytest.fixture(autouse=True)
+def _clear() -> None:
+    ATTEMPTS.clear()
+    OUTSIDE.clear()
+
+
+class FieldsTests(ClassTestCase):
+    kind: Any = Shop
+
+    def setUp(self) -> None:
+        ATTEMPTS.clear()
+        OUTSIDE.clear()
+        self.leader = self.start(self.kind, 1, 2, 3)
+
+    def labels(self, after: float) -> Any:
+        self.cluster.run(after, step=0.02)
+        return self.query(self.kind.labels())
+
+    def test_equal_tasks_are_separate_and_their_calls_take_effect(self) -> None:
+        self.propose(Methods.pay(["a", "a"], "mail"))
+        self.propose(Methods.pay(["a"]))
+        self.assertEqual(self.labels(0.5), ["a", "a", "a", "mail 1"])
+        self.assertEqual((len(ATTEMPTS), len({each[1] for each in ATTEMPTS})), (3, 3))
+        self.assertEqual((self.leader.metrics().tasks, self.leader.metrics().pending_timers), ({}, 0))
+
+    def test_task_of_a_command_that_fails_or_is_not_committed_never_runs(self) -> None:
+        self.cluster.error(self.leader.propose(Methods.pay(["a"], "bug")), zc.CallFailed)
+        self.cluster.isolate(self.leader)
+        self.cluster.error(self.leader.propose(Methods.pay(["b"])), zc.OutcomeUnknown)
+        self.cluster.network.heal()
+        self.assertEqual((self.labels(2), ATTEMPTS), ([], []))
+
+    def test_task_cannot_be_called_nor_be_enqueued_in_a_query(self) -> None:
+        error = self.cluster.error(self.leader.propose(Methods.pay([], "call")), zc.CallFailed)
+        self.assertIn("write self._ship.enqueue(...)", error.text)
+        self.assertIn("only in a command", self.cluster.error(self.leader.query(Methods.enqueue_in_query())).text)
+
+    def test_failing_task_is_reported_and_tried_again_with_its_id_after_growing_pauses(self) -> None:
+        OUTSIDE["a"] = [OSError("secret"), SystemExit(), "no call"]
+        self.propose(Methods.pay(["a"]))
+        self.assertEqual(self.labels(0.8), [])
+        for node in self.cluster.nodes.values():
+            tasks = node.metrics().tasks["_ship"]
+            self.assertEqual((tasks.waiting, tasks.failing, tasks.exception, tasks.text), (1, 1, "OSError", "secret"))
+            self.assertEqual(
+                problems_of(node, "tasks_fail"), {"_ship": "has a task of _ship that failed, last with OSError"}
+            )
+        self.assertEqual((self.labels(5), len(ATTEMPTS)), ([], 3))
+        self.assertIn("must return None or the call of a command", self.leader.metrics().tasks["_ship"].text)
+        self.assertApproximates(self.leader.metrics().tasks["_ship"].oldest_seconds, 5.8, 0.3)
+        self.assertEqual((self.labels(3), ATTEMPTS), (["a"], [("a", ATTEMPTS[0][1], each) for each in (1, 2, 3, 4)]))
+        self.assertEqual(sum("has failed with OSError, and is tried again" in each for each in self.lines), 1)
+
+    def test_task_fails_if_the_call_that_it_returns_cannot_be_proposed(self) -> None:
+        self.leader = self.start(self.kind, 1, max_proposal_bytes=1 << 16)
+        OUTSIDE["a"] = [Methods._shipped("x" * (1 << 16))]
+        self.propose(Methods.pay(["a"]))
+        self.assertEqual(self.labels(0.5), [])
+        self.assertIn("the call that it returns has 65,5", self.leader.metrics().tasks["_ship"].text)
+        self.assertEqual(self.labels(1), ["a"])
+
+    def test_age_of_a_task_outlasts_a_leader_in_an_idle_cluster(self) -> None:
+        OUTSIDE["a"] = [inf, inf]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(55, step=0.05)
+        self.kill(self.leader.node_id)
+        self.cluster.run(5, step=0.05)
+        self.assertGreater(self.cluster.leader().metrics().tasks["_ship"].oldest_seconds, 52)
+
+    def test_operator_cancels_a_task(self) -> None:
+        OUTSIDE["a"] = [OSError()]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.1)
+        self.assertEqual(self.propose(self.kind._zconsensus_change_timer("anna", "cancel", ATTEMPTS[0][1])), "_ship")
+        self.assertEqual((self.labels(2), len(ATTEMPTS)), ([], 1))
+
+    def test_refusal_drops_a_task(self) -> None:
+        OUTSIDE["a"] = [zc.DomainError("no_such_address")]
+        self.propose(Methods.pay(["a"]))
+        self.assertEqual((self.labels(5), len(ATTEMPTS), self.leader.metrics().tasks), ([], 1, {}))
+
+    def test_hanging_tasks_keep_the_slots_of_their_method_are_reported_and_hold_up_nothing_else(self) -> None:
+        OUTSIDE.update(a=[inf], b=[70])
+        self.propose(Methods.pay(["a", "b", "c"], "mail"))
+        self.assertEqual(self.labels(65), ["mail 1"])
+        status = self.leader.metrics()
+        self.assertEqual(status.tasks, {"_ship": TaskStatus(1, 2, oldest_seconds=status.tasks["_ship"].oldest_seconds)})
+        self.assertEqual(
+            problems_of(self.leader, "task_hangs"), {"_ship": "has run 2 of the tasks of _ship for more than 60 s"}
+        )
+        self.assertEqual(self.labels(6), ["b", "c", "mail 1"])
+
+    def test_task_that_two_leaders_run_has_one_id_and_its_call_takes_effect_once(self) -> None:
+        OUTSIDE["a"] = [2, 3]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.1)
+        self.cluster.result(self.leader.transfer_leadership())
+        self.assertEqual(self.labels(2.5), ["a"])  # the former leader has forwarded its outcome
+        self.assertEqual((self.labels(3), ATTEMPTS), (["a"], [ATTEMPTS[0]] * 2))
+
+    def test_task_survives_a_killed_leader_and_snapshots(self) -> None:
+        OUTSIDE["a"] = [inf]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.settle()
+        for node in self.cluster.nodes.values():
+            self.cluster.result(node.trigger("snapshot"))
+        for node_id in (1, 2, 3):
+            self.kill(node_id)
+        for node_id in (1, 2, 3):
+            self.restart(node_id)
+        self.assertEqual((self.labels(5), len(ATTEMPTS)), (["a"], 2))
+
+    def test_shutdown_waits_a_few_seconds_for_tasks_and_no_longer(self) -> None:
+        OUTSIDE.update(a=[1], b=[inf])
+        self.propose(Methods.pay(["a", "b"]))
+        self.cluster.run(0.1)
+        self.cluster.result(self.cluster.nodes.pop(self.leader.node_id).shutdown(), 4)
+        self.assertEqual((self.labels(1), [each[0] for each in ATTEMPTS]), (["a", "b"], ["a", "b", "b"]))
+
+    def test_no_task_starts_while_the_disks_are_full(self) -> None:
+        OUTSIDE["a"] = [OSError()]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.1)
+        for is_full, attempts in ((True, 1), (False, 2)):
+            for _ in range(20):  # each node measures its disk once a second
+                for node in self.cluster.nodes.values():
+                    self.patch(parts(node).driver, "disk_full", lambda _full: None)
+                    parts(node).core.space(is_full, self.cluster.clock.seconds())
+                self.cluster.run(0.2)
+            self.assertEqual(len(ATTEMPTS), attempts)
+
+    def test_check_of_commands_does_not_see_the_end_of_a_task(self) -> None:
+        def check(_state: object, command: Any, _quota: int) -> None:
+            assert command.name == "pay"
+
+        self.start(zc.Application(self.kind, check_command=check), 1)
+        self.propose(Methods.pay(["a"]))
+        self.assertEqual(self.labels(0.5), ["a"])
+
+
+class DatabaseTests(FieldsTests):
+    kind = ShopInTable
+
+
+@pytest.mark.parametrize("kind", [Shop, ShopInTable])
+def test_cluster_for_tests_lists_tasks_and_runs_them_only_when_asked(kind: Any) -> None:
+    with Cluster(kind) as cluster:
+        cluster.propose(Methods.pay(["b", "a"], "mail"))
+        cluster.restart(cluster.leader())
+        cluster.advance(5)
+        pending = [(each.name, each.arguments) for each in cluster.pending_tasks()]
+        assert (pending, ATTEMPTS) == ([("_ship", {"address": "b"}), ("_ship", {"address": "a"}), ("_mail", {})], [])
+        OUTSIDE["b"] = [OSError("down")]
+        with pytest.raises(zc.CallFailed, match="OSError: down"):
+            cluster.run_tasks()
+        assert (cluster.query(kind.labels()), len(cluster.pending_tasks())) == (["a", "mail 1"], 1)
+        with pytest.raises(TypeError, match="has no task ship"):
+            cluster.run_tasks(ship=print)
+        cluster.run_tasks(_ship=lambda address: Methods._shipped(f"{address} {zc.current_task().attempt}"))
+        assert (cluster.query(kind.labels()), cluster.pending_tasks()) == (["a", "b 2", "mail 1"], [])
+
+
+def test_current_task_outside_a_task_raises() -> None:
+    with pytest.raises(RuntimeError, match="only in a task"):
+        zc.current_task()
+
+
+@pytest.mark.parametrize(
+    ("source", "text"),
+    [
+        ("@zc.task\ndef send(self) -> None: ...", "put @staticmethod below @task"),
+        ("@zc.task\n@staticmethod\ndef send(self, to: str) -> None: ...", "has no access to the state"),
+        ("@zc.task\n@staticmethod\ndef send(to) -> None: ...", "needs a type for its parameter to"),
+        ("@zc.task(concurrency=0)\n@staticmethod\ndef send() -> None: ...", "concurrency must be"),
+        ("@staticmethod\n@zc.task\ndef send() -> None: ...", "put @staticmethod below @task"),
+    ],
+)
+def test_mistake_in_a_task_is_named(source: str, text: str) -> None:
+    with pytest.raises(TypeError, match=text):
+        exec(source, {"zc": zc})

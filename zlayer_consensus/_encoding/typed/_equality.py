@@ -1,0 +1,91 @@
+"""An encoding that is the same for all values that are equal in Python. It cannot be decoded."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+from collections import Counter
+from decimal import Decimal
+from typing import Any, Final
+
+import attrs
+
+from ..plain import CONTAINERS, MAPPINGS, Walk, dumps, real, wrap
+from ..times import standard_time
+from ._forms import ANY, Container, FixedTuple, Form, Optional, Record, Union
+
+_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_MICROSECOND: Final = dt.timedelta(microseconds=1)
+_INTEGER_DIGITS: Final = 18
+
+
+def equality_key(form: Form, value: Any) -> bytes:
+    """Return the key of a valid value. It leaves out fields that equal their constant default, or are not compared."""
+    return dumps(_normal(form, value))
+
+
+def _normal(form: Form, value: Any) -> Any:
+    value = real(value)
+    kind = type(value)
+    if isinstance(form, Optional) and value is not None:
+        return _normal(form.other, value)
+    if isinstance(form, Union) and kind in form.classes:
+        tag, member = form.classes[kind]
+        return {tag: _normal(member, value)}
+    if isinstance(form, Record):
+        return _normal_fields(form, value)
+    if isinstance(form, FixedTuple):
+        return ["tuple", *map(_normal, form.items, value)]
+    if kind in CONTAINERS and (form is ANY or isinstance(form, Container)):
+        return _normal_items(form, value)
+    if form is ANY or isinstance(form, Union | Optional):
+        return _normal_scalar(value)
+    return form.write(value, 0, Walk())  # a member of an enum, or a literal
+
+
+def _normal_fields(form: Record, value: Any) -> dict[str, Any]:
+    kind, found = form.kind, {}
+    ignored = {each.name for each in attrs.fields(kind) if not each.eq} if attrs.has(kind) else set[str]()
+    if dataclasses.is_dataclass(kind):
+        ignored = {each.name for each in dataclasses.fields(kind) if not each.compare}
+    for name, _, field, default in form.fields.values():
+        normal = _normal(field, getattr(value, name))
+        if name not in ignored and (default is None or normal != _normal(field, field.read(default.wire))):
+            found[name] = normal
+    return found
+
+
+def _normal_items(form: Form, value: Any) -> list[Any]:
+    key, item = (form.key, form.item) if isinstance(form, Container) else (ANY, ANY)
+    kind = type(value)
+    if kind in MAPPINGS:
+        pairs = [(name, each) for name, each in value.items() if kind is not Counter or each]
+        return ["dict", *sorted(([_normal(key, name), _normal(item, each)] for name, each in pairs), key=dumps)]
+    items = [_normal(item, each) for each in value]
+    return ["set", *sorted(items, key=dumps)] if kind in (set, frozenset) else [kind.__name__, *items]
+
+
+def _normal_scalar(value: Any) -> Any:
+    if isinstance(value, int | float | Decimal):
+        return _normal_number(Decimal(value))
+    if isinstance(value, dt.datetime):
+        value = standard_time(value)
+        is_aware = value.tzinfo is not None
+        return ["moment", (value - _EPOCH) // _MICROSECOND] if is_aware else ["datetime", value.isoformat()]
+    if isinstance(value, dt.time):
+        return ["time", _normal_scalar(dt.datetime.combine(_EPOCH, value))]
+    return wrap(value, 0, Walk())
+
+
+def _normal_number(number: Decimal) -> Any:
+    """Return an integer as it is, and else its exact digits. No arithmetic is used, which a context would round."""
+    if number.is_zero():
+        return 0
+    sign, digits, exponent = number.as_tuple()
+    if not isinstance(exponent, int):
+        return ["number", "NaN" if number.is_nan() else str(number)]
+    text = "".join(map(str, digits)).rstrip("0")
+    exponent += len(digits) - len(text)
+    if 0 <= exponent <= _INTEGER_DIGITS - len(text):
+        return int(number)
+    return ["number", f"{'-' * sign}{text}e{exponent}"]

@@ -1,0 +1,89 @@
+"""``zconsensus sql`` and ``timers``: a look at the data of a class, and corrections of it."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import click
+
+from .._output import Output, amount, duration, printable
+from ._remote import Remote, cluster_command
+
+_DONE = {"cancel": "is cancelled", "run": "is due now", "reset": "counts as having run just now"}
+
+
+@click.command("sql")
+@click.argument("statements", metavar="SQL")
+@click.option("--write", is_flag=True, help="Run the statements as one command, which may change the data.")
+@cluster_command
+def sql_command(remote: Remote, out: Output, statements: str, write: bool) -> None:
+    """Run SQL on the database of a ReplicatedDatabase, and print the rows. For SQL, - reads standard input.
+
+    \b
+      zconsensus sql "SELECT * FROM orders WHERE id = 7"
+      zconsensus sql --write "UPDATE orders SET paid = 1 WHERE id = 7"
+
+    Exit codes: 0 done, 14 the cluster does not respond, 19 the SQL was refused, and has changed nothing.
+    """
+    body = {"sql": sys.stdin.read() if statements == "-" else statements, "write": write}
+    found = remote.ask_in_json(lambda client: client.post("/v1/sql", body, is_repeatable=not write))
+    out.put("sql_result", found)
+    if found["columns"]:
+        out.table([*map(printable, found["columns"])], [[_cell(each, out) for each in row] for row in found["rows"]])
+    if write:
+        out.text(f"{amount(found['changed'], 'row')} changed")
+    if found["more"]:
+        out.note(f"the result is cut after {amount(len(found['rows']), 'row')}; select fewer rows, or shorter values")
+
+
+def _cell(value: Any, out: Output) -> str:
+    if value is None:
+        return out.faint("NULL")
+    return printable(f"x'{value['hex']}'" if isinstance(value, dict) else str(value))
+
+
+@click.command("timers")
+@click.option("--method", metavar="NAME", help="List only the calls of this method.")
+@click.option("--failing", is_flag=True, help="List only calls that have failed.")
+@click.option("--limit", type=click.IntRange(1, 200), help="How many calls of each method to list; by default 20.")
+@click.option("--offset", type=click.IntRange(0), default=0, help="How many calls of each method to skip.")
+@click.option("--cancel", metavar="ID", help="Remove a timer or a task.")
+@click.option("--run", metavar="ID", help="Make a timer, a schedule or a task due now.")
+@click.option("--reset", metavar="ID", help="Let a schedule start over, as if it had run just now.")
+@cluster_command
+def timers_command(
+    remote: Remote, out: Output, method: str | None, failing: bool, limit: int | None, offset: int, **given: str | None
+) -> None:
+    """List the timers, schedules and tasks of a class, or change one of them.
+
+    Exit codes: 0 done, 14 the cluster does not respond, 19 there is no such ID, or it cannot be changed in that way.
+    """
+    changes = [{"action": action, "id": name} for action, name in given.items() if name is not None]
+    if len(changes) + bool(method or failing or limit or offset) > 1:
+        raise click.UsageError("--cancel, --run and --reset exclude each other, and the options for the list")
+    if changes:
+        [change] = changes
+        fields = change | remote.ask_in_json(lambda client: client.post("/v1/timers", change))
+        out.put("timer_changed", fields, printable(f"the call of {fields['method']} {_DONE[fields['action']]}"))
+        return
+    options = {"method": method, "failing": "yes" if failing else None, "limit": limit, "offset": offset}
+    _show(remote.ask_in_json(lambda client: client.get("/v1/timers", options))["groups"], offset, out)
+
+
+def _show(groups: list[Any], offset: int, out: Output) -> None:
+    rows = []
+    for group in groups:
+        out.put("timers", group)
+        for each in group["calls"]:
+            due = f"in {duration(each['due_seconds'])}" if each["due_seconds"] > 0 else "now"
+            cells = each["id"], group["type"], due, each["failures"], each["call"], each["error"]
+            rows.append([printable(str(cell)) for cell in cells])
+    if rows:
+        out.table(("ID", "TYPE", "DUE", "FAILURES", "CALL", "LAST ERROR"), rows)
+    else:
+        out.text("none found")
+    for group in groups:
+        if (end := offset + len(group["calls"])) < group["total"]:
+            name = group["method"]
+            out.note(f"{name} has {group['total'] - end:,} more; see --method {name} --offset {end}")

@@ -1,0 +1,61 @@
+"""Runs the SQL of an operator. The result is JSON already, so that the event loop need not convert it."""
+
+from __future__ import annotations
+
+import json
+import math
+import sqlite3
+from collections.abc import Iterable
+from typing import Any, Final
+
+from ..errors import DomainError
+from ._database import Database, Rows, check_script, statements_of
+
+_MAX_ROWS: Final = 10_000
+_MAX_BYTES: Final = 1 << 20
+
+
+def run_sql(db: Database, script: str, may_write: bool) -> str:
+    """Run statements; return the columns and the first rows of the last one, and how many rows all have changed.
+
+    :raises DomainError: with the reason ``invalid_sql``. A mistake of an operator is no failure of the application.
+    """
+    statements, changed, where = list(statements_of(script)), 0, ""
+    if not statements or (len(statements) > 1 and not may_write):
+        raise DomainError(
+            "invalid_sql", f"expected one statement, not {len(statements)}; only a write may have several"
+        )
+    rows: Rows = Rows((), list)
+    try:
+        check_script(script)
+        for number, (_, statement) in enumerate(statements, 1):
+            where = f"statement {number}: " if len(statements) > 1 else ""
+            rows = db.execute(statement)
+            changed += max(0, rows.rowcount)
+        shown, has_more = _first_rows(rows)
+        return json.dumps({"columns": rows.columns, "rows": shown, "more": has_more, "changed": changed})
+    except (sqlite3.Error, ValueError) as error:  # the latter for a null character
+        is_write = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_READONLY and not may_write
+        problem = "this statement writes; if you mean that, use --write" if is_write else str(error)
+        raise DomainError("invalid_sql", where + problem) from None
+
+
+def _first_rows(rows: Iterable[Any]) -> tuple[list[list[Any]], bool]:
+    """Return the rows that fit into a response, and whether there are more."""
+    shown: list[list[Any]] = []
+    size = 0
+    for row in rows:
+        values = [_plain(each) for each in row]
+        size += len(json.dumps(values))
+        if len(shown) == _MAX_ROWS or size > _MAX_BYTES:
+            return shown, True
+        shown.append(values)
+    return shown, False
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, bytes):
+        return {"hex": value[:_MAX_BYTES].hex()}  # a longer one does not fit anyway
+    if isinstance(value, str):
+        return value[:_MAX_BYTES]
+    return repr(value) if isinstance(value, float) and not math.isfinite(value) else value
