@@ -8,6 +8,7 @@ import signal
 import time
 import traceback
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from itertools import pairwise
 from random import Random
 from typing import Any
 
@@ -187,8 +188,9 @@ class Harness:
         """
         for node in self.cluster.nodes.values():
             with open(node.log_path, encoding="utf-8", errors="replace") as file:
-                for number, line in enumerate(file, 1):
-                    bad = "Traceback" in line or "Unhandled" in line
+                for number, (previous, line) in enumerate(pairwise(["", *file]), 1):
+                    is_intended = "a call of draw has failed with RecursionError" in previous  # see _timers.py
+                    bad = ("Traceback" in line and not is_intended) or "Unhandled" in line
                     if bad or ("#critical]" in line and node.node_id not in besides):
                         raise ClusterFailed(f"{node.log_path}:{number}: {line.strip()}")
 
