@@ -267,8 +267,9 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.addCleanup(machines.close)
         text = PAGES["README"].read_text(encoding="utf-8")
         programs = re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text)
-        [excerpt] = re.findall(r"(?s)```python\n( .*?)```", text)
-        self.assertIn(excerpt, (ROOT / "examples" / "reminders.py").read_text(encoding="utf-8"))
+        [excerpt] = re.findall(r"(?s)```python\n(@.*?)```", text)
+        example = (ROOT / "examples" / "reminders.py").read_text(encoding="utf-8")
+        self.assertIn(" ".join(excerpt.split()), " ".join(example.split()))  # there, it is in a class
         self.assertEqual(len(programs) + 1, text.count("```python"))
         for name, code in programs:
             (machines.home / name).write_text(code, encoding="utf-8")
