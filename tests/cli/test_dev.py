@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from tests.kits.processes import adjacent_ports
 from zlayer_consensus.cli import program
-from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports, wait_for
+from zlayer_consensus.cli._demo._local_cluster import child_environment, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +43,7 @@ class Dev:
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._seen = directory, 0
-        peer = _adjacent_ports(6)
+        peer = adjacent_ports(6)
         self.ports = range(peer + 3, peer + 6)
         options = ["--data=kept", f"--peer-port={peer}", f"--client-port={peer + 3}"]
         with (directory / "output").open("wb") as file:
@@ -75,15 +76,6 @@ class Dev:
             with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
                 return True
         return False
-
-
-def _adjacent_ports(count: int) -> int:
-    while True:
-        [first] = free_ports(1)
-        with suppress(OSError):
-            for port in range(first, first + count):
-                socket.create_server(("127.0.0.1", port)).close()
-            return first
 
 
 @contextmanager

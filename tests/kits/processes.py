@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, ClassVar
 
 from twisted.trial.unittest import TestCase
 
 from tests.kits.forked_cluster import ForkedCluster
+from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.tls import PeerTls
 
 from .local_cluster import LocalCluster
@@ -42,3 +45,13 @@ class ProcessesTestCase(TestCase):
 def peer_tls(cluster: LocalCluster, node_id: int) -> PeerTls:
     """Return a node's certificate and key, so that a test can call other nodes under its identity."""
     return PeerTls(*cluster._certificate_files(node_id).values())
+
+
+def adjacent_ports(count: int) -> int:
+    """Return the first of ``count`` consecutive ports that are free."""
+    while True:
+        [first] = free_ports(1)
+        with suppress(OSError):
+            for port in range(first, first + count):
+                socket.create_server(("127.0.0.1", port)).close()
+            return first

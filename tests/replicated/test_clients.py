@@ -8,11 +8,9 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from pathlib import Path
@@ -24,9 +22,10 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.examples import EXAMPLES, example
+from tests.kits.processes import adjacent_ports
 from tests.kits.served_node import served
 from zlayer_consensus import blocking
-from zlayer_consensus.cli._demo._local_cluster import free_ports, wait_for
+from zlayer_consensus.cli._demo._local_cluster import wait_for
 from zlayer_consensus.errors import CommandRefused
 
 ZCONSENSUS = [sys.executable, "-m", "zlayer_consensus.cli"]
@@ -197,7 +196,7 @@ class Dev:
     """``zconsensus dev``, on free ports."""
 
     def __init__(self, application: str, output: Path) -> None:
-        peer = _adjacent_ports(6)
+        peer = adjacent_ports(6)
         client = peer + 3
         self.addresses = [f"127.0.0.1:{client + n}" for n in range(3)]
         self.output = output
@@ -207,15 +206,6 @@ class Dev:
 
     def wait_for(self, pattern: str) -> Any:
         return wait_for(pattern, lambda: re.findall(pattern, self.output.read_text()))
-
-
-def _adjacent_ports(count: int) -> int:
-    while True:
-        [first] = free_ports(1)
-        with suppress(OSError):
-            for port in range(first, first + count):
-                socket.create_server(("127.0.0.1", port)).close()
-            return first
 
 
 @pytest.mark.slow
