@@ -77,7 +77,7 @@ def next_checksum(payload: bytes) -> int:
 def without_types(data: bytes) -> Any:
     """Decode a call or a result without its class. An object is a dict.
 
-    Since a dict can be no key and no member of a set, a value with such a one stays as it is on the wire.
+    A dict is not hashable, so a value with an object as a key or in a set is returned in its wire form.
     """
     wire = cbor.loads(data, max_depth=CBOR_DEPTH)
     try:

@@ -111,7 +111,7 @@ class Replicated(Describable):
 
         :param client: its name, for readers of the log.
         """
-        schedules = definition_of(self.__class__).schedules  # ``type(self)`` can be a subclass that has the fields
+        schedules = definition_of(self.__class__).schedules  # type(self) may be a generated subclass
         return change_call(running(self, "calls"), schedules, action, id)
 
     @classmethod

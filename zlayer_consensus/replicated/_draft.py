@@ -267,7 +267,7 @@ class Draft:
             call = self._types.encode_request(self._definition.methods[name].make())
             new = _scheduled(call, schedule, context.time_ms if old is None else old.last_run_ms, context)
             if old and schedule.is_cron and new.due_ms <= context.time_ms < old.due_ms < NEVER_MS and not old.failures:
-                # Only an edited expression has a time since the last run. No run was missed, so none is made up.
+                # The expression was edited, and matches a time before this deploy. That is not a missed run.
                 new = new._replace(due_ms=schedule.next_run(context.time_ms))
             calls.put(key, old._replace(due_ms=min(old.due_ms, new.due_ms)) if old and old.failures else new)
 
