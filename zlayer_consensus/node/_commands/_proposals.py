@@ -15,7 +15,7 @@ from ._appended import AppendedProposals
 from ._batch_timer import BatchTimer
 from ._command_check import CommandCheck
 from ._evaluation._evaluator import Evaluator
-from ._forward_client import ForwardClient
+from ._forwarder import Forwarder
 from ._proposal import Proposal, ProposalCounts
 
 
@@ -36,7 +36,7 @@ class Proposals(Part):
         deadlines: Deadlines,
         space: Space,
         appended: AppendedProposals,
-        forwards: ForwardClient,
+        forwards: Forwarder,
         command_check: CommandCheck,
         evaluator: Evaluator | None,
     ) -> None:

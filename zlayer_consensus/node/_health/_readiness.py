@@ -11,7 +11,7 @@ from ...raft import RaftCore, Role
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._members._address_book import AddressBook
-from .._snapshot_transfer import SnapshotReceiver
+from .._snapshots._transfer import SnapshotReceiver
 from .._state._applied import AppliedState
 from ._event_log import EventLog
 

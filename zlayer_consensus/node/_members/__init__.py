@@ -1,1 +1,1 @@
-"""The other members: their addresses and identities, calls to them, and joining them."""
+"""The members: their addresses and identities, calls to them, joining them, and changes of membership."""

@@ -1,1 +1,1 @@
-"""The applied state: sessions, snapshots, digests, and the disk space that they need."""
+"""The applied state: sessions, digests, and the disk space that it needs."""

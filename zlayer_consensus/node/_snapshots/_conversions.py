@@ -6,9 +6,9 @@ from typing import Final
 
 from ...storage import IStateMachineStore
 from .._context import NodeContext, Part
-from ._applied import AppliedState
-from ._digests import Digests
-from ._snapshots import SnapshotBuilder
+from .._state._applied import AppliedState
+from .._state._digests import Digests
+from ._builder import SnapshotBuilder
 
 _POLL_SECONDS: Final = 0.25
 _RETRY_SECONDS: Final = 50.0

@@ -9,19 +9,19 @@ from typing import Any, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
 
-from .._util.backoff import backoff
-from ..errors import ConsensusError, InvalidMessage, NodeRemoved, NodeStopped, StorageError, StorageFull
-from ..network import RpcReply, SnapshotChunk, SnapshotChunkReply
-from ..raft import LogId, RaftCore, Role, SendSnapshot
-from ..storage import ISnapshotReader, ISnapshotReceiver, IStateMachineStore, decode_manifest, encode_manifest
-from ._clock import Timer
-from ._commands._applier import Applier
-from ._context import NodeContext, Part
-from ._driver import Driver
-from ._members._peers import Peers
-from ._state._applied import AppliedState
-from ._state._snapshots import SnapshotBuilder
-from ._state._space import Space
+from ..._util.backoff import backoff
+from ...errors import ConsensusError, InvalidMessage, NodeRemoved, NodeStopped, StorageError, StorageFull
+from ...network import RpcReply, SnapshotChunk, SnapshotChunkReply
+from ...raft import LogId, RaftCore, Role, SendSnapshot
+from ...storage import ISnapshotReader, ISnapshotReceiver, IStateMachineStore, decode_manifest, encode_manifest
+from .._clock import Timer
+from .._commands._applier import Applier
+from .._context import NodeContext, Part
+from .._driver import Driver
+from .._members._peers import Peers
+from .._state._applied import AppliedState
+from .._state._space import Space
+from ._builder import SnapshotBuilder
 
 _BACK_OFF_FROM = 0.1
 _BACK_OFF_TO = 2.0

@@ -10,9 +10,9 @@ from typing import NamedTuple
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from .._encoding import cbor
-from .._encoding.raft_types import RaftTypes
-from ..errors import (
+from ..._encoding import cbor
+from ..._encoding.raft_types import RaftTypes
+from ...errors import (
     ConsensusError,
     ConversionError,
     DomainError,
@@ -22,7 +22,7 @@ from ..errors import (
     Overloaded,
     ResultUnavailable,
 )
-from ..network import (
+from ...network import (
     MAX_OUTCOME_BYTES,
     MAX_TIMEOUT_MS,
     Envelope,
@@ -34,19 +34,19 @@ from ..network import (
     ProposeRequest,
     encode_forwarded_error,
 )
-from ..raft import EntryKind, HardState, NewEntry, RaftCore, Role, RunId
-from ._admin import Admin
-from ._clock import Timer
-from ._commands._command_check import CommandCheck
-from ._commands._proposal import Applied, Proposal, check_session
-from ._commands._proposals import Proposals
-from ._context import NodeContext, Part
-from ._lifecycle import error_in
-from ._members._address_book import AddressBook
-from ._operations import decode_operation
-from ._replies import NO_ROOM, describe
-from ._state._applied import AppliedState
-from ._state._sessions import SessionSettings, decode_registration
+from ...raft import EntryKind, HardState, NewEntry, RaftCore, Role, RunId
+from .._clock import Timer
+from .._commands._command_check import CommandCheck
+from .._commands._proposal import Applied, Proposal, check_session
+from .._commands._proposals import Proposals
+from .._context import NodeContext, Part
+from .._lifecycle import error_in
+from .._members._address_book import AddressBook
+from .._members._admin import Admin
+from .._members._operations import decode_operation
+from .._replies import NO_ROOM, describe
+from .._state._applied import AppliedState
+from .._state._sessions import SessionSettings, decode_registration
 
 _MAX_OPERATIONS = 64
 """The most forwarded administrative operations in progress at once."""

@@ -13,7 +13,7 @@ from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.status import LogPosition
 
-from ..kits.node_cluster import ChunkedMachine, DiskCluster, parts
+from ...kits.node_cluster import ChunkedMachine, DiskCluster, parts
 
 IDS = (1, 2, 3)
 PART = 2000

@@ -27,9 +27,9 @@ from .._driver import Driver
 from .._lifecycle import end_all
 from .._problems import SNAPSHOT_FAILED, Found
 from .._replies import describe
-from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
-from ._pauses import Pauses
-from ._space import Space
+from .._state._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
+from .._state._pauses import Pauses
+from .._state._space import Space
 
 _DEFAULT_ENTRIES = 10_000
 """The least number of entries between two snapshots, unless ``snapshot_logs_since_last`` is set."""

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.python.failure import Failure
 
-from .._util.addresses import is_loopback
-from ..errors import ConsensusError, MembershipRefused, NodeStopped, OutcomeUnknown, VersionTooOld
-from ..network import IdentifyReply
-from ..raft import (
+from ..._util.addresses import is_loopback
+from ...errors import ConsensusError, MembershipRefused, NodeStopped, OutcomeUnknown, VersionTooOld
+from ...network import IdentifyReply
+from ...raft import (
     AddLearner,
     ChangeAddress,
     ChangeVoters,
@@ -25,16 +25,15 @@ from ..raft import (
     Role,
     schema_id,
 )
-from ..status import Status
+from ...status import Status
+from .._context import NodeContext, Part
+from .._deadlines import check_timeout
+from .._driver import Driver
+from .._log_limit import LogLimit
+from .._observers import Observers
+from .._upgrades import application_of
 from . import _operations as ops
-from ._commands._forward_client import ForwardClient
-from ._context import NodeContext, Part
-from ._deadlines import check_timeout
-from ._driver import Driver
-from ._log_limit import LogLimit
-from ._members._address_book import GENERATION, AddressBook
-from ._observers import Observers
-from ._upgrades import application_of
+from ._address_book import GENERATION, AddressBook
 
 
 class _Budget:
@@ -66,14 +65,14 @@ class Admin(Part):
         core: RaftCore,
         driver: Driver,
         book: AddressBook,
-        forwards: ForwardClient,
+        forward: Callable[[ops.Operation, float], Awaitable[Any]],
         observers: Observers,
     ) -> None:
         super().__init__(node)
         self._core = core
         self._driver = driver
         self._book = book
-        self._forwards = forwards
+        self._forward = forward
         self._observers = observers
         self._correcting = DeferredLock()
         """Held while the leader corrects an address in the log."""
@@ -94,7 +93,7 @@ class Admin(Part):
             return await self.execute(operation, timeout)
         if not forward or self._book.leader() is None:
             raise self._book.not_leader()
-        return await self._forwards.operation(operation, timeout)
+        return await self._forward(operation, timeout)
 
     async def correct_address(self, node_id: int, peer_address: str) -> None:
         """Ask the leader to correct a member's address in the log, if it finds the member there."""

@@ -9,9 +9,9 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from .._encoding import cbor
-from .._encoding.validation import validate
-from ..errors import InvalidMessage
+from ..._encoding import cbor
+from ..._encoding.validation import validate
+from ...errors import InvalidMessage
 
 
 class Operation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -44,14 +44,14 @@ from ...network import (
 )
 from ...raft import EntryKind, RaftCore
 from .._clock import Timer
+from .._commands._proposal import Proposal
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._members._address_book import AddressBook
+from .._members._operations import Operation
 from .._members._peers import Peers
-from .._operations import Operation
 from .._replies import NO_ROOM, describe, for_caller
 from .._state._applied import AppliedState
-from ._proposal import Proposal
 
 _LARGE_BYTES = 64 << 10
 """On a slow link, a transport may see no progress of a larger batch for seconds."""

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zlayer_consensus.errors import SnapshotFailed, StorageFailed
 from zlayer_consensus.storage import MemStateMachine
 
-from ..kits.node_cluster import ChunkedMachine, NodeCluster, apply, problems_of
+from ...kits.node_cluster import ChunkedMachine, NodeCluster, apply, problems_of
 
 EVERY = 50
 

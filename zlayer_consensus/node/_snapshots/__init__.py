@@ -1,0 +1,1 @@
+"""Snapshots: when they are taken, and how they are sent and received."""
