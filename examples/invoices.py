@@ -4,7 +4,7 @@ import sys
 
 from zlayer_consensus import blocking, kv
 
-with blocking.Client() as client:
+with blocking.KeyValueClient() as client:
     for customer in sys.stdin:
         with client.lock("invoices") as lock:
             last = client.get("last-invoice")

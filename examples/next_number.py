@@ -4,7 +4,7 @@ import sys
 
 from twisted.internet.task import react
 
-from zlayer_consensus.kv import Compare, Comparison, ConsensusClient, Put, Target
+from zlayer_consensus.kv import Compare, Comparison, KeyValueClient, Put, Target
 
 
 async def next_number(client):
@@ -17,7 +17,7 @@ async def next_number(client):
 
 
 async def main(reactor, *addresses):
-    client = ConsensusClient(reactor, addresses)
+    client = KeyValueClient(reactor, addresses)
     print(await next_number(client))
     await client.close()
 

@@ -7,7 +7,7 @@ from uuid import uuid4
 from twisted.internet.task import deferLater, react
 
 from zlayer_consensus.errors import DeadlineExceeded, LockLost
-from zlayer_consensus.kv import ConsensusClient, Delete, Put
+from zlayer_consensus.kv import Delete, KeyValueClient, Put
 
 
 async def add(client, job):
@@ -43,7 +43,7 @@ async def shout(job):
 
 
 async def main(reactor, address, *jobs):
-    client = ConsensusClient(reactor, [address])
+    client = KeyValueClient(reactor, [address])
     for job in jobs:
         await add(client, job.encode())
     if not jobs:

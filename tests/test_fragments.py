@@ -18,7 +18,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import ConsensusNode, Query
-from zlayer_consensus.kv import ConsensusClient
+from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.node import Wait
 from zlayer_consensus.raft import RaftCore
 
@@ -26,7 +26,7 @@ from . import DOCS
 from .kits.examples import example
 
 PACKAGES = ("", ".client", ".kv", ".errors", ".node", ".storage", ".network", ".raft", ".tls")
-OBJECTS = {"node": ConsensusNode, "client": ConsensusClient, "core": RaftCore}
+OBJECTS = {"node": ConsensusNode, "client": KeyValueClient, "core": RaftCore}
 
 
 def read_counter(files: Any) -> int:

@@ -48,7 +48,8 @@ class WithoutLinuxFeaturesTests(ProcessesTestCase):
             self.assertNotIn("Traceback", done.stderr)
             self.assertIn(printed, done.stdout)
 
-        program = f"from zlayer_consensus import blocking; print(blocking.Client([{node.client_address!r}]).get('key'))"
+        client = f"blocking.KeyValueClient([{node.client_address!r}])"
+        program = f"from zlayer_consensus import blocking; print({client}.get('key'))"
         self.assertIn("value=b'value'", self.python("-c", program).stdout)
 
         cluster.kill(1)

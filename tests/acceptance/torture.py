@@ -1,7 +1,7 @@
 """
 Nodes are killed, suspended, stopped, restarted, added and removed at random, and leadership is transferred.
 
-Clients run meanwhile. The writers and some readers share one ``ConsensusClient``, which batches their calls. The other
+Clients run meanwhile. The writers and some readers share one ``KeyValueClient``, which batches their calls. The other
 readers send requests to any node directly. Every key has one writer, which increments it. So a linearizable read must
 return at least the last value that was acknowledged or read before it started, and at most the last value that was
 sent. A key's version shows whether a write was applied twice. Pairs of keys are written in transactions, and must be
@@ -35,7 +35,7 @@ from zlayer_consensus._config.tables import TRANSPORTS
 from zlayer_consensus.cli._demo._local_cluster import ClusterFailed
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.errors import CallFailed, DomainError
-from zlayer_consensus.kv import ConsensusClient, Put
+from zlayer_consensus.kv import KeyValueClient, Put
 
 from ._clients import RETRYABLE, Client, Register, content, number_in
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
@@ -150,13 +150,13 @@ class Torture:
     def _size(self) -> int:
         return self._harness.random.choice([50, 500, 5_000, 20_000, 70_000])
 
-    async def _write(self, client: ConsensusClient, registers: list[Register]) -> None:
+    async def _write(self, client: KeyValueClient, registers: list[Register]) -> None:
         while not self._harness.finished:
             register = self._harness.random.choice(registers)
             put = self._next_put(register, self._size())
             self._acknowledged([register], [await client.execute(put, timeout=WAIT_TIMEOUT)])
 
-    async def _write_pairs(self, client: ConsensusClient, pair: tuple[Register, Register]) -> None:
+    async def _write_pairs(self, client: KeyValueClient, pair: tuple[Register, Register]) -> None:
         while not self._harness.finished:
             size = self._size()
             result = await client.txn(success=[self._next_put(each, size) for each in pair], timeout=WAIT_TIMEOUT)
@@ -166,14 +166,14 @@ class Torture:
         register.issued += 1
         return Put(register.key.encode(), content(register.key, register.issued, size))
 
-    async def _read_in_batches(self, client: ConsensusClient) -> None:
+    async def _read_in_batches(self, client: KeyValueClient) -> None:
         harness = self._harness
         while not harness.finished:
             register = harness.random.choice(harness.random.choice(self._keys))
             floor = register.floor
             found = await client.get(register.key, timeout=WAIT_TIMEOUT)
             value, version = (found.value, found.version) if found else (b"0", 0)
-            register.check_read(number_in(value), version, value, floor, "ConsensusClient")
+            register.check_read(number_in(value), version, value, floor, "KeyValueClient")
             self._counts["read in a batch"] += 1
             await harness.sleep(0.02)
 

@@ -61,10 +61,10 @@ class _Run:
 def _with_twisted(address: str) -> None:
     from twisted.internet import defer, task, threads
 
-    from zlayer_consensus.kv import ConsensusClient
+    from zlayer_consensus.kv import KeyValueClient
 
     async def serve(reactor: Any) -> None:
-        client = ConsensusClient(reactor, [address])
+        client = KeyValueClient(reactor, [address])
         while line := await threads.deferToThread(sys.stdin.readline):
             run = _Run(client, line)
             await defer.gatherResults([defer.Deferred.fromCoroutine(run.call()) for _ in range(run.count)])
@@ -99,16 +99,16 @@ def main(name: str, host: str, port: str) -> None:
     """Use the client of this name until the input ends."""
     address = f"{host}:{port}"
     match name:
-        case "ConsensusClient":
+        case "KeyValueClient":
             _with_twisted(address)
-        case "aio.Client":
+        case "aio.KeyValueClient":
             from zlayer_consensus import aio
 
-            _with_asyncio(lambda: aio.Client([address]))
-        case "blocking.Client":
+            _with_asyncio(lambda: aio.KeyValueClient([address]))
+        case "blocking.KeyValueClient":
             from zlayer_consensus import blocking
 
-            _with_threads(blocking.Client([address]))
+            _with_threads(blocking.KeyValueClient([address]))
         case "aetcd":
             _with_asyncio(lambda: import_module("aetcd").Client(host, int(port)))
         case "etcd3":

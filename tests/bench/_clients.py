@@ -22,12 +22,12 @@ __all__ = ["measure_callers", "measure_clients"]
 _DETAILS_AT = 64
 """The number of calls at a time for which a row also has processor times."""
 _CALLERS = (
-    ("1 thread", "blocking.Client", "etcd3", 1, 1),
-    ("16 threads", "blocking.Client", "etcd3", 1, 16),
-    ("8 processes", "blocking.Client", "etcd3", 8, 1),
-    ("asyncio, 1 at a time", "aio.Client", "aetcd", 1, 1),
-    ("asyncio, 16", "aio.Client", "aetcd", 1, 16),
-    ("asyncio, 256", "aio.Client", "aetcd", 1, 256),
+    ("1 thread", "blocking.KeyValueClient", "etcd3", 1, 1),
+    ("16 threads", "blocking.KeyValueClient", "etcd3", 1, 16),
+    ("8 processes", "blocking.KeyValueClient", "etcd3", 8, 1),
+    ("asyncio, 1 at a time", "aio.KeyValueClient", "aetcd", 1, 1),
+    ("asyncio, 16", "aio.KeyValueClient", "aetcd", 1, 16),
+    ("asyncio, 256", "aio.KeyValueClient", "aetcd", 1, 256),
 )
 """The name of each row, our client, that of etcd, the number of processes, and the calls at a time in each."""
 
@@ -111,7 +111,7 @@ def measure_clients(directory: str, rounds: int, seconds: float) -> Iterator[Row
         ours = stack.enter_context(ZLayer(os.path.join(directory, "here")))
         ours.wait_ready()  # otherwise the next cluster may pick the same ports
         pairs: list[tuple[str, str, HttpCluster]] = [
-            (client, OURS, ours) for client in ("ConsensusClient", "aio.Client", "blocking.Client")
+            (client, OURS, ours) for client in ("KeyValueClient", "aio.KeyValueClient", "blocking.KeyValueClient")
         ]
         pairs.append(("aetcd", f"{OURS}, gRPC", ours))
         if not Etcd.missing():

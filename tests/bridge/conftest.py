@@ -14,8 +14,8 @@ def address() -> Iterator[str]:
 
 
 @pytest.fixture
-def client(address: str) -> Iterator[blocking.Client]:
+def client(address: str) -> Iterator[blocking.KeyValueClient]:
     """A client of the store, which is empty."""
-    with blocking.Client([address], timeout=60) as client:
+    with blocking.KeyValueClient([address], timeout=60) as client:
         client.delete_prefix("")
         yield client

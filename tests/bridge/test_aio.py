@@ -13,12 +13,14 @@ from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus.errors import LockLost
 
 
-def in_event_loop(test: Callable[[aio.Client], Awaitable[None]]) -> Callable[[str, blocking.Client], None]:
+def in_event_loop(
+    test: Callable[[aio.KeyValueClient], Awaitable[None]],
+) -> Callable[[str, blocking.KeyValueClient], None]:
     """Run a test with a client of an empty store."""
 
-    def run(address: str, client: blocking.Client) -> None:
+    def run(address: str, client: blocking.KeyValueClient) -> None:
         async def main() -> None:
-            async with asyncio.timeout(60), aio.Client([address]) as client:
+            async with asyncio.timeout(60), aio.KeyValueClient([address]) as client:
                 await test(client)
 
         asyncio.run(main())
@@ -33,7 +35,7 @@ def block_until(function: Callable[[], object]) -> None:
 
 
 @in_event_loop
-async def test_aio_client_writes_leased_keys_revokes_the_lease_and_wins_an_election(client: aio.Client) -> None:
+async def test_aio_client_writes_leased_keys_revokes_the_lease_and_wins_an_election(client: aio.KeyValueClient) -> None:
     async with client.lease() as lease:
         await asyncio.gather(*(client.put(f"k{number}", "", lease=lease.id) for number in range(3)))
         assert [each.key async for each in client.scan()] == [b"k0", b"k1", b"k2"]
@@ -46,7 +48,7 @@ async def test_aio_client_writes_leased_keys_revokes_the_lease_and_wins_an_elect
 
 
 @in_event_loop
-async def test_cancelled_read_of_a_watch_loses_no_event(client: aio.Client) -> None:
+async def test_cancelled_read_of_a_watch_loses_no_event(client: aio.KeyValueClient) -> None:
     async with client.watch("key") as watch:
         revision = (await client.put("key", "value")).revision
         reading = asyncio.create_task(watch.read())
@@ -59,7 +61,9 @@ async def test_cancelled_read_of_a_watch_loses_no_event(client: aio.Client) -> N
 
 
 @in_event_loop
-async def test_cancelled_task_releases_a_lock_that_it_is_acquiring_holding_or_waiting_for(client: aio.Client) -> None:
+async def test_cancelled_task_releases_a_lock_that_it_is_acquiring_holding_or_waiting_for(
+    client: aio.KeyValueClient,
+) -> None:
     async def hold(lock: aio.Lock) -> None:
         async with lock:
             await asyncio.Event().wait()
@@ -82,7 +86,7 @@ async def test_cancelled_task_releases_a_lock_that_it_is_acquiring_holding_or_wa
 
 
 @in_event_loop
-async def test_lock_run_cancels_its_coroutine_when_the_lock_is_lost(client: aio.Client) -> None:
+async def test_lock_run_cancels_its_coroutine_when_the_lock_is_lost(client: aio.KeyValueClient) -> None:
     async def work(lock: aio.Lock) -> None:
         await client.delete(lock.key)
         await asyncio.Event().wait()
@@ -96,7 +100,7 @@ async def test_lock_run_cancels_its_coroutine_when_the_lock_is_lost(client: aio.
 
 
 @in_event_loop
-async def test_cancelled_lock_run_holds_the_lock_until_its_coroutine_has_ended(client: aio.Client) -> None:
+async def test_cancelled_lock_run_holds_the_lock_until_its_coroutine_has_ended(client: aio.KeyValueClient) -> None:
     started, seen = asyncio.Event(), []
 
     async def work(lock: aio.Lock) -> None:
@@ -118,7 +122,7 @@ async def test_cancelled_lock_run_holds_the_lock_until_its_coroutine_has_ended(c
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("way", ["destroyed", "kept", "run", "waiting"])
 def test_lock_is_released_if_its_loop_is_closed_with_the_task_still_pending(
-    address: str, client: blocking.Client, way: str
+    address: str, client: blocking.KeyValueClient, way: str
 ) -> None:
     async def work(_lock: object) -> None:
         entered.set()
@@ -134,7 +138,7 @@ def test_lock_is_released_if_its_loop_is_closed_with_the_task_still_pending(
             async with lock:
                 await work(lock)
 
-    loop, entered, lock = asyncio.new_event_loop(), asyncio.Event(), aio.Client([address]).lock("lock", ttl=600)
+    loop, entered, lock = asyncio.new_event_loop(), asyncio.Event(), aio.KeyValueClient([address]).lock("lock", ttl=600)
     tasks = [loop.create_task(hold())]
     with client.lock("lock") if way == "waiting" else nullcontext():
         loop.run_until_complete(entered.wait())

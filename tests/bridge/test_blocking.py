@@ -12,7 +12,7 @@ from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus.errors import ClientClosed, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
 
 
-def test_blocking_client_writes_reads_scans_and_deletes_keys(client: blocking.Client) -> None:
+def test_blocking_client_writes_reads_scans_and_deletes_keys(client: blocking.KeyValueClient) -> None:
     keys = [b"k%03d" % number for number in range(70)]
     assert assert_type(client.txn(success=[kv.Put(key, "é") for key in keys]), kv.TxnResult).succeeded
     found = assert_type(client.get("k000"), kv.KeyValue | None)
@@ -25,10 +25,10 @@ def test_blocking_client_writes_reads_scans_and_deletes_keys(client: blocking.Cl
 
 def test_constructor_refuses_a_single_string_instead_of_a_list_of_endpoints() -> None:
     with pytest.raises(TypeError, match="not one string"):
-        blocking.Client("127.0.0.1:1")
+        blocking.KeyValueClient("127.0.0.1:1")
 
 
-def test_lock_is_mutually_exclusive_between_threads_that_share_a_client(client: blocking.Client) -> None:
+def test_lock_is_mutually_exclusive_between_threads_that_share_a_client(client: blocking.KeyValueClient) -> None:
     def count(_: int) -> None:
         with client.lock("counter") as lock:
             found = client.get("count")
@@ -39,7 +39,7 @@ def test_lock_is_mutually_exclusive_between_threads_that_share_a_client(client: 
     assert [each.value for each in client.scan()] == [b"x" * 12]
 
 
-def test_with_block_raises_if_its_lock_or_lease_is_lost(client: blocking.Client) -> None:
+def test_with_block_raises_if_its_lock_or_lease_is_lost(client: blocking.KeyValueClient) -> None:
     with pytest.raises(LockLost), client.lock("lock") as lock:
         assert assert_type(lock.held, bool)
         client.delete(lock.key)
@@ -50,7 +50,7 @@ def test_with_block_raises_if_its_lock_or_lease_is_lost(client: blocking.Client)
         assert not lease.alive
 
 
-def test_lock_is_no_longer_held_after_its_ttl_even_if_the_reactor_is_blocked(client: blocking.Client) -> None:
+def test_lock_is_no_longer_held_after_its_ttl_even_if_the_reactor_is_blocked(client: blocking.KeyValueClient) -> None:
     reactor, stuck, resume = private_reactor(), threading.Event(), threading.Event()
     lock, seconds = client.lock("lock", ttl=60).acquire(), reactor.seconds
 
@@ -69,9 +69,9 @@ def test_lock_is_no_longer_held_after_its_ttl_even_if_the_reactor_is_blocked(cli
         resume.set()
 
 
-def test_closing_the_client_does_not_release_a_lock_in_use(address: str, client: blocking.Client) -> None:
+def test_closing_the_client_does_not_release_a_lock_in_use(address: str, client: blocking.KeyValueClient) -> None:
     """Another thread may still be doing the work that the lock protects, so the lock is left to expire."""
-    with blocking.Client([address]) as holder:
+    with blocking.KeyValueClient([address]) as holder:
         lock = holder.lock("lock", ttl=60).acquire()
     assert not lock.held
     with pytest.raises(DeadlineExceeded):
@@ -80,7 +80,9 @@ def test_closing_the_client_does_not_release_a_lock_in_use(address: str, client:
         holder.get("key")
 
 
-def test_release_from_another_thread_cancels_a_pending_acquire_of_the_same_lock_object(client: blocking.Client) -> None:
+def test_release_from_another_thread_cancels_a_pending_acquire_of_the_same_lock_object(
+    client: blocking.KeyValueClient,
+) -> None:
     with client.lock("lock"), client.watch("lock/", prefix=True) as watch, ThreadPoolExecutor(1) as pool:
         waiter = client.lock("lock")
         waiting = pool.submit(waiter.acquire)
@@ -89,7 +91,7 @@ def test_release_from_another_thread_cancels_a_pending_acquire_of_the_same_lock_
         assert isinstance(waiting.exception(), CancelledError)
 
 
-def test_watch_delivers_each_event_once_and_ends_when_another_thread_closes_it(client: blocking.Client) -> None:
+def test_watch_delivers_each_event_once_and_ends_when_another_thread_closes_it(client: blocking.KeyValueClient) -> None:
     with client.watch("", prefix=True) as watch, ThreadPoolExecutor(1) as pool:
         revision = client.txn(success=[kv.Put("a", ""), kv.Put("b", ""), kv.Put("c", "")]).revision
         assert (next(watch).kv.key, watch.revision) == (b"a", revision - 1)
@@ -99,7 +101,7 @@ def test_watch_delivers_each_event_once_and_ends_when_another_thread_closes_it(c
         assert rest.result() == []
 
 
-def test_read_of_a_watch_that_times_out_loses_no_event(client: blocking.Client) -> None:
+def test_read_of_a_watch_that_times_out_loses_no_event(client: blocking.KeyValueClient) -> None:
     with client.watch("key") as watch:
         for timeout in (0, 0.01):
             with pytest.raises(DeadlineExceeded):
@@ -108,9 +110,9 @@ def test_read_of_a_watch_that_times_out_loses_no_event(client: blocking.Client) 
         assert [each.kv.value for each in watch.read(timeout=60)] == [b"value"]
 
 
-def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blocking.Client) -> None:
+def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blocking.KeyValueClient) -> None:
     revision = client.put("key", "").revision
-    with blocking.Client([address], max_watches=1) as limited:
+    with blocking.KeyValueClient([address], max_watches=1) as limited:
         for _ in range(3):
             for _event in limited.watch("key", start_revision=revision):
                 break
@@ -119,7 +121,7 @@ def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blockin
             limited.watch("key").start()
 
 
-def test_election_observer_sees_campaign_and_resignation(client: blocking.Client) -> None:
+def test_election_observer_sees_campaign_and_resignation(client: blocking.KeyValueClient) -> None:
     election = client.election("leader")
     leaders = (each and each.value for each in client.election("leader").observe())
     assert next(leaders) is None
@@ -129,7 +131,7 @@ def test_election_observer_sees_campaign_and_resignation(client: blocking.Client
     assert next(leaders) is None
 
 
-def test_lock_held_by_a_generator_is_released_when_reactor_thread_closes_it(client: blocking.Client) -> None:
+def test_lock_held_by_a_generator_is_released_when_reactor_thread_closes_it(client: blocking.KeyValueClient) -> None:
     def rows() -> Generator[blocking.Lock, None, None]:
         with client.lock("export") as lock:
             yield lock

@@ -20,7 +20,7 @@ PREAMBLE = """
 import atexit, gc, os, signal, sys, threading
 from zlayer_consensus import blocking
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background inherits SIG_IGN
-client = blocking.Client([sys.argv[1]], timeout=60)
+client = blocking.KeyValueClient([sys.argv[1]], timeout=60)
 """
 
 
@@ -43,7 +43,7 @@ def output_of(program: str, address: str) -> list[str]:
 
 
 def test_forked_child_can_use_the_client_but_not_inherited_locks_or_watches(
-    address: str, client: blocking.Client
+    address: str, client: blocking.KeyValueClient
 ) -> None:
     program = """
         def sockets():
@@ -73,7 +73,7 @@ def test_forked_child_can_use_the_client_but_not_inherited_locks_or_watches(
 
 
 def test_program_can_exit_without_closing_its_client_and_leaves_its_lock_to_expire(
-    address: str, client: blocking.Client
+    address: str, client: blocking.KeyValueClient
 ) -> None:
     program = """
         def wait():
@@ -135,7 +135,7 @@ def test_program_with_an_embedded_node_exits_although_tasks_hang(tmp_path: Path)
     assert "stops while tasks of _awaits, _blocks are running" in errors
 
 
-def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client: blocking.Client) -> None:
+def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client: blocking.KeyValueClient) -> None:
     program = """
         with client, client.lock("outer", ttl=600), client.lock("inner", ttl=600):
             pass
@@ -148,7 +148,7 @@ def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client
 
 
 def test_lock_works_after_all_descriptors_were_closed_and_a_later_one_writes_to_no_file(
-    address: str, client: blocking.Client, tmp_path: Path
+    address: str, client: blocking.KeyValueClient, tmp_path: Path
 ) -> None:
     program = f"""
         lock = client.lock("lock")
@@ -170,7 +170,7 @@ def test_lock_works_after_all_descriptors_were_closed_and_a_later_one_writes_to_
 def test_forked_child_keeps_client_settings_read_from_the_environment(address: str) -> None:
     program = """
         os.environ["ZCONSENSUS_ENDPOINTS"] = sys.argv[1]
-        client = blocking.Client(timeout=60)
+        client = blocking.KeyValueClient(timeout=60)
         os.environ["ZCONSENSUS_TOKEN_FILE"] = "/unreadable/for/the/worker"
         del os.environ["ZCONSENSUS_ENDPOINTS"]
         if not os.fork():

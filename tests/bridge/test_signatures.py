@@ -11,7 +11,7 @@ from zlayer_consensus.node import ProposeOptions
 ADMINISTRATION = {"at", "backup", "check_writes", "cluster", "snapshot"}
 CLASSES: dict[str, tuple[type, set[str]]] = {
     "ApplicationClient": (client.ApplicationClient, ADMINISTRATION),
-    "Client": (kv.ConsensusClient, ADMINISTRATION),
+    "KeyValueClient": (kv.KeyValueClient, ADMINISTRATION),
     "LocalClient": (kv.LocalClient, set()),
     "WatchStream": (kv.WatchStream, set()),
     "Lease": (kv.Lease, set()),

@@ -48,7 +48,7 @@ def _plain_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @pytest.fixture
 def node(_plain_node: str) -> str:
     """The client address of a key-value store, which is empty."""
-    with blocking.Client([_plain_node], timeout=60) as client:
+    with blocking.KeyValueClient([_plain_node], timeout=60) as client:
         client.delete_prefix("")
     return _plain_node
 

@@ -1,4 +1,4 @@
-"""Tests for ``ConsensusClient`` against the HTTP interface of fake nodes, in memory and with a fake clock."""
+"""Tests for ``KeyValueClient`` against the HTTP interface of fake nodes, in memory and with a fake clock."""
 
 import json
 from typing import Any
@@ -29,7 +29,7 @@ from zlayer_consensus.errors import (
     TransferFailed,
     WrongCluster,
 )
-from zlayer_consensus.kv import ConsensusClient
+from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.status import LogPosition
 
 
@@ -211,14 +211,14 @@ class FailOverTests(ClientTestCase):
         for addresses in ((), ("10.0.0.1",), ("ftp://a:1",), ("a b:1",)):
             self.assertRaises(ValueError, self.make, *addresses)
         self.assertIn("needs TLS settings", str(self.assertRaises(ValueError, self.make, "https://a:1")))
-        self.assertIn("not one string", str(self.assertRaises(TypeError, ConsensusClient, self.clock, "a:1")))
+        self.assertIn("not one string", str(self.assertRaises(TypeError, KeyValueClient, self.clock, "a:1")))
 
     def test_error_suggests_tls_if_the_node_closes_a_plain_connection(self) -> None:
         """A node that expects TLS closes a plain connection without a response, so missing TLS is a likely cause."""
         agent = Mock(
             spec=["request"], request=lambda *_, **__: fail(ResponseNeverReceived([Failure(ConnectionDone())]))
         )
-        client = ConsensusClient(self.clock, ["a:1"], agent=agent)
+        client = KeyValueClient(self.clock, ["a:1"], agent=agent)
         self.assertIn("does the node expect TLS?", str(self.error(ClusterUnreachable, client.get(b"a"), 10)))
 
 

@@ -21,7 +21,7 @@ from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._driver import Exchange, Request
 from zlayer_consensus.client._treq import TreqDriver
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, OutcomeUnknown, PeerUnreachable
-from zlayer_consensus.kv import ConsensusClient, KeyValue, PutResult, RangeResult, Result
+from zlayer_consensus.kv import KeyValue, KeyValueClient, PutResult, RangeResult, Result
 from zlayer_consensus.kv._commands import dump_result
 
 reactor: Any = _reactor
@@ -50,7 +50,7 @@ class SlowLinkTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.reactor = MemoryReactorClock()
-        self.client = ConsensusClient(self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, timeout=60)
+        self.client = KeyValueClient(self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, timeout=60)
         self.transport: Any = NarrowTransport()
 
     def accept(self) -> None:
@@ -95,7 +95,7 @@ class SlowLinkTests(SynchronousTestCase):
 
     def test_token_function_is_called_for_each_request(self) -> None:
         tokens = ["old"]
-        client = ConsensusClient(
+        client = KeyValueClient(
             self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, token=lambda: tokens[-1]
         )
         self.transport = StringTransport()
@@ -153,7 +153,7 @@ class DroppedConnectionTests(TestCase):
 
     async def test_one_timeout_discards_all_idle_connections_to_the_member(self) -> None:
         relay, clock = self.relay_to(FakeNode()), Clock()
-        client = ConsensusClient(reactor, [relay.address], discover=False, clock=clock)
+        client = KeyValueClient(reactor, [relay.address], discover=False, clock=clock)
         self.addCleanup(client.close)
         await gatherResults([client.put(b"a", bytes(BATCH_BYTES)) for _ in range(20)])
         self.assertEqual(relay.accepted, 20)
@@ -169,7 +169,7 @@ class DroppedConnectionTests(TestCase):
         """
         node, clock = FakeNode(), Clock()
         relays = [self.relay_to(node), self.relay_to(node)]
-        client = ConsensusClient(reactor, [each.address for each in relays], discover=False, clock=clock)
+        client = KeyValueClient(reactor, [each.address for each in relays], discover=False, clock=clock)
         self.addCleanup(client.close)
         for each in relays:
             await client.at(each.address).get(b"a")

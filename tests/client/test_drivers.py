@@ -495,7 +495,7 @@ def test_ctrl_c_at_any_point_of_a_write_leaves_the_client_usable(node: str, monk
 
     monkeypatch.setattr(_caller, "_CALLS", 1)  # so that the loss of a slot shows
     monkeypatch.setattr(sessions, "_WRITES", 1)
-    with blocking.Client([node], discover=False, timeout=20) as client:
+    with blocking.KeyValueClient([node], discover=False, timeout=20) as client:
         client.put("other", "other")
         for point in count():
             events = count()
@@ -522,7 +522,7 @@ def test_signal_handler_can_call_the_client_and_its_exception_ends_the_interrupt
         client.put("from the handler", "")
         raise TimeoutError("from the handler")  # which is an OSError
 
-    with blocking.Client([relay.address], discover=False, timeout=60) as client:
+    with blocking.KeyValueClient([relay.address], discover=False, timeout=60) as client:
         client.put("key", "value")
         arrived, resume = relay.hold_next_response(keep)
         previous, thread = signal.signal(signal.SIGUSR1, handler), threading.get_ident()
@@ -542,7 +542,7 @@ def test_signal_handler_can_call_the_client_and_its_exception_ends_the_interrupt
 
 
 def test_loops_that_run_one_after_the_other_share_one_connection_and_session(relay: Relay) -> None:
-    client = aio.Client([relay.address], discover=False, timeout=60)
+    client = aio.KeyValueClient([relay.address], discover=False, timeout=60)
     assert [asyncio.run(client.put("key", "")).version for _ in range(3)] == [1, 2, 3]
     assert (relay.accepted, relay.requests.count(b"/v1/sessions")) == (1, 1)
 
@@ -552,7 +552,7 @@ def test_loops_in_several_threads_share_a_client_and_its_limits(node: str, monke
         return [each.version for each in await asyncio.gather(*(client.put("key", "") for _ in range(50)))]
 
     monkeypatch.setattr(_caller, "_CALLS", 8)
-    client = aio.Client([node], timeout=60)
+    client = aio.KeyValueClient([node], timeout=60)
     versions = results([in_thread(lambda: asyncio.run(write())) for _ in range(4)])
     assert sorted(each for some in versions for each in some) == list(range(1, 201))
 
@@ -562,7 +562,7 @@ def test_tasks_of_a_loop_share_requests(relay: Relay) -> None:
         await client.get("key")
         await asyncio.gather(*(client.get("key") for _ in range(50)))
 
-    client = aio.Client([relay.address], discover=False, timeout=60)
+    client = aio.KeyValueClient([relay.address], discover=False, timeout=60)
     asyncio.run(main())
     assert relay.requests.count(b"POST /v1/calls") == 3
 
@@ -579,7 +579,7 @@ def test_client_is_usable_after_a_program_has_cancelled_all_other_tasks(node: st
         assert all(await asyncio.gather(*(client.get("key") for _ in range(5))))
         await reads
 
-    client = aio.Client([node], timeout=20)
+    client = aio.KeyValueClient([node], timeout=20)
     asyncio.run(main())
 
 
@@ -589,7 +589,7 @@ PREAMBLE = """
 import asyncio, atexit, os, sys, threading
 from zlayer_consensus import aio, blocking
 kind = aio if sys.argv[2] == "asyncio" else blocking
-client = kind.Client([sys.argv[1]], timeout=60)
+client = kind.KeyValueClient([sys.argv[1]], timeout=60)
 def put(key):
     return (asyncio.run(client.put(key, "")) if kind is aio else client.put(key, "")).version
 """
@@ -698,7 +698,7 @@ def test_calls_keep_these_promises_with_greenlets(library: str) -> None:
 def test_watches_leases_locks_and_nodes_are_refused_with_greenlets(library: str) -> None:
     program = """
         from zlayer_consensus import blocking, kv
-        with blocking.Client(["127.0.0.1:1"]) as client:
+        with blocking.KeyValueClient(["127.0.0.1:1"]) as client:
             node = blocking.Node(1, [], "unused", kv.APPLICATION)
             for use in (lambda: client.watch("a"), client.lease, lambda: client.lock("a"), node.start):
                 try:

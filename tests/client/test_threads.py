@@ -14,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from zlayer_consensus import kv
-from zlayer_consensus.kv import ConsensusClient, LocalClient
+from zlayer_consensus.kv import KeyValueClient, LocalClient
 from zlayer_consensus.testing import Cluster
 
 
@@ -29,7 +29,7 @@ class RunningReactor(MemoryReactorClock):
 class WrongThreadTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.reactor = RunningReactor()
-        self.client = ConsensusClient(self.reactor, ["127.0.0.1:1"])
+        self.client = KeyValueClient(self.reactor, ["127.0.0.1:1"])
 
     def assert_nothing_was_done(self) -> None:
         self.assertEqual((self.reactor.tcpClients, self.reactor.getDelayedCalls()), ([], []))

@@ -174,7 +174,9 @@ class PageTests(ProcessesTestCase):
         self.assertEqual(self.call(estimate, histogram.counts)[1], 1000 * BOUNDS[-1])
 
     def write(self, node_id: int) -> None:
-        with blocking.Client([self.cluster.nodes[node_id].client_address], token=TOKEN, timeout=WAIT_TIMEOUT) as client:
+        with blocking.KeyValueClient(
+            [self.cluster.nodes[node_id].client_address], token=TOKEN, timeout=WAIT_TIMEOUT
+        ) as client:
             client.put("key", "value")
 
     def latency_at(self, fraction: float) -> str:

@@ -15,7 +15,7 @@ from twisted.internet.task import deferLater
 from tests import DOCS
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.cli._demo._local_cluster import free_ports
-from zlayer_consensus.kv import ConsensusClient
+from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.tls import ClientTls
 
 reactor: Any = _reactor
@@ -55,7 +55,7 @@ class ProxyTests(ProcessesTestCase):
                 file.write("[tls.client]\n" + "".join(files))
             self.cluster.restart(node_id)
 
-    def start_proxy(self, name: str, *command: object) -> ConsensusClient:
+    def start_proxy(self, name: str, *command: object) -> KeyValueClient:
         """Starts a proxy with the file of the documentation, and returns a client that knows only the proxy."""
         address = f"127.0.0.1:{free_ports(1)[0]}"
         text = (DOCS / "deploy" / name).read_text().replace("10.0.0.9:8001", address)
@@ -68,7 +68,7 @@ class ProxyTests(ProcessesTestCase):
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
         tls = ClientTls(str(self.files / "authority.pem"))
-        client = ConsensusClient(reactor, [address], discover=False, tls=tls, token=TOKEN, timeout=WAIT_TIMEOUT)
+        client = KeyValueClient(reactor, [address], discover=False, tls=tls, token=TOKEN, timeout=WAIT_TIMEOUT)
         self.addCleanup(client.close)
         return client
 

@@ -26,7 +26,7 @@ class Broken(Empty, name="Broken"):
 def test_service_keeps_running_and_does_not_start_main() -> None:
     started: list[object] = []
     application = zc.Application(Broken, main=started.append)
-    with served(application) as address, blocking.Client([address], discover=False, timeout=60) as client:
+    with served(application) as address, blocking.KeyValueClient([address], discover=False, timeout=60) as client:
 
         def problems() -> list[str]:
             with contextlib.suppress(zc.ConsensusError):  # while it starts

@@ -25,9 +25,9 @@ class Driven:
         self.driver = driver
         self.client: Any
         if driver == "twisted":
-            self.client = kv.ConsensusClient(private_reactor(), addresses, **options)
+            self.client = kv.KeyValueClient(private_reactor(), addresses, **options)
         else:
-            self.client = (aio if driver == "asyncio" else blocking).Client(addresses, **options)
+            self.client = (aio if driver == "asyncio" else blocking).KeyValueClient(addresses, **options)
 
     def start(self, name: str, *args: Any, **kwargs: Any) -> Future[Any]:
         """Start a call. Cancelling the future cancels it, unless it blocks a thread."""
@@ -64,10 +64,10 @@ class WithDeferreds:
         return call
 
 
-def twisted_client(driver: str, reactor: Any, addresses: Sequence[str], **options: Any) -> kv.ConsensusClient:
+def twisted_client(driver: str, reactor: Any, addresses: Sequence[str], **options: Any) -> kv.KeyValueClient:
     """Return a client whose plain calls return Deferreds, whichever driver it has."""
     if driver == "twisted":
-        return kv.ConsensusClient(reactor, addresses, **options)
+        return kv.KeyValueClient(reactor, addresses, **options)
     client: Any = WithDeferreds(reactor, Driven(driver, addresses, **options))
     return client  # type: ignore[no-any-return]
 

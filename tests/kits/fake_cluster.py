@@ -19,7 +19,7 @@ from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.errors import (
     ConsensusError,
 )
-from zlayer_consensus.kv import ConsensusClient
+from zlayer_consensus.kv import KeyValueClient
 
 ONE, TWO, THREE = (f"10.0.0.{each}:8000" for each in (1, 2, 3))
 TUNNEL = "127.0.0.1:9000"
@@ -96,8 +96,8 @@ class ClientTestCase(SynchronousTestCase):
         self.cluster = FakeCluster(self.node, self.clock)
         self.client = self.make(ONE, TWO, THREE)
 
-    def make(self, *addresses: str, **options: Any) -> ConsensusClient:
-        return ConsensusClient(self.clock, addresses, agent=self.cluster, **options)
+    def make(self, *addresses: str, **options: Any) -> KeyValueClient:
+        return KeyValueClient(self.clock, addresses, agent=self.cluster, **options)
 
     def result(self, waiting: Deferred[Any], seconds: float = 0.0) -> Any:
         """Advance the clock by ``seconds``, and return the result of the Deferred."""

@@ -27,7 +27,7 @@ from zlayer_consensus.cli._demo._local_cluster import (
     free_ports,
     last_log_line,
 )
-from zlayer_consensus.kv import ConsensusClient
+from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.tls import CertificateAuthority
 
 _HOST = "127.0.0.1"
@@ -100,7 +100,7 @@ class LocalCluster:
         self._token = token
         self._encrypted = encrypted
         self._environment = environment
-        self._clients: list[ConsensusClient] = []
+        self._clients: list[KeyValueClient] = []
         self._pool = HTTPConnectionPool(reactor)
         # Shorter than the nodes' idle timeout, so that no request uses a connection that a node is closing.
         self._pool.cachedConnectionTimeout = 20
@@ -186,10 +186,10 @@ class LocalCluster:
                 codes[node_id] = process.wait()
         return codes
 
-    def client(self) -> ConsensusClient:
+    def client(self) -> KeyValueClient:
         """Return a client that knows the running nodes. :meth:`close` closes it."""
         running = [node.client_address for node in self.nodes.values() if node.running]
-        client = ConsensusClient(self._reactor, running, token=self._token, timeout=_CLIENT_TIMEOUT)
+        client = KeyValueClient(self._reactor, running, token=self._token, timeout=_CLIENT_TIMEOUT)
         self._clients.append(client)
         return client
 

@@ -21,7 +21,7 @@ from twisted.web.server import Site
 from tests.kits.hosts import client_resource
 from zlayer_consensus import ConsensusNode, MemStateMachine, kv
 from zlayer_consensus.errors import OutcomeUnknown
-from zlayer_consensus.kv import ConsensusClient, KeyValueClient, LocalClient
+from zlayer_consensus.kv import BaseKeyValueClient, KeyValueClient, LocalClient
 
 from .node_cluster import NodeCluster
 
@@ -164,14 +164,14 @@ class StoreTestCase(ConnectionsTestCase):
         self.client = self.make()
         self.other = self.make(self.away)
 
-    def make(self, node: ConsensusNode | None = None, *, alone: bool = False) -> KeyValueClient:
+    def make(self, node: ConsensusNode | None = None, *, alone: bool = False) -> BaseKeyValueClient:
         """Return a client that first contacts ``node``. With ``alone``, it knows no other node."""
         node = node or self.home
-        client: KeyValueClient
+        client: BaseKeyValueClient
         if self.over_http:
             ids = [node.node_id, *(() if alone else self.cluster.nodes)]
             agent = self.make_agent()
-            client = ConsensusClient(self.clock, [f"client{each}:8000" for each in ids], discover=False, agent=agent)
+            client = KeyValueClient(self.clock, [f"client{each}:8000" for each in ids], discover=False, agent=agent)
         else:
             client = LocalClient(node)
         self.addCleanup(lambda: self.result(client.close()))

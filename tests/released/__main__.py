@@ -20,7 +20,7 @@ from zlayer_consensus import CallFailed, ConsensusConfig, InitialMember, node_se
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.client import ApplicationClient
-from zlayer_consensus.kv import ConsensusClient
+from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
 from zlayer_consensus.network._stream import _frames as frames
@@ -137,9 +137,9 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
     for service in services[:2]:
         await service.node.wait.ready(timeout=60)
     front = Relay(reactor, members[0].client_address, record=True)
-    admin = ConsensusClient(reactor, [members[0].client_address], discover=False, timeout=60)
+    admin = KeyValueClient(reactor, [members[0].client_address], discover=False, timeout=60)
     second = admin.at(members[1].client_address)
-    client: Any = ConsensusClient(reactor, [front.address], discover=False, timeout=60)
+    client: Any = KeyValueClient(reactor, [front.address], discover=False, timeout=60)
     if name != "kv":
         client = ApplicationClient(reactor, case.application, [front.address], discover=False, timeout=60)
     send = client.execute if name == "kv" else client.propose

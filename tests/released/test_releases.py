@@ -43,7 +43,7 @@ _CLASSES = {"sqlite": "SqlStock", "class": "Shelves", "database": "Warehouse"}
 def _contents(name: str, address: str) -> Any:
     case = (CASES | FORMER_CASES)[name]
     if name == "kv":
-        with blocking.Client([address], discover=False, timeout=_TIMEOUT) as store:
+        with blocking.KeyValueClient([address], discover=False, timeout=_TIMEOUT) as store:
             return list(store.range().kvs)
     with blocking.ApplicationClient(case.application, [address], discover=False, timeout=_TIMEOUT) as client:
         return client.query(case.query)
@@ -207,7 +207,7 @@ class SecondReleaseTests(FirstReleaseTests):
             with served(CASES[name].application, self.root / "new" / name / "node-1") as address:
                 with blocking.ApplicationClient(kind, [address], discover=False, timeout=_TIMEOUT) as client:
                     self.assertEqual(client.propose(kind.add("nut")), 6)  # which replaces the timer of this item
-                with blocking.Client([address], discover=False, timeout=_TIMEOUT) as admin:
+                with blocking.KeyValueClient([address], discover=False, timeout=_TIMEOUT) as admin:
                     status = admin.status()
             self.assertEqual((status.pending_timers, status.cluster_version), (3, 1))
 

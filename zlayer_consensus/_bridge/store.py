@@ -15,7 +15,7 @@ from .client import PerProcess
 from .process import Process, this_process
 
 if TYPE_CHECKING:
-    from ..kv import ConsensusClient, KeyValueClient
+    from ..kv import BaseKeyValueClient, KeyValueClient
     from ..tls import ClientTls
     from .node import BaseNode
     from .reactor import PrivateReactor
@@ -41,7 +41,7 @@ class BaseLocalClient(ABC):
     async def _in_reactor(self, function: Callable[[], Any]) -> Any:
         """Return the result of a function that runs in the reactor's thread."""
 
-    def _background(self) -> tuple[PrivateReactor, KeyValueClient]:
+    def _background(self) -> tuple[PrivateReactor, BaseKeyValueClient]:
         self._reactor.check_process()
         return self._reactor, self._client
 
@@ -62,16 +62,16 @@ class BaseClient(PerProcess[RemoteKeys]):
     ) -> None:
         super().__init__(RemoteKeys, complete_settings(addresses, discover, cluster_id, tls, token), timeout)
         self._max_watches = max_watches
-        self._in_background: dict[Process, tuple[PrivateReactor, ConsensusClient]] = {}
+        self._in_background: dict[Process, tuple[PrivateReactor, KeyValueClient]] = {}
 
-    def _background(self) -> tuple[PrivateReactor, ConsensusClient]:
+    def _background(self) -> tuple[PrivateReactor, KeyValueClient]:
         if (process := this_process()) not in self._in_background:
-            from ..kv import ConsensusClient
+            from ..kv import KeyValueClient
             from .reactor import check_threads, private_reactor
 
             check_threads()
             reactor, settings = private_reactor(), attrs.asdict(self._known.settings, recurse=False)
-            client = ConsensusClient(reactor, **settings, timeout=self._timeout, max_watches=self._max_watches)
+            client = KeyValueClient(reactor, **settings, timeout=self._timeout, max_watches=self._max_watches)
             client._cluster.connection.use(self._known)  # a lock must be in the cluster whose keys it guards
             self._in_background.setdefault(process, (reactor, client))
             if self._cluster.connection.caller.driver.closed.is_set:

@@ -23,7 +23,7 @@ class _Methods:
 
         @property
         def _calls(self) -> Keys: ...
-        def _background(self) -> tuple[PrivateReactor, kv.KeyValueClient]: ...
+        def _background(self) -> tuple[PrivateReactor, kv.BaseKeyValueClient]: ...
 
     get = async_call(Keys.get, "_calls")
     put = async_call(Keys.put, "_calls")
@@ -95,11 +95,11 @@ class _Methods:
         return Election(reactor, client.election(name, ttl=ttl))
 
 
-class Client(BaseClient, ClusterMethods, _Methods):
+class KeyValueClient(BaseClient, ClusterMethods, _Methods):
     """A client of the key-value store for asyncio. Tasks and event loops can share it.
 
-    The parameters are those of :class:`~zlayer_consensus.kv.ConsensusClient`, and the methods those of
-    :class:`~zlayer_consensus.kv.KeyValueClient`. It connects at the first call. ``async with`` closes it.
+    The parameters and the methods are those of :class:`zlayer_consensus.kv.KeyValueClient`. It connects at the first
+    call. ``async with`` closes it.
     """
 
     leases = async_call(RemoteKeys.leases, "_calls")
@@ -113,7 +113,7 @@ class Client(BaseClient, ClusterMethods, _Methods):
 
 
 class LocalClient(BaseLocalClient, _Methods):
-    """The calls of a :class:`Client` for keys, watches, leases and locks, at a node in this process, with all rights.
+    """The calls of a :class:`KeyValueClient` for keys, watches, leases and locks, at a node in this process.
 
     See :class:`zlayer_consensus.kv.LocalClient`. ``async with`` closes it, and so does the end of the node.
 

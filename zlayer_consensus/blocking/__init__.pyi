@@ -1,7 +1,7 @@
 """The public names. Each is loaded when it is first used."""
 
 from ._application import ApplicationClient as ApplicationClient
-from ._client import Client as Client
+from ._client import KeyValueClient as KeyValueClient
 from ._client import LocalClient as LocalClient
 from ._coordination import Election as Election
 from ._coordination import Lease as Lease

@@ -24,7 +24,7 @@ class _Methods:
 
         @property
         def _calls(self) -> Keys: ...
-        def _background(self) -> tuple[PrivateReactor, kv.KeyValueClient]: ...
+        def _background(self) -> tuple[PrivateReactor, kv.BaseKeyValueClient]: ...
 
     get = blocking_call(Keys.get, "_calls")
     put = blocking_call(Keys.put, "_calls")
@@ -96,11 +96,11 @@ class _Methods:
         return Election(reactor, client.election(name, ttl=ttl))
 
 
-class Client(BaseClient, ClusterMethods, _Methods):
+class KeyValueClient(BaseClient, ClusterMethods, _Methods):
     """A client of the key-value store whose methods block. Threads can share it.
 
-    The parameters are those of :class:`~zlayer_consensus.kv.ConsensusClient`, and the methods those of
-    :class:`~zlayer_consensus.kv.KeyValueClient`. It connects at the first call. ``with`` closes it.
+    The parameters and the methods are those of :class:`zlayer_consensus.kv.KeyValueClient`. It connects at the first
+    call. ``with`` closes it.
     """
 
     leases = blocking_call(RemoteKeys.leases, "_calls")
@@ -114,7 +114,7 @@ class Client(BaseClient, ClusterMethods, _Methods):
 
 
 class LocalClient(BaseLocalClient, _Methods):
-    """The calls of a :class:`Client` for keys, watches, leases and locks, at a node in this process, with all rights.
+    """The calls of a :class:`KeyValueClient` for keys, watches, leases and locks, at a node in this process.
 
     See :class:`zlayer_consensus.kv.LocalClient`. ``with`` closes it, and so does the end of the node.
 

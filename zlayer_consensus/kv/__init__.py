@@ -16,7 +16,6 @@ __all__ = [
     "Compact",
     "Compare",
     "Comparison",
-    "ConsensusClient",
     "Delete",
     "DeleteResult",
     "Election",

@@ -2,14 +2,14 @@
 
 from ._application import APPLICATION as APPLICATION
 from ._client._backend import OpenWatch as OpenWatch
-from ._client._base import KeyValueClient as KeyValueClient
+from ._client._base import BaseKeyValueClient as BaseKeyValueClient
 from ._client._keys import Keys as Keys
 from ._client._keys import RemoteKeys as RemoteKeys
 from ._client._lease import Lease as Lease
 from ._client._local import LocalClient as LocalClient
 from ._client._lock import Election as Election
 from ._client._lock import Lock as Lock
-from ._client._remote import ConsensusClient as ConsensusClient
+from ._client._remote import KeyValueClient as KeyValueClient
 from ._client._watch import WatchStream as WatchStream
 from ._commands import APPLICATION_NAME as APPLICATION_NAME
 from ._commands import AsClient as AsClient

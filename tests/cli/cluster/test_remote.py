@@ -34,7 +34,7 @@ from zlayer_consensus.client import DEFAULT_ENDPOINTS
 from zlayer_consensus.client._settings import settings_from_environment
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
-from zlayer_consensus.kv import ConsensusClient, Revoke, encode
+from zlayer_consensus.kv import KeyValueClient, Revoke, encode
 from zlayer_consensus.raft import LogId, Membership
 from zlayer_consensus.status import DigestStatus, LogPosition, Problem, ReleaseStatus, Status
 from zlayer_consensus.tls import CertificateAuthority
@@ -58,12 +58,12 @@ class RemoteTestCase(CliTestCase):
         self.cluster = AutoFlushingCluster(self.node, Clock())
         self.remotes: list[_remote.Remote] = []
 
-        def client(remote: _remote.Remote, reactor: Any) -> ConsensusClient:
+        def client(remote: _remote.Remote, reactor: Any) -> KeyValueClient:
             self.remotes.append(remote)
             self.cluster.reactor = reactor
             options: dict[str, Any] = {"discover": remote.discover, "cluster_id": remote.cluster_id}
             addresses = remote.addresses if TUNNEL in remote.addresses else [ONE]
-            return ConsensusClient(reactor, addresses, timeout=remote.timeout or 10, agent=self.cluster, **options)
+            return KeyValueClient(reactor, addresses, timeout=remote.timeout or 10, agent=self.cluster, **options)
 
         patcher = patch.object(_remote.Remote, "client", client)
         patcher.start()
@@ -634,8 +634,8 @@ class OptionsTests(RemoteTestCase):
 
     def test_client_reads_environment_variables_only_if_given_no_addresses(self) -> None:
         with patch.dict(os.environ, ZCONSENSUS_ENDPOINTS="a:1", ZCONSENSUS_CLUSTER_ID="a" * 32):
-            self.assertEqual(ConsensusClient(Clock(), agent=self.cluster).cluster_id, "a" * 32)
-            self.assertEqual(ConsensusClient(Clock(), ["b:2"], agent=self.cluster).cluster_id, "")
+            self.assertEqual(KeyValueClient(Clock(), agent=self.cluster).cluster_id, "a" * 32)
+            self.assertEqual(KeyValueClient(Clock(), ["b:2"], agent=self.cluster).cluster_id, "")
 
     def test_endpoints_option_overrides_the_environment_and_the_default(self) -> None:
         self.assertEqual(self.remote().addresses, ("127.0.0.1:8001", "127.0.0.1:8002", "127.0.0.1:8003"))

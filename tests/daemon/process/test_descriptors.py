@@ -26,7 +26,7 @@ from tests.kits.site import SiteTestCase
 from zlayer_consensus.cli._demo._local_cluster import TWISTD
 from zlayer_consensus.daemon._process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
-from zlayer_consensus.kv import ConsensusClient
+from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.network import Envelope, HttpNetwork
 from zlayer_consensus.raft import HeartbeatRequest, LogWrite, RunId
 from zlayer_consensus.storage import FileLogStore, RealFileSystem
@@ -198,7 +198,7 @@ class NodeTests(ProcessesTestCase):
 
     cluster_type = LocalCluster
 
-    async def node(self, taken: int) -> tuple[LocalCluster, ConsensusClient]:
+    async def node(self, taken: int) -> tuple[LocalCluster, KeyValueClient]:
         """Starts a node.
 
         :param taken: descriptors that other code in its process holds open.
@@ -254,7 +254,7 @@ class NodeTests(ProcessesTestCase):
         await writing
         self.assertTrue(cluster.nodes[1].running, cluster.nodes[1].last_log_line())
 
-    async def write(self, client: ConsensusClient) -> None:
+    async def write(self, client: KeyValueClient) -> None:
         """Write more than fits in the first log segment."""
         for at in range(4):
             await client.put(b"key", bytes(500_000) + b"%d" % at)

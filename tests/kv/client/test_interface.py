@@ -1,4 +1,4 @@
-"""Tests for the ``KeyValueClient`` interface, in process and over HTTP, with real nodes and a fake clock."""
+"""Tests for the ``BaseKeyValueClient`` interface, in process and over HTTP, with real nodes and a fake clock."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from zlayer_consensus.errors import (
     RequestRefused,
 )
 from zlayer_consensus.kv import (
+    BaseKeyValueClient,
     Compare,
     Comparison,
     Delete,
     DeleteResult,
     HistoryResult,
     KeyValue,
-    KeyValueClient,
     Lock,
     Put,
     PutResult,
@@ -337,10 +337,10 @@ class LeaseTests(StoreTestCase):
 
 
 class LockTests(StoreTestCase):
-    def acquire(self, client: KeyValueClient, name: bytes = b"x", **options: Any) -> Lock:
+    def acquire(self, client: BaseKeyValueClient, name: bytes = b"x", **options: Any) -> Lock:
         return self.result(client.lock(name, **options).acquire())
 
-    def enqueue(self, client: KeyValueClient, **options: Any) -> tuple[Lock, Deferred[Lock]]:
+    def enqueue(self, client: BaseKeyValueClient, **options: Any) -> tuple[Lock, Deferred[Lock]]:
         lock = client.lock(b"x", **options)
         acquiring = lock.acquire()
         self.wait(0.4)
@@ -368,7 +368,7 @@ class LockTests(StoreTestCase):
         self.error(RuntimeError, first.acquire())
 
     def test_lock_protects_concurrent_increments_of_a_counter(self) -> None:
-        async def count(client: KeyValueClient) -> None:
+        async def count(client: BaseKeyValueClient) -> None:
             for _ in range(3):
                 async with client.lock(b"x"):
                     last = await client.get(b"count")

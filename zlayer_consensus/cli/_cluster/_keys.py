@@ -21,11 +21,11 @@ from ...kv import (
     MAX_HISTORY_CHANGES,
     Compare,
     Comparison,
-    ConsensusClient,
     Delete,
     DeleteResult,
     Event,
     KeyValue,
+    KeyValueClient,
     Put,
     PutResult,
     Range,
@@ -69,7 +69,7 @@ class _Key(click.types.StringParamType):
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         """Return the keys that start with ``incomplete``."""
 
-        async def read(client: ConsensusClient) -> list[str]:
+        async def read(client: KeyValueClient) -> list[str]:
             page = await client.range(os.fsencode(incomplete), limit=_COMPLETED, keys_only=True, stale=True)
             return [text_of(each.key) for each in page.kvs]
 
@@ -171,7 +171,7 @@ def del_command(
     if everything and not confirmed("Delete every key of the store?", yes):
         raise click.Abort
 
-    async def delete_prefixes(client: ConsensusClient) -> bool:
+    async def delete_prefixes(client: KeyValueClient) -> bool:
         complete = True
         for key in keys or (b"",):
             result = await client.delete_prefix(key)
@@ -180,7 +180,7 @@ def del_command(
             out.put("delete_prefix", fields, f"{amount(result.deleted, 'key')} deleted, revision {result.revision}")
         return complete
 
-    async def delete(client: ConsensusClient) -> bool:
+    async def delete(client: KeyValueClient) -> bool:
         complete = True
         for key in keys:
             result = await client.delete(key)
@@ -222,7 +222,7 @@ def range_command(
     if prefix and end:
         raise click.UsageError("--end cannot be combined with PREFIX")
 
-    async def show(client: ConsensusClient) -> int:
+    async def show(client: KeyValueClient) -> int:
         count = 0
         bounds = {"start": os.fsencode(start), "end": os.fsencode(end)}
         async for each in client.scan(os.fsencode(prefix), **bounds, revision=revision, stale=stale):
@@ -260,7 +260,7 @@ def watch_command(remote: Remote, out: Output, key: str, prefix: bool, revision:
     if not key and not prefix:
         raise click.BadParameter("a key has at least one byte", param_hint="KEY")
 
-    async def follow(client: ConsensusClient) -> None:
+    async def follow(client: KeyValueClient) -> None:
         if revision:
             await client.members()  # such a watch would wait for a cluster that is not there
         count = 0

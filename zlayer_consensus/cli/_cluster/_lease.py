@@ -8,7 +8,7 @@ import click
 from twisted.internet.task import deferLater
 
 from ...errors import ExitCode, RequestRefused
-from ...kv import MAX_TTL, MIN_TTL, ConsensusClient, Grant, KeepAlive, LeaseResult, Revoke, TimeToLive
+from ...kv import MAX_TTL, MIN_TTL, Grant, KeepAlive, KeyValueClient, LeaseResult, Revoke, TimeToLive
 from .._exit import CommandFailed
 from .._output import Output, amount, plain
 from ._keys import LEASE_ID, text_of
@@ -50,7 +50,7 @@ def keep_alive_command(remote: Remote, out: Output, lease: int, once: bool) -> N
     Exit codes: 0 renewed with --once, 16 the lease has ended, 14 the cluster does not respond in time or refuses.
     """
 
-    async def renew(client: ConsensusClient) -> None:
+    async def renew(client: KeyValueClient) -> None:
         timeout = None
         while (result := await client.execute(KeepAlive(lease), timeout=timeout)).granted_ttl:
             out.put("lease", _fields(result), f"lease {lease} {out.good('is renewed')} for {result.ttl} s")
@@ -101,7 +101,7 @@ def revoke_command(remote: Remote, out: Output, lease: int) -> None:
     Exit codes: 0 revoked, 1 there is no such lease, 14 the cluster does not respond or refuses.
     """
 
-    async def revoke(client: ConsensusClient) -> int:
+    async def revoke(client: KeyValueClient) -> int:
         try:
             return (await client.execute(Revoke(lease))).revision
         except RequestRefused as error:

@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 
 from ..._util.retries import is_temporary
 from ...errors import ConsensusError, DeadlineExceeded, ExitCode, LockLost
-from ...kv import MAX_TTL, MIN_TTL, ConsensusClient, Lock
+from ...kv import MAX_TTL, MIN_TTL, KeyValueClient, Lock
 from .._exit import CommandFailed
 from .._output import Output, printable
 from . import _guard
@@ -82,7 +82,7 @@ class _LockedCommand:
         self._channel = _GuardChannel()
         self._has_lock = self._is_interrupted = False
 
-    async def run(self, client: ConsensusClient, reactor: Any) -> int:
+    async def run(self, client: KeyValueClient, reactor: Any) -> int:
         """Acquire the lock, run the command, and release the lock; return the exit code."""
 
         def on_signal(number: int, _frame: object) -> None:

@@ -34,7 +34,7 @@ from ...errors import (
     WrongCluster,
     for_python,
 )
-from ...kv import ConsensusClient
+from ...kv import KeyValueClient
 from .._exit import CommandFailed
 from .._options import FILE, NEW_FILE, common_options
 from .._output import Output
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     pass
 
 _T = TypeVar("_T")
-_Client = TypeVar("_Client", ConsensusClient, JsonClient)
+_Client = TypeVar("_Client", KeyValueClient, JsonClient)
 _TIMEOUT = 10.0
 _LONG_TIMEOUT = 300.0
 """The timeout for long operations in seconds, which is also the longest that a node accepts."""
@@ -147,14 +147,14 @@ class Remote(Settings):
         """The timeout in seconds for long operations."""
         return self.timeout or _LONG_TIMEOUT
 
-    def ask(self, action: Callable[[ConsensusClient], Awaitable[_T]]) -> _T:
+    def ask(self, action: Callable[[KeyValueClient], Awaitable[_T]]) -> _T:
         """Run a coroutine function with a client, and return the result.
 
         :raises CommandFailed: if a request fails. The text says what to do next.
         """
         return self.ask_with_reactor(lambda client, _reactor: action(client))
 
-    def ask_with_reactor(self, action: Callable[[ConsensusClient, Any], Awaitable[_T]]) -> _T:
+    def ask_with_reactor(self, action: Callable[[KeyValueClient, Any], Awaitable[_T]]) -> _T:
         """Like :meth:`ask`, but the function gets the reactor, too."""
         return self._ask(self.client, action)
 
@@ -180,12 +180,12 @@ class Remote(Settings):
                 code = _EXIT_CODES.get(error.reason, code)
             raise CommandFailed(f"{error}{self._advice(error)}", code) from error
 
-    def client(self, reactor: Any) -> ConsensusClient:
+    def client(self, reactor: Any) -> KeyValueClient:
         """Return a new client.
 
         :raises click.UsageError: if an address is invalid.
         """
-        return self._connect(ConsensusClient, reactor)
+        return self._connect(KeyValueClient, reactor)
 
     def _connect(self, kind: Callable[..., _T], reactor: Any) -> _T:
         try:
@@ -358,7 +358,7 @@ _OPTIONS = (
 _NAMES = ("timeout", *inspect.signature(find_settings).parameters)
 
 
-def completions(ctx: click.Context, action: Callable[[ConsensusClient], Awaitable[list[str]]]) -> list[CompletionItem]:
+def completions(ctx: click.Context, action: Callable[[KeyValueClient], Awaitable[list[str]]]) -> list[CompletionItem]:
     """Return the shell completions for an argument; none if the cluster does not respond quickly.
 
     :param action: fetches them from the cluster.

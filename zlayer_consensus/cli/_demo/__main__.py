@@ -22,7 +22,7 @@ from typing import TypeVar
 import click
 
 from ..._config.consensus import ConsensusConfig
-from ...blocking import Client
+from ...blocking import KeyValueClient
 from ...errors import ExitCode
 from ._class import APPLICATION, show_class
 from ._local_cluster import (
@@ -65,7 +65,7 @@ def _store(nodes: list[Node], files: list[Path]) -> None:
     """Store the files, and kill the leader halfway through."""
     size = sum(path.stat().st_size for path in files)
     print(f"Storing {len(files)} files of the standard library, {size / 1e6:.1f} MB, and killing the leader halfway")
-    with Client([node.client_address for node in nodes], timeout=TIMEOUT) as client:
+    with KeyValueClient([node.client_address for node in nodes], timeout=TIMEOUT) as client:
 
         def put(path: Path) -> float:
             client.put(bytes(path), path.read_bytes())
@@ -110,7 +110,7 @@ def _replace_follower(directory: str, nodes: list[Node]) -> None:
 
 def _read_back(node: Node, files: list[Path]) -> None:
     """Check that a node has every file, and that no write was applied twice."""
-    with Client([node.client_address], discover=False, timeout=TIMEOUT) as client:
+    with KeyValueClient([node.client_address], discover=False, timeout=TIMEOUT) as client:
 
         def is_intact(path: Path) -> bool:
             found = client.get(bytes(path))

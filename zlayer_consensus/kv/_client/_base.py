@@ -44,15 +44,8 @@ from ._watch import WatchStream
 _SHORTEST_PROGRESS: Final = 0.1
 
 
-class KeyValueClient(ABC):
-    """The key-value store for Python programs: the base class of :class:`ConsensusClient` and :class:`LocalClient`.
-
-    Keys, values and names are ``bytes``, or ``str``, which is encoded in UTF-8. Results always have ``bytes``.
-
-    A method that returns a Deferred reports its errors through it, within its ``timeout`` in seconds. A write is
-    applied at most once; if the client cannot determine whether it was applied, it fails with
-    :exc:`~zlayer_consensus.errors.OutcomeUnknown`. Cancelling a Deferred stops waiting, but a write may still be
-    applied. What the store refuses fails with :exc:`~zlayer_consensus.errors.RequestRefused`.
+class BaseKeyValueClient(ABC):
+    """The calls that :class:`KeyValueClient` and :class:`LocalClient` share, written on four primitives.
 
     :param clock: for all timeouts, pauses and leases. If it is a reactor, the time is read from a monotonic clock.
     :param timeout: the default timeout of each call.

@@ -54,7 +54,7 @@ class Keys:
     """Validates requests, and passes them to two primitives. The public clients have its calls under the same names.
 
     :param timeout: the default timeout of each call, in seconds.
-    :param execute, read: see ``_execute`` and ``_range`` of :class:`KeyValueClient`.
+    :param execute, read: see ``_execute`` and ``_range`` of :class:`BaseKeyValueClient`.
     :param check: raises an exception if the client cannot be used now.
     """
 

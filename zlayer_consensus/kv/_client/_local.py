@@ -16,7 +16,7 @@ from ...errors import (
 )
 from .._model import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
 from ._backend import OpenWatch
-from ._base import KeyValueClient
+from ._base import BaseKeyValueClient
 
 if TYPE_CHECKING:
     from ...node import ConsensusNode
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
-class LocalClient(KeyValueClient):
-    """A :class:`KeyValueClient` that uses a node in the same process, with all rights.
+class LocalClient(BaseKeyValueClient):
+    """The calls of a :class:`KeyValueClient` for keys, watches, leases and locks, at a node in this process.
 
-    It behaves like a :class:`ConsensusClient` that knows only this node: while the node is cut off from its cluster,
+    It has all rights, and behaves like a client that knows only this node: while the node is cut off from its cluster,
     calls fail, watches wait, and leases are lost. The client closes itself when the node stops.
 
     :param node: a node that runs the key-value store, and forwards requests to the leader.

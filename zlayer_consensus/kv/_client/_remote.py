@@ -13,7 +13,7 @@ from ..._util.retries import SILENCE_TIMEOUT
 from ...client import ClusterClient, Request, Retry, deferred_method
 from .._model import Command, Range, RangeResult, Result, Watch
 from ._backend import OpenWatch
-from ._base import KeyValueClient
+from ._base import BaseKeyValueClient
 from ._keys import V3_HEADERS, RemoteKeys
 from ._stream import HttpWatch, watch_request_of
 
@@ -24,10 +24,17 @@ _LOCK_WATCHES: Final = 64
 """For how many locks the client opens a watch. It polls the others."""
 
 
-class ConsensusClient(KeyValueClient, ClusterClient):
-    """A :class:`KeyValueClient` that uses a cluster over HTTP, and can also administer it.
+class KeyValueClient(BaseKeyValueClient, ClusterClient):
+    """A client of the key-value store for Twisted programs. It uses a cluster over HTTP, and can also administer it.
 
-    It has the behaviour, the methods and the parameters of a :class:`~zlayer_consensus.client.ClusterClient`.
+    Keys, values and names are ``bytes``, or ``str``, which is encoded in UTF-8. Results always have ``bytes``.
+
+    A method that returns a Deferred reports its errors through it, within its ``timeout`` in seconds. A write is
+    applied at most once; if the client cannot determine whether it was applied, it fails with
+    :exc:`~zlayer_consensus.errors.OutcomeUnknown`. Cancelling a Deferred stops waiting, but a write may still be
+    applied. What the store refuses fails with :exc:`~zlayer_consensus.errors.RequestRefused`.
+
+    It also has the behaviour, the methods and the parameters of a :class:`~zlayer_consensus.client.ClusterClient`.
 
     :param max_watches: how many watches the program may have at a time. Each needs a connection.
     """
@@ -58,7 +65,7 @@ class ConsensusClient(KeyValueClient, ClusterClient):
             timeout=timeout,
             agent=agent,
         )
-        KeyValueClient.__init__(self, self.clock, timeout)
+        BaseKeyValueClient.__init__(self, self.clock, timeout)
         self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
         self._backend.check_thread = self._cluster.check
         self._keys = RemoteKeys(self._cluster)

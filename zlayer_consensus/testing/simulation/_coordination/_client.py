@@ -11,7 +11,7 @@ from random import Random
 from twisted.internet.task import deferLater
 
 from ....errors import ConsensusError, DomainError
-from ....kv import TYPES, Command, ConsensusClient, Grant, KeepAlive, LeaseResult, Result, encode
+from ....kv import TYPES, Command, Grant, KeepAlive, KeyValueClient, LeaseResult, Result, encode
 from .._checker import Checker
 from .._context import Context
 from .._time import ProcessClock
@@ -20,7 +20,7 @@ from ._http import Link, Sites
 from ._reference import Reference
 
 
-class SimulatedClient(ConsensusClient):
+class SimulatedClient(KeyValueClient):
     """A client in a process of its own. It is killed, and never closed."""
 
     def __init__(
@@ -56,7 +56,7 @@ class SimulatedClient(ConsensusClient):
 
 
 async def write_and_read(
-    context: Context, reference: Reference, checker: Checker, client: ConsensusClient, key: bytes, random: Random
+    context: Context, reference: Reference, checker: Checker, client: KeyValueClient, key: bytes, random: Random
 ) -> None:
     """Give a key new values, and check that each call gets its own result. Several of these share batches."""
     unit = context.config.election_timeout_min

@@ -8,7 +8,7 @@ from random import Random
 from twisted.internet.task import deferLater
 
 from ....errors import ConsensusError
-from ....kv import Command, Delete, Event, KeyValue, KeyValueClient, Lock, Put, Revoke, Txn
+from ....kv import BaseKeyValueClient, Command, Delete, Event, KeyValue, Lock, Put, Revoke, Txn
 from .._checker import Checker
 from .._context import Context
 from .._time import ProcessClock
@@ -38,7 +38,7 @@ class Locks:
         """The leases of the contenders against which a third party has sent a command."""
         reference.on_revision = self._changed
 
-    async def contend(self, client: KeyValueClient, clock: ProcessClock, ttl: int, random: Random) -> None:
+    async def contend(self, client: BaseKeyValueClient, clock: ProcessClock, ttl: int, random: Random) -> None:
         """Acquire the lock, write under it and release it, again and again."""
         context, unit = self._context, self._context.config.election_timeout_min
         while True:

@@ -9,7 +9,7 @@ from twisted.internet.task import deferLater
 
 from ...._util.rights import ANYBODY
 from ....errors import ConsensusError, DomainError, RequestRefused
-from ....kv import TO_THE_END, Changes, Event, KeyValueClient, KeyValueService, Watch, Watcher, prefix_end
+from ....kv import TO_THE_END, BaseKeyValueClient, Changes, Event, KeyValueService, Watch, Watcher, prefix_end
 from ..._difference import short
 from .._checker import Checker
 from .._context import Context
@@ -84,7 +84,7 @@ class Cursor:
 
 
 async def follow(
-    context: Context, reference: Reference, checker: Checker, client: KeyValueClient, random: Random
+    context: Context, reference: Reference, checker: Checker, client: BaseKeyValueClient, random: Random
 ) -> None:
     """Read watches of the client library, which resume at other nodes, and check everything that they report."""
     unit = context.config.election_timeout_min
