@@ -65,7 +65,7 @@ class ApiTestCase(SynchronousTestCase):
         """Assert a JSON error with this status and code, and return its attributes."""
         self.assertEqual((response.status, response.json["code"]), (status, code), response.body)
         self.assertEqual(response.header("content-type"), "application/json")
-        self.assertEqual(set(response.json), {"code", "message", "attributes"})
+        self.assertEqual(set(response.json) - {"kind"}, {"code", "message", "attributes"})
         self.assertTrue(response.json["message"])
         attributes: dict[str, Any] = response.json["attributes"]
         return attributes

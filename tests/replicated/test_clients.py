@@ -136,7 +136,17 @@ def test_call_that_the_release_does_not_know_fails_and_names_what_is_unknown(add
 def test_json_is_converted_to_the_types_of_the_method_and_back(address: str) -> None:
     payment = {"amount": "9.90", "days": ["2030-01-02"], "receipt": "/w==", "kind": "cash", "shares": {"1": 0.5}}
     assert post(address, "calls/pay", {"payment": payment})[0] == 200
-    assert post(address, "calls/last") == post(address, "calls/last?stale=yes") == (200, {"result": payment})
+    for options in ("", "?stale=yes", "?consistency=stale"):
+        assert post(address, "calls/last" + options) == (200, {"result": payment})
+
+
+def test_refusal_in_json_says_whether_it_comes_from_the_method_or_from_a_check(address: str) -> None:
+    calls = ({"payment": {"amount": "-1"}}, {"payment": {"amount": "1"}, "note": "forbidden"})
+    errors = [post(address, "calls/pay", each)[1] for each in calls]
+    assert [(each["code"], each["kind"]) for each in errors] == [
+        ("Negative", "domain"),
+        ("Negative", "command_refused"),
+    ]
 
 
 def test_command_in_json_is_applied_once_in_a_session(address: str) -> None:

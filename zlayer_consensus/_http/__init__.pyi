@@ -6,6 +6,7 @@ from ._api import has_broken_escape as has_broken_escape
 from ._api import invalid_field as invalid_field
 from ._api import MAX_JSON_BYTES as MAX_JSON_BYTES
 from ._api import NO_STORE as NO_STORE
+from ._api import READ_OPTIONS as READ_OPTIONS
 from ._api import not_found as not_found
 from ._api import Options as Options
 from ._api import read_json as read_json

@@ -24,6 +24,8 @@ NO_STORE: Final = {b"Cache-Control": b"no-store"}
 """Without this header, a caching proxy may serve a linearizable read with an old value."""
 MAX_JSON_BYTES: Final = 16 << 10
 """Longest JSON body of a request that has few fields, in bytes."""
+READ_OPTIONS: Final = ("consistency", "forward", "stale", "timeout")
+"""The options of every read that may be stale."""
 _MAX_TIMEOUT: Final = 300.0
 _MAX_INT: Final = (1 << 63) - 1
 _NUMBER: Final = re.compile(rb"[0-9]{1,19}", re.ASCII)
@@ -45,6 +47,8 @@ class ApiError(Exception):
         self.message = message
         self.headers = dict(headers or {})
         self.attributes = attributes
+        self.kind = ""
+        """If ``code`` is the reason of an application's refusal, the code of the error's class."""
 
     @property
     def header_lines(self) -> bytes:
@@ -147,6 +151,16 @@ class Options:
         """Whether a follower may forward the request to the leader, or None for the node's configuration."""
         value = self.choice("forward", ("yes", "no"))
         return None if value is None else value == "yes"
+
+    @property
+    def stale(self) -> bool:
+        """Whether the node may read its own state, without a leader. ``consistency`` is the older way to say so."""
+        if self.raw("consistency") == b"lease":
+            raise bad("consistency", "lease reads are not offered; use linearizable or stale", "lease_reads_refused")
+        stale, consistency = self.choice("stale", ("yes", "no")), self.choice("consistency", ("linearizable", "stale"))
+        if stale and consistency:
+            raise bad("stale", "stale and consistency cannot be combined")
+        return stale == "yes" or consistency == "stale"
 
     @property
     def keywords(self) -> dict[str, Any]:

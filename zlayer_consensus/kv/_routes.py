@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 
 from .._http import (
     NO_STORE,
+    READ_OPTIONS,
     ApiError,
     Head,
     HttpRequest,
@@ -42,7 +43,7 @@ from ._service import KeyValueService
 _NO_KEY: Final = to_json({"code": "key_not_found", "message": "there is no such key", "attributes": {}})
 _JSON: Final = b"application/json"
 _OCTETS: Final = b"application/octet-stream"
-_READ_OPTIONS: Final = ("consistency", "forward", "revision", "timeout")
+_READ_OPTIONS: Final = (*READ_OPTIONS, "revision")
 
 
 def _numbered(content_type: bytes, *names: bytes, is_read: bool = True) -> bytes:
@@ -85,7 +86,7 @@ class KeyValueApi:
             return self._store.get(request.principal, key).addCallback(_show_key)
         options = Options(head.target, _READ_OPTIONS)
         revision = options.number("revision")
-        reading = self._store.get(request.principal, key, revision=revision, **_read_keywords(options))
+        reading = self._store.get(request.principal, key, revision=revision, stale=options.stale, **options.keywords)
         return reading.addCallback(_show_key, at=revision)
 
     def put(self, request: HttpRequest) -> Deferred[HttpResponse]:
@@ -107,8 +108,9 @@ class KeyValueApi:
         def stop(part: RangeResult) -> None:
             raise _PageIsFull(part)
 
+        reading = self._store.range(request.principal, wanted, on_part=stop, stale=options.stale, **options.keywords)
         try:
-            page = (await self._store.range(request.principal, wanted, on_part=stop, **_read_keywords(options))).result
+            page = (await reading).result
         except _PageIsFull as full:
             page = full.page
         revision = wanted.revision or page.revision
@@ -123,13 +125,6 @@ def _key_of(head: Head) -> bytes:
     if b"%" in head.target and has_broken_escape(head.raw_path):
         raise ApiError(400, "invalid_path", "the path has a % that two hexadecimal digits do not follow")
     return b"/".join(head.segments[2:])
-
-
-def _read_keywords(options: Options) -> dict[str, Any]:
-    if options.raw("consistency") == b"lease":
-        raise bad("consistency", "lease reads are not offered; use linearizable or stale", "lease_reads_refused")
-    stale = options.choice("consistency", ("linearizable", "stale")) == "stale"
-    return {"stale": stale, **options.keywords}
 
 
 def _bounds(options: Options) -> tuple[bytes, bytes]:

@@ -150,10 +150,11 @@ class ConsistencyTests(ApiTestCase):
         self.put(b"key", b"1")
         self.node.calls.clear()
         self.node.leader_id = None
-        self.assertEqual(self.request("GET", "/v1/kv/key?consistency=stale").body, b"1")
-        self.assertEqual(len(self.request("GET", "/v1/kv?consistency=stale").json["kvs"]), 1)
+        for option in ("stale=yes", "consistency=stale"):
+            self.assertEqual(self.request("GET", "/v1/kv/key?" + option).body, b"1")
+            self.assertEqual(len(self.request("GET", "/v1/kv?" + option).json["kvs"]), 1)
         self.assertEqual(self.node.calls, [])
-        self.assert_error(self.request("GET", "/v1/kv/key"), 503, "no_leader")
+        self.assert_error(self.request("GET", "/v1/kv/key?stale=no"), 503, "no_leader")
 
     def test_stale_read_fails_on_a_stopped_node(self) -> None:
         self.node.stopped_by = RuntimeError()
@@ -176,6 +177,8 @@ class OptionTests(ApiTestCase):
             ("GET", "/v1/kv/key?consistncy=stale", "unknown_option", "consistncy"),
             ("GET", "/v1/kv/key?consistency=stale&consistency=stale", "invalid_option", "consistency"),
             ("GET", "/v1/kv/key?consistency=stale&fast", "unknown_option", "fast"),
+            ("GET", "/v1/kv/key?consistency=linearizable&stale=yes", "invalid_option", "stale"),
+            ("GET", "/v1/kv/key?stale=true", "invalid_option", "stale"),
             ("GET", "/v1/kv/key?forward=maybe", "invalid_option", "forward"),
             ("GET", "/v1/kv/key?revision=-1", "invalid_option", "revision"),
             ("GET", "/v1/kv/key?revision=1.5", "invalid_option", "revision"),

@@ -87,7 +87,7 @@ class ExampleTests(HostTestCase):
         self.assertIsNone(self.json("GET", "/v1/cluster")["store"])
 
 
-class JsonCallRightsTests(HostTestCase):
+class JsonCallTests(HostTestCase):
     """``POST /v1/calls/NAME``."""
 
     def setUp(self) -> None:
@@ -110,6 +110,11 @@ class JsonCallRightsTests(HostTestCase):
             ]
             self.assertEqual(statuses, [401, 403, 403])
             self.assertEqual(self.json("POST", path, "reader", b'{"seat": "A1"}'), {"result": None})
+
+    def test_follower_forwards_a_call_unless_the_request_forbids_it(self) -> None:
+        for name, body in (("hold", b'{"seat": "A1", "customer": "anna"}'), ("customer", b'{"seat": "A1"}')):
+            statuses = [self.send("POST", f"/v1/calls/{name}?forward={each}", body=body)[0] for each in ("no", "yes")]
+            self.assertEqual(statuses, [421, 200])
 
     def test_client_without_rights_does_not_get_the_list_of_methods(self) -> None:
         self.assertIn("hold(seat", self.json("POST", "/v1/calls/other", "writer")["message"])

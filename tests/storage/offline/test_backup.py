@@ -237,13 +237,17 @@ class BackupResponseTests(ApiTestCase):
     def test_query_options_are_validated_and_passed_to_the_node(self) -> None:
         self.request("GET", "/v1/backup?timeout=7&forward=no")
         self.assertEqual(("backup", 7.0, False, True), self.node.calls[-1])
-        self.assert_error(self.request("GET", "/v1/backup?consistency=lease"), 400, "invalid_option")
+        self.assert_error(self.request("GET", "/v1/backup?consistency=lease"), 400, "lease_reads_refused")
         self.assert_error(self.request("GET", "/v1/backup?force=yes"), 400, "unknown_option")
 
     def test_stale_backup_records_which_node_it_came_from(self) -> None:
-        for consistency, linearizable, stale_of in (("stale", False, self.node.node_id), ("linearizable", True, None)):
+        for option, linearizable, stale_of in (
+            ("stale=yes", False, self.node.node_id),
+            ("consistency=stale", False, self.node.node_id),
+            ("consistency=linearizable", True, None),
+        ):
             self.node.readers = [self.parts]
-            backup = BackupFile(io.BytesIO(self.request("GET", f"/v1/backup?consistency={consistency}").body))
+            backup = BackupFile(io.BytesIO(self.request("GET", f"/v1/backup?{option}").body))
             self.assertEqual(("backup", None, None, linearizable), self.node.calls[-1])
             self.assertEqual(stale_of, backup.header.stale_of)
 

@@ -31,7 +31,14 @@ class ApplicationCalls:
         self._failures = RefusalLog(self._log, node.clock.seconds)
 
     def propose(
-        self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
+        self,
+        client: Principal,
+        data: bytes,
+        *,
+        session: int,
+        sequence: int,
+        timeout: float,
+        forward: bool | None = None,
     ) -> Deferred[Applied[bytes]]:
         """Propose an encoded command; fires with the index of its entry, and its encoded result."""
         try:
@@ -44,11 +51,11 @@ class ApplicationCalls:
         def propose(seconds: float) -> Deferred[Applied[Any]]:
             # The node encodes the command again. So no client chooses the bytes in the log, and all limits hold.
             return self._node.propose_encoded(
-                command, session=session, sequence=sequence, timeout=seconds, frees_space=frees_space
+                command, session=session, sequence=sequence, timeout=seconds, forward=forward, frees_space=frees_space
             )
 
         if session and client is not ANYBODY:
-            return self._node.check_session(session, client.name, timeout).addCallback(propose)
+            return self._node.check_session(session, client.name, timeout, forward=forward).addCallback(propose)
         return propose(timeout)
 
     def _check(self, client: Principal, command: Any) -> bool:

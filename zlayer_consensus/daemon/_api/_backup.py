@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.web.iweb import IRequest
 
-from ..._http import Options, Outflow, Policy
+from ..._http import READ_OPTIONS, Options, Outflow, Policy
 from ..._util.admission import RequestKind
 from ..._util.rights import Right
 from ...errors import Overloaded
@@ -18,7 +18,6 @@ from .._backups import copy_backup
 from ._access import principal_of
 from ._routes import route
 
-_OPTIONS: Final = ("consistency", "forward", "timeout")
 _log = Logger()
 
 
@@ -38,8 +37,8 @@ class BackupApi:
     @route("GET", "/v1/backup", Policy(Right.READ, RequestKind.ADMINISTRATION, "administration"))
     async def backup(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/backup``. An error after the first byte aborts the connection."""
-        options = Options(request.uri, _OPTIONS)
-        stale = options.choice("consistency", ("linearizable", "stale")) == "stale"
+        options = Options(request.uri, READ_OPTIONS)
+        stale = options.stale
         client = principal_of(request).name
         if client in self._served:
             raise Overloaded("backups", 1)

@@ -57,7 +57,7 @@ class DataApi:
     @route("GET", "/v1/timers", evolve(ADMINISTER, body=0))
     async def timers(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/timers``."""
-        options = Options(request.uri, ("method", "failing", "offset", "limit", "timeout"))
+        options = Options(request.uri, ("method", "failing", "offset", "limit", "forward", "timeout"))
         method = (options.raw("method") or b"").decode(errors="replace")
         only_failing = options.choice("failing", ("yes", "no")) == "yes"
         offset, limit = min(options.number("offset"), _MAX_OFFSET), options.number("limit") or _DEFAULT_LIMIT
@@ -65,7 +65,7 @@ class DataApi:
             raise bad("limit", f"limit is at most {_MAX_LIMIT}; use offset for further calls")
         need(principal_of(request), Right.READ, "list timers")
         self._method("_zconsensus_change_timer", "timers to list")
-        await self._node.ensure_linearizable(options.timeout)
+        await self._node.ensure_linearizable(**options.keywords)
         now_ms = self._node.elapsed_ms, int(time.time() * 1000)
         groups = list_calls(self._node.machine.records, now_ms, method, only_failing, slice(offset, offset + limit))
         return reply_json(request, {"groups": list(groups)})

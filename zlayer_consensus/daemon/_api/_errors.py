@@ -126,7 +126,9 @@ def _api_error(error: errors.ConsensusError, node: ConsensusNode | None, statuse
         return _not_leader(node, error)
     if isinstance(error, errors.DomainError | errors.RequestRefused):
         status = statuses.get(error.reason, error.http_status)
-        return _with_attributes(ApiError(status, error.reason, str(error)), error.details)
+        refusal = ApiError(status, error.reason, str(error))
+        refusal.kind = error.code if isinstance(error, errors.DomainError) else ""
+        return _with_attributes(refusal, error.details)
     headers = {b"retry-after": b"1"} if error.http_status in (429, 503) else {}
     return _with_attributes(ApiError(error.http_status, error.code, str(error), headers), error.attributes())
 
@@ -152,4 +154,6 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError
 
 def _native(error: ApiError) -> HttpResponse:
     value = {"code": error.code, "message": error.message, "attributes": error.attributes}
+    if error.kind:
+        value["kind"] = error.kind
     return HttpResponse(error.status, error.header_lines, to_json(value))

@@ -10,7 +10,7 @@ import msgspec
 
 from ..._encoding.json import STRICT_NUMBERS
 from ..._encoding.raft_types import RaftTypes
-from ..._http import HttpRequest, HttpResponse, Options, write_options
+from ..._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
 from ..._util.rights import Principal, Right
 from ...errors import ConversionError, RequestRefused, ResultUnavailable
 from ...node import Applied, ConsensusNode, describe
@@ -37,26 +37,34 @@ class JsonCalls:
         name = b"/".join(request.segments[2:]).decode("utf-8", "replace")
         client, data = request.principal, b"{%b: %b}" % (json.dumps(name).encode(), request.body or b"{}")
         if name in self._queries:
-            given = Options(request.head.target, ("stale", "timeout"))
+            given = Options(request.head.target, READ_OPTIONS)
             end = self._node.clock.seconds() + (given.timeout or self._timeout)
             need(client, Right.READ, "send queries")
-            if given.choice("stale", ("yes", "no")) != "yes":
-                await self._node.ensure_linearizable(given.timeout)
+            if not given.stale:
+                await self._node.ensure_linearizable(**given.keywords)
             result = await self.query(client, data, timeout=max(0.001, end - self._node.clock.seconds()))
         else:
-            timeout = Options(request.head.target, ("timeout",)).timeout or self._timeout
-            options = write_options(request.head)
-            session, sequence = options.get("session", 0), options.get("sequence", 0)
-            _, result = await self.propose(client, data, session=session, sequence=sequence, timeout=timeout)
+            options: dict[str, Any] = {"session": 0, "sequence": 0} | write_options(request.head)
+            options["timeout"] = options.get("timeout") or self._timeout
+            _, result = await self.propose(client, data, **options)
         return HttpResponse.of(b'{"result":%b}\n' % result, "application/json")
 
     async def propose(
-        self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
+        self,
+        client: Principal,
+        data: bytes,
+        *,
+        session: int,
+        sequence: int,
+        timeout: float,
+        forward: bool | None = None,
     ) -> Applied[bytes]:
         """See :meth:`CallHandler.propose`."""
         command = self._convert(client, data, is_query=False)
         data = self._types.client_command_codec.encode(command)
-        index, result = await self._calls.propose(client, data, session=session, sequence=sequence, timeout=timeout)
+        index, result = await self._calls.propose(
+            client, data, session=session, sequence=sequence, timeout=timeout, forward=forward
+        )
         try:
             return Applied(index, _as_json(self._types.response_codec(command), result))
         except Exception as error:  # any other error would tell the client that the command was not applied
