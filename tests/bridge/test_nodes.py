@@ -301,7 +301,7 @@ def test_local_clients_use_keys_watches_and_locks_of_the_store_without_a_listene
                 assert client.txn([lock.guard], [kv.Put("key", "first")]).succeeded
             asyncio.run(main(node))
             assert [next(watch).kv.value for _ in range(2)] == [b"first", b"second"]
-        with pytest.raises(errors.RequestRefused, match="lease"):
+        with pytest.raises(errors.DomainError, match="lease"):
             client.put("key", "value", lease=7)
         node.shutdown()
         with pytest.raises(errors.ClientClosed):

@@ -18,7 +18,6 @@ from zlayer_consensus.errors import (
     DomainError,
     OutcomeUnknown,
     ProposalTooLarge,
-    RequestRefused,
 )
 
 
@@ -59,7 +58,7 @@ class BatchTests(StoreTestCase):
         calls: list[Deferred[Any]] = [self.client.get(b"first")]
         self.assertEqual(self.sizes(), [1])
         calls += [self.client.put(b"a", b""), self.client.get(b"none", stale=True), self.client.get(b"a", revision=99)]
-        self.assertEqual(self.error(RequestRefused, calls.pop()).reason, "future_revision")
+        self.assertEqual(self.error(DomainError, calls.pop()).reason, "future_revision")
         found, put, missing = self.result(gatherResults(calls))
         self.assertEqual((found.key, put.version, missing, self.sizes()), (b"first", 1, None, [1, 3]))
 

@@ -209,7 +209,7 @@ class LeaseCommandTests(RemoteTestCase):
             (["keep-alive", "--once"], 16),
         ):
             self.assertIn("there is no lease 7", self.run_program("lease", *arguments, 7, exit_code=exit_code).stderr)
-        self.assertIn("there is no lease 7", self.run_program("put", "a", "b", "--lease", 7, exit_code=14).stderr)
+        self.assertIn("there is no lease 7", self.run_program("put", "a", "b", "--lease", 7, exit_code=19).stderr)
 
     def test_keep_alive_renews_the_lease_until_it_is_revoked(self) -> None:
         lease = int(self.run_program("lease", "grant", 60).stdout)

@@ -113,7 +113,7 @@ class KeyTests(StoreTestCase):
             self.assertEqual(self.result(self.client.execute(command)), kv.LeaseResult(6, 77, 0, -1))
 
     def test_invalid_requests_fail_with_their_reason(self) -> None:
-        error = self.error(RequestRefused, self.client.get(b"a", revision=9))
+        error = self.error(DomainError, self.client.get(b"a", revision=9))
         self.assertEqual((error.reason, error.details), ("future_revision", {"revision": 1}))
         self.assertIn("revision 9 does not exist yet", str(error))
         self.fill(200)
@@ -125,7 +125,7 @@ class KeyTests(StoreTestCase):
             "duplicate_key": self.client.txn(success=[Put(b"a"), Put(b"a")]),
         }
         for reason, call in calls.items():
-            self.assertEqual(self.error(RequestRefused, call).reason, reason)
+            self.assertEqual(self.error(DomainError, call).reason, reason)
         self.error(ProposalTooLarge, self.client.put(b"a", bytes(3_000_000)))
         mutable: Any = bytearray(b"a")
         self.error(TypeError, self.client.put(mutable, b""))
@@ -181,13 +181,13 @@ class KeyTests(StoreTestCase):
         self.assertIn("no writes for now", str(self.error(OutcomeUnknown, client.put(b"a", b"new"))))
         self.wait(1)
         self.assertEqual(self.result(self.other.range(b"a")).kvs[0].value, b"new")
-        self.assertEqual(self.error(RequestRefused, self.client.put(b"a", b"")).reason, "frozen")
+        self.assertEqual(self.error(DomainError, self.client.put(b"a", b"")).reason, "frozen")
 
     def test_write_is_applied_once_when_its_results_are_lost(self) -> None:
         self.delay_results(Put, None, count=2)
         self.assertEqual(self.result(self.client.put(b"a", b"")).version, 1)
         self.delay_results(Put, None, count=1)
-        self.assertEqual(self.error(RequestRefused, self.client.put(b"a", b"", lease=5)).reason, "lease_not_found")
+        self.assertEqual(self.error(DomainError, self.client.put(b"a", b"", lease=5)).reason, "lease_not_found")
         self.delay_results(Put, None)
         self.error(OutcomeUnknown, self.client.put(b"a", b"", timeout=2), 2.1)
         self.assertEqual(self.result(self.client.range(b"a")).kvs[0].version, 2)
@@ -268,7 +268,7 @@ class WatchTests(StoreTestCase):
         self.wait(0.3)
         watch = self.client.watch(b"k", prefix=True, start_revision=2)
         for _ in range(2):
-            error = self.error(RequestRefused, watch.read())
+            error = self.error(DomainError, watch.read())
             self.assertEqual((error.reason, error.details), ("compacted", {"oldest": 4}))
         self.cut()
         self.result(self.other.put(b"quiet", b""))
@@ -402,7 +402,7 @@ class LockTests(StoreTestCase):
         locks = [self.acquire(self.client, name, timeout=0) for name in (b"a/b", b"a", b"ab", b"a/", b"a/b/c")]
         for lock in locks:
             self.error(DeadlineExceeded, self.other.lock(lock.name, timeout=0).acquire())
-        self.assertEqual(self.error(RequestRefused, self.client.lock(b"a/data").acquire()).reason, "not_a_lock")
+        self.assertEqual(self.error(DomainError, self.client.lock(b"a/data").acquire()).reason, "not_a_lock")
 
     def test_waiter_fails_with_lock_lost_if_its_key_is_deleted(self) -> None:
         holder = self.acquire(self.other)

@@ -15,7 +15,7 @@ import click
 from click.shell_completion import CompletionItem
 from twisted.internet.task import LoopingCall
 
-from ...errors import ExitCode, RequestRefused
+from ...errors import DomainError, ExitCode
 from ...kv import (
     MAX_HISTORY_BYTES,
     MAX_HISTORY_CHANGES,
@@ -108,7 +108,7 @@ def get_command(ctx: click.Context, remote: Remote, out: Output, key: bytes, rev
     To a file or a pipe, this writes the exact bytes of the value. On a terminal, a binary value is shown in Python's
     notation, b'...'.
 
-    Exit codes: 0 printed, 1 there is no such key, 14 the cluster does not respond or refuses.
+    Exit codes: 0 printed, 1 there is no such key, 14 the cluster is not available, 19 the store refuses.
     """
     found = remote.ask(lambda client: client.get(key, revision=revision, stale=stale))
     if found is None:
@@ -164,7 +164,7 @@ def del_command(
 
     A prefix with more than 10,000 keys is deleted in several steps, not atomically.
 
-    Exit codes: 0 deleted, 1 some did not exist, 14 the cluster does not respond or refuses.
+    Exit codes: 0 deleted, 1 some did not exist, 14 the cluster is not available, 19 the store refuses.
     """
     if everything == bool(keys):
         raise click.UsageError("name either a KEY or --all")
@@ -276,7 +276,7 @@ def watch_command(remote: Remote, out: Output, key: str, prefix: bool, revision:
                     out.flush()
                     if count == limit:
                         return
-            except RequestRefused as error:
+            except DomainError as error:
                 if error.reason == "compacted":
                     raise CommandFailed(
                         f"{error}\nread the keys again, and start a new watch", ExitCode.COMPACTED
@@ -400,7 +400,7 @@ def txn_command(
     does not exist has the version 0. An OPERATION is put KEY VALUE, get KEY or del KEY. Each option may be repeated.
     Words with spaces need quotes of their own.
 
-    Exit codes: 0 all conditions hold, 1 some do not, 14 the cluster does not respond or refuses.
+    Exit codes: 0 all conditions hold, 1 some do not, 14 the cluster is not available, 19 the store refuses.
     """
     if not success and not failure:
         raise click.UsageError("there is nothing to do; name an operation in --then or --else")

@@ -7,7 +7,7 @@ from typing import Final
 import click
 from twisted.internet.task import deferLater
 
-from ...errors import ExitCode, RequestRefused
+from ...errors import DomainError, ExitCode
 from ...kv import MAX_TTL, MIN_TTL, Grant, KeepAlive, KeyValueClient, LeaseResult, Revoke, TimeToLive
 from .._exit import CommandFailed
 from .._output import Output, amount, plain
@@ -104,7 +104,7 @@ def revoke_command(remote: Remote, out: Output, lease: int) -> None:
     async def revoke(client: KeyValueClient) -> int:
         try:
             return (await client.execute(Revoke(lease))).revision
-        except RequestRefused as error:
+        except DomainError as error:
             if error.reason == "lease_not_found":
                 raise _missing(lease, ExitCode.HARMLESS) from None
             raise

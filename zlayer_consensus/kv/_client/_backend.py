@@ -17,10 +17,10 @@ from ..._util.local_retries import ClockTiming
 from ..._util.retries import is_temporary, pauses
 from ..._util.waiting import Slots
 from ...client import Ending
-from ...errors import ClientClosed, ConsensusError, DomainError, RequestRefused
+from ...errors import ClientClosed, ConsensusError, DomainError
 from .._model import Changes, DeleteResult, Revoke, Watch
 from .._validation import validate
-from ._keys import Execute, Keys, Read, refusal
+from ._keys import Execute, Keys, Read
 
 _log = Logger()
 _T = TypeVar("_T")
@@ -79,11 +79,8 @@ class Backend(Keys):
     async def open_watch(self, request: Watch) -> OpenWatch:
         """Open a watch at one node."""
         self._check_open()
-        try:
-            validate(request)
-            return await self._open_watch(request, self.timeout)
-        except DomainError as error:
-            raise refusal(error) from None
+        validate(request)
+        return await self._open_watch(request, self.timeout)
 
     def pause(self, seconds: float) -> Deferred[None]:
         """Wait. The caller has to be cancelled when the client is closed."""
@@ -128,7 +125,7 @@ class Backend(Keys):
                 try:
                     result = await self._execute(Revoke(lease), min(self.timeout, ttl), None)
                 except ConsensusError as error:
-                    if isinstance(error, DomainError | RequestRefused) and error.reason == "lease_not_found":
+                    if isinstance(error, DomainError) and error.reason == "lease_not_found":
                         return 0
                     if not is_temporary(error) or self.clock.seconds() >= end or self.closed.has_happened:
                         break

@@ -55,7 +55,7 @@ class BaseKeyValueClient(ABC):
         self.clock = monotonic(clock)
         self._backend = Backend(self.clock, timeout, self._execute, self._range, self._open_watch)
 
-    # The primitives. They get valid requests, and may raise a refusal as DomainError or as RequestRefused.
+    # The primitives. They get valid requests.
 
     @abstractmethod
     async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:

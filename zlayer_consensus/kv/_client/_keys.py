@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 import attrs
 
 from ...client import JSON, Calls, ClusterCalls, Request, Retry
-from ...errors import DomainError, RequestRefused
+from ...errors import DomainError
 from .._commands import APPLICATION_NAME, encode, encode_query, load_result
 from .._model import (
     MAX_RANGE_KEYS,
@@ -45,11 +45,6 @@ Execute = Callable[[Command, float, float | None], Awaitable[Result]]
 Read = Callable[[Range, bool, float], Awaitable[RangeResult]]
 
 
-def refusal(error: DomainError) -> RequestRefused:
-    """Return a refusal of the store in the form in which it arrives over HTTP."""
-    return RequestRefused(error.reason, str(error), error.details)
-
-
 class Keys:
     """Validates requests, and passes them to two primitives. The public clients have its calls under the same names.
 
@@ -73,20 +68,14 @@ class Keys:
         if isinstance(command, Range):
             return await self.read(command, timeout=timeout)
         self._check()
-        try:
-            validate(command)
-            return await self._execute(command, self.seconds(timeout), silence)
-        except DomainError as error:
-            raise refusal(error) from None
+        validate(command)
+        return await self._execute(command, self.seconds(timeout), silence)
 
     async def read(self, request: Range, stale: bool = False, timeout: float | None = None) -> RangeResult:
         """Read a range."""
         self._check()
-        try:
-            validate(request)
-            return await self._read(request, stale, self.seconds(timeout))
-        except DomainError as error:
-            raise refusal(error) from None
+        validate(request)
+        return await self._read(request, stale, self.seconds(timeout))
 
     async def get(
         self, key: bytes | str, *, revision: int = 0, stale: bool = False, timeout: float | None = None
@@ -128,7 +117,7 @@ class Keys:
         while True:
             try:
                 result = await self.execute(Delete(start, stop), timeout=timeout)
-            except RequestRefused as error:
+            except DomainError as error:
                 if error.reason != "too_many_keys":
                     raise
             else:

@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
 from ...client import Ending
-from ...errors import ConsensusError, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
+from ...errors import ConsensusError, DeadlineExceeded, DomainError, LeaseLost, LockLost
 from .._model import (
     Compare,
     Comparison,
@@ -144,7 +144,7 @@ class Lock:
 
         :raises DeadlineExceeded: after the lock's ``timeout``.
         :raises LockLost: if the contender has lost its lease or its key while it waited.
-        :raises RequestRefused: with the reason ``not_a_lock``, if a key without a lease is ahead in the queue.
+        :raises DomainError: with the reason ``not_a_lock``, if a key without a lease is ahead in the queue.
         :raises RuntimeError: if this was called before.
         """
         self._backend.check_thread()
@@ -261,7 +261,7 @@ class Lock:
                 return
             elif not found[1].lease:
                 message = f"the key {found[1].key!r} has no lease, and would block the lock {queue.text} forever"
-                raise RequestRefused("not_a_lock", message)
+                raise DomainError("not_a_lock", message)
             elif self._timeout == 0:
                 self._time_out()
             self._ended.check()
@@ -274,11 +274,11 @@ class Lock:
         try:
             try:
                 written, found = (await self._backend.execute(Txn(success=(put, request)))).results
-            except RequestRefused as error:
+            except DomainError as error:
                 if error.reason != "too_many_keys":
                     raise
                 written, found = await self._backend.execute(put), None
-        except RequestRefused as error:
+        except DomainError as error:
             if error.reason == "lease_not_found":
                 raise LockLost(self._queue.text, _DELETED) from None
             raise

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ...client import Ending
-from ...errors import RequestRefused
+from ...errors import DomainError
 from .._model import KeyValue, Range, Watch
 from ._backend import Backend
 from ._watch import WatchStream
@@ -91,7 +91,7 @@ class LockWatch:
                     self._since = self._recent.popleft().mod_revision
                 for each in events:
                     self._report(each.kv.key, each.kv.mod_revision)
-        except RequestRefused as error:
+        except DomainError as error:
             if error.reason != "compacted":
                 raise
         finally:

@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from ...errors import PeerUnreachable, RequestRefused
+from ...errors import DomainError, PeerUnreachable
 from .._model import Changes, Event, KeyValue, Watch
 
 _BUFFER_BYTES: Final = 1 << 18
@@ -62,7 +62,7 @@ class HttpWatch(Protocol):
     def read(self) -> Deferred[Changes]:
         """Return the next events or progress.
 
-        :raises RequestRefused: with the reason ``compacted``.
+        :raises DomainError: with the reason ``compacted``.
         :raises PeerUnreachable: for any other end. If that is permanent, the next request for a watch is refused.
         """
         return Deferred.fromCoroutine(self._read())
@@ -85,7 +85,7 @@ class HttpWatch(Protocol):
                 result = message["result"]
                 if oldest := int(result.get("compact_revision", 0)):
                     text = f"events of the watch were compacted; the oldest that are kept are of revision {oldest}"
-                    raise RequestRefused("compacted", text, {"oldest": oldest})
+                    raise DomainError("compacted", text, {"oldest": oldest})
                 if result.get("canceled"):
                     raise self._failed(f"the node has cancelled the watch: {result.get('cancel_reason', '')}")
                 if not result.get("created"):  # its revision says nothing about the events that follow

@@ -14,7 +14,6 @@ from ...client import Ending
 from ...errors import DeadlineExceeded, DomainError, RequestRefused
 from .._model import Event, Range, Watch
 from ._backend import Backend, OpenWatch
-from ._keys import refusal
 
 
 class WatchStream:
@@ -25,7 +24,7 @@ class WatchStream:
     are fetched only as they are consumed.
 
     If events were compacted before they could be fetched, the watch fails with
-    :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``compacted``. Read the keys again then, and watch
+    :exc:`~zlayer_consensus.errors.DomainError` and the reason ``compacted``. Read the keys again then, and watch
     from the revision after that read.
 
     ``async with`` starts the watch, and closes it at the end of the block.
@@ -193,11 +192,9 @@ class WatchStream:
                 events += changes.events
                 if not changes.fragment:
                     break
-        except BaseException as error:
+        except BaseException:
             self._open = None
             watch.close()
-            if isinstance(error, DomainError):
-                raise refusal(error) from None
             raise
         self._events += events
         self._next = max(self._next, changes.revision + 1)  # the node may be behind the one before it
@@ -232,7 +229,7 @@ async def has_event(backend: Backend, request: Watch) -> bool:
     stream = WatchStream(backend, request)
     try:
         return bool(await stream.read())
-    except RequestRefused as error:
+    except DomainError as error:
         if error.reason != "compacted":
             raise
         return False

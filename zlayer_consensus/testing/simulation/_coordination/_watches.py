@@ -106,7 +106,7 @@ async def follow(
                 events = await stream.read()
                 cursor.reported(Changes(stream.revision, events))
                 context.count("watch: events at a client", len(events))
-        except RequestRefused as error:
+        except (DomainError, RequestRefused) as error:
             cursor.compacted(error)
         except ConsensusError:  # a disk has failed
             context.count("watch: failed")
