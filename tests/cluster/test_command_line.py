@@ -101,7 +101,7 @@ class LockAndWatchCommandTests(ProcessesTestCase):
         script = 'echo >ready; read line; echo "$line $MINE $ZCONSENSUS_LOCK_KEY $ZCONSENSUS_FENCING_TOKEN"; exit 7'
         process = self.start_holder(script)
         [key] = await self.contenders(1)
-        self.assertIn("was not acquired", self.finish(self.lock("touch ran", "--wait", "0"), 17))
+        self.assertIn("was not acquired", self.finish(self.lock("touch ran", "--timeout", "0"), 17))
         self.assertEqual(self.finish(process, 7, "typed\n"), f"typed kept {key.key.decode()} {key.create_revision}\n")
         self.assertFalse((self.directory / "ran").exists())
         self.assertIn("cannot run ./none", self.finish(self.start("lock", "job", "--", "./none"), 127))
@@ -207,16 +207,16 @@ class LockAndWatchCommandTests(ProcessesTestCase):
     async def test_watch_prints_past_events_unless_they_are_compacted(self) -> None:
         await self.client.txn(success=[Put(b"a/1", b"one"), Put(b"a/2", b"two"), Put(b"b", b"three")])
         await self.client.delete(b"a/1")
-        key = self.start("watch", "a/1", "--revision", "2", "--limit", "2")
-        prefix = self.start("watch", "", "--prefix", "--revision", "2", "--limit", "2")
+        key = self.start("watch", "a/1", "--start-revision", "2", "--limit", "2")
+        prefix = self.start("watch", "", "--prefix", "--start-revision", "2", "--limit", "2")
         self.assertEqual(self.finish(key, 0), "2  put  a/1  one\n3  del  a/1\n")
         self.assertEqual(self.finish(prefix, 0), "2  put  a/1  one\n2  put  a/2  two\n")
         await self.client.compact(3)
-        self.assertIn("start a new watch", self.finish(self.start("watch", "b", "--revision", "2"), 18))
+        self.assertIn("start a new watch", self.finish(self.start("watch", "b", "--start-revision", "2"), 18))
 
     async def test_watch_survives_node_restart_and_exits_when_its_output_is_closed(self) -> None:
         first = await self.client.put(b"a/1", b"one")
-        process = self.start("watch", "a/", "--prefix", "--json", "--revision", str(first.revision))
+        process = self.start("watch", "a/", "--prefix", "--json", "--start-revision", str(first.revision))
         assert process.stdout is not None
         self.assertEqual(json.loads(process.stdout.readline())["value"], {"utf8": "one"})
         self.cluster.kill(1)

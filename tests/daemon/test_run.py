@@ -206,7 +206,7 @@ class MainTests(SynchronousTestCase):
 class WrongSettingsTests(SynchronousTestCase):
     """``run`` refuses invalid settings with a one-line error, before it creates any file."""
 
-    def refusal(self, node_id: Any, *members: Any) -> str:
+    def refusal(self, node_id: Any, members: Any) -> str:
         stderr = StringIO()
         self.patch(sys, "__stderr__", stderr)
         directory = self.mktemp()
@@ -219,8 +219,9 @@ class WrongSettingsTests(SynchronousTestCase):
 
     def test_error_names_the_invalid_setting(self) -> None:
         first = zc.InitialMember(1, "127.0.0.1:7001", "127.0.0.1:8001")
-        self.assertIn("members = [1]: lacks this node itself (id 2)", self.refusal(2, first))
-        self.assertIn('node_id = "1": must be a number', self.refusal("1", first))
-        self.assertIn('members[2] = "127.0.0.1:7002": must be a', self.refusal(1, first, "127.0.0.1:7002"))
-        self.assertIn('client_address of member 1 = ""', self.refusal(1, zc.InitialMember(1, "127.0.0.1:7001")))
-        self.assertIn("members[2].client", self.refusal(1, first, zc.InitialMember(2, "127.0.0.1:7002")))
+        self.assertIn("members = [1]: lacks this node itself (id 2)", self.refusal(2, [first]))
+        self.assertIn("members: needs client addresses", self.refusal(1, {1: "127.0.0.1:7001"}))
+        self.assertIn('node_id = "1": must be a number', self.refusal("1", [first]))
+        self.assertIn('members[2] = "127.0.0.1:7002": must be a', self.refusal(1, [first, "127.0.0.1:7002"]))
+        self.assertIn('client_address of member 1 = ""', self.refusal(1, [zc.InitialMember(1, "127.0.0.1:7001")]))
+        self.assertIn("members[2].client", self.refusal(1, [first, zc.InitialMember(2, "127.0.0.1:7002")]))

@@ -22,7 +22,7 @@ from zlayer_consensus import Application
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Delete, Put, encode
 from zlayer_consensus.storage import ApplyContext, IStateMachine
-from zlayer_consensus.testing.simulation import Propose, Query, Scenario, SimulationFailed, simulate
+from zlayer_consensus.testing.simulation import Propose, Read, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation import _store as store
 from zlayer_consensus.testing.simulation._checker import Checker, Violation
 from zlayer_consensus.testing.simulation._ledger import Ledger
@@ -250,7 +250,7 @@ class ApplicationTests(SynchronousTestCase):
 
     def test_simulation_without_any_writes_fails(self) -> None:
         """Runs in which too little happened prove nothing, so they must not count as a success."""
-        idle = Scenario(Application(Totals), commands=lambda *_: Query(everything))
+        idle = Scenario(Application(Totals), commands=lambda *_: Read(everything))
         failed = self.assertRaises(SimulationFailed, simulate, idle, seeds=range(1, 4))
         self.assertIn("too little happened", str(failed))
 

@@ -23,7 +23,7 @@ from zlayer_consensus.errors import DomainError, TypesChanged
 from zlayer_consensus.node._commands._applier import Applier
 from zlayer_consensus.node._state._pauses import Pauses
 from zlayer_consensus.testing._difference import difference
-from zlayer_consensus.testing.simulation import Query, Scenario, SimulationFailed, simulate
+from zlayer_consensus.testing.simulation import Read, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
 
 from ..kits import alarms
@@ -107,7 +107,7 @@ class ApplyFunctionTests(StatesTestCase):
             return state
 
         def commands(random: Random, client: int) -> Any:
-            return Query(read) if random.random() < 0.4 else keys(random, client)
+            return Read(read) if random.random() < 0.4 else keys(random, client)
 
         counts = self.passes(Scenario(function_application({}, tally), commands=commands), (0,))
         self.assertGreater(counts["ok read"], 10)

@@ -41,7 +41,7 @@ from ._reads import OnPart, RangeRead, Reader
 from ._validation import validate
 from ._watches import Watcher, Watches
 
-_DEFAULT_TIMEOUT: Final = 5.0
+_DEFAULT_TIMEOUT: Final = 10.0
 
 
 class KeyValueService:

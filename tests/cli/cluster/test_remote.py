@@ -173,7 +173,7 @@ class WatchCommandTests(RemoteTestCase):
 
     def test_watch_exits_with_14_if_the_cluster_is_unreachable(self) -> None:
         self.cluster.down = {ONE}
-        for arguments in ((), ("--revision", 2)):
+        for arguments in ((), ("--start-revision", 2)):
             self.run_program("watch", "b", "--timeout", 0.1, *arguments, exit_code=14)
 
 
@@ -245,7 +245,7 @@ class LockCommandTests(RemoteTestCase):
         for arguments in (
             ["a"],
             ["", "--", "true"],
-            ["a", "--wait", "nan", "--", "true"],
+            ["a", "--timeout", "nan", "--", "true"],
             ["a", "--ttl", 1, "--", "true"],
         ):
             self.run_program("lock", *arguments, exit_code=2)
@@ -253,8 +253,9 @@ class LockCommandTests(RemoteTestCase):
 
     def test_lock_reports_an_unreachable_cluster_rather_than_a_busy_lock(self) -> None:
         self.cluster.down = {ONE}
-        for arguments in (("--wait", 0, "--timeout", 0.1), ("--wait", 0.05)):
-            self.run_program("lock", "a", *arguments, "--", "true", exit_code=14)
+        self.patch(_remote, "_TIMEOUT", 0.1)
+        for timeout in (0, 0.05):
+            self.run_program("lock", "a", "--timeout", timeout, "--", "true", exit_code=14)
 
 
 class ClusterCommandTests(RemoteTestCase):

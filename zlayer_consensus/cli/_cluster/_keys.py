@@ -246,10 +246,12 @@ def range_command(
 @click.command("watch")
 @click.argument("key", shell_complete=_KEY.shell_complete)
 @click.option("--prefix", is_flag=True, help="Watch all keys that begin with KEY, which may then be empty.")
-@click.option("--revision", type=click.IntRange(1), help="Start at this revision, not with the next change.")
+@click.option("--start-revision", type=click.IntRange(1), help="Start at this revision, not with the next change.")
 @click.option("--limit", type=click.IntRange(1), help="Exit after this many changes.")
 @cluster_command
-def watch_command(remote: Remote, out: Output, key: str, prefix: bool, revision: int | None, limit: int | None) -> None:
+def watch_command(
+    remote: Remote, out: Output, key: str, prefix: bool, start_revision: int | None, limit: int | None
+) -> None:
     """Print each change of KEY with its revision, in order, until you interrupt the command.
 
     If a member fails, the watch continues at another, without a gap or a duplicate.
@@ -261,10 +263,10 @@ def watch_command(remote: Remote, out: Output, key: str, prefix: bool, revision:
         raise click.BadParameter("a key has at least one byte", param_hint="KEY")
 
     async def follow(client: KeyValueClient) -> None:
-        if revision:
+        if start_revision:
             await client.members()  # such a watch would wait for a cluster that is not there
         count = 0
-        async with client.watch(os.fsencode(key), prefix=prefix, start_revision=revision or 0) as stream:
+        async with client.watch(os.fsencode(key), prefix=prefix, start_revision=start_revision or 0) as stream:
             checks = LoopingCall(lambda: stream.close() if _reader_has_left() else None)
             checks.clock = client.clock
             checking = checks.start(_PIPE_INTERVAL)

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -73,12 +74,12 @@ class _GuardChannel(LineOnlyReceiver):
 class _LockedCommand:
     """One run of a command under a lock."""
 
-    def __init__(self, name: str, command: tuple[str, ...], ttl: int, wait: float | None, out: Output) -> None:
+    def __init__(self, name: str, command: tuple[str, ...], ttl: int, timeout: float | None, out: Output) -> None:
         self._out = out
         self._name = name
         self._command = command
         self._ttl = ttl
-        self._wait = wait
+        self._timeout = timeout
         self._channel = _GuardChannel()
         self._has_lock = self._is_interrupted = False
 
@@ -96,8 +97,8 @@ class _LockedCommand:
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, on_signal)
         holder = f"process {os.getpid()} on {socket.gethostname()}".encode()
-        end = reactor.seconds() + (math.inf if self._wait is None else self._wait)
-        left, has_queued = self._wait, False
+        end = reactor.seconds() + (math.inf if self._timeout is None else self._timeout)
+        left, has_queued = self._timeout, False
         while True:
             lock = client.lock(os.fsencode(self._name), ttl=self._ttl, timeout=left, value=holder)
             try:
@@ -114,11 +115,11 @@ class _LockedCommand:
                     raise self._explained(error, lock) from None
                 self._out.note(f"{error}; joining the queue again")
             await deferLater(reactor, _RETRY_SECONDS)
-            left = None if self._wait is None else max(0.0, end - reactor.seconds())
+            left = None if self._timeout is None else max(0.0, end - reactor.seconds())
 
     def _explained(self, error: ConsensusError, lock: Lock) -> Exception:
-        if isinstance(error, DeadlineExceeded) and self._wait is not None and lock.key:
-            message = f"the lock {self._name} was not acquired within {self._wait:g} s; the command has not run"
+        if isinstance(error, DeadlineExceeded) and self._timeout is not None and lock.key:
+            message = f"the lock {self._name} was not acquired within {self._timeout:g} s; the command has not run"
             return CommandFailed(message, ExitCode.LOCKED)
         if not isinstance(error, LockLost):
             return error
@@ -200,20 +201,28 @@ class _WithSeparator(click.Command):
 @click.option(
     "--ttl",
     type=click.IntRange(MIN_TTL, MAX_TTL),
-    default=30,
+    default=10,
     metavar="SECONDS",
-    help="How long the lock outlasts a holder that has crashed; by default 30.",
+    help="How long the lock outlasts a holder that has crashed; by default 10.",
 )
-@click.option("--wait", type=float, metavar="SECONDS", help="Give up after this long; by default never.")
-@cluster_command
+@click.option(
+    "--timeout", type=float, metavar="SECONDS", help="How long to wait for the lock; by default without a limit."
+)
+@partial(cluster_command, own_timeout=True)
 @click.pass_context
 def lock_command(
-    ctx: click.Context, remote: Remote, out: Output, name: str, command: tuple[str, ...], ttl: int, wait: float | None
+    ctx: click.Context,
+    remote: Remote,
+    out: Output,
+    name: str,
+    command: tuple[str, ...],
+    ttl: int,
+    timeout: float | None,
 ) -> None:
     """Wait for the lock NAME, run COMMAND, and release the lock.
 
     \b
-      zconsensus lock backup --wait 0 -- pg_dump --file shop.sql shop
+      zconsensus lock backup --timeout 0 -- pg_dump --file shop.sql shop
 
     If the lock cannot be renewed, the command's process group gets SIGTERM, and a fifth of the TTL later SIGKILL,
     before the lock expires. ZCONSENSUS_FENCING_TOKEN in its environment is greater for each new holder.
@@ -223,7 +232,7 @@ def lock_command(
     """
     if not name:
         raise click.BadParameter("it is empty", param_hint="NAME")
-    if wait is not None and not 0 <= wait <= MAX_TTL:  # which is false for nan, too
-        raise click.BadParameter(f"{wait:g} is not from 0 to {MAX_TTL}", param_hint="--wait")
+    if timeout is not None and not 0 <= timeout <= MAX_TTL:  # which is false for nan, too
+        raise click.BadParameter(f"{timeout:g} is not from 0 to {MAX_TTL}", param_hint="--timeout")
     with _handlers_restored(), warnings_shown(out):
-        ctx.exit(remote.ask_with_reactor(_LockedCommand(name, command, ttl, wait, out).run))
+        ctx.exit(remote.ask_with_reactor(_LockedCommand(name, command, ttl, timeout, out).run))

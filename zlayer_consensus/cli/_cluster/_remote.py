@@ -259,23 +259,26 @@ def advice_on(error: ConsensusError | None) -> str:
     return _ADVICE.get(error.reason, "") if isinstance(error, RequestRefused | MembershipRefused) else ""
 
 
-def cluster_command(command: Callable[..., Any]) -> Callable[..., Any]:
+def cluster_command(command: Callable[..., Any], *, own_timeout: bool = False) -> Callable[..., Any]:
     """Add the options that say where the cluster is, and ``--json`` and ``--color``.
 
     The command gets a :class:`Remote` and an :class:`~zlayer_consensus.cli._output.Output` as ``remote`` and ``out``.
+
+    :param own_timeout: whether the command declares ``--timeout`` itself. Its requests then have the default.
     """
 
     @wraps(command)
     def with_remote(**given: Any) -> Any:
-        remote = remote_from(**{name: given.pop(name) for name in _NAMES})
+        timeout = None if own_timeout else given.pop("timeout")
+        remote = remote_from(timeout, **{name: given.pop(name) for name in _NAMES})
         return command(remote=remote, **given)
 
-    return common_options(cluster_options(with_remote))
+    return common_options(cluster_options(with_remote, own_timeout=own_timeout))
 
 
-def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
+def cluster_options(command: Callable[..., Any], *, own_timeout: bool = False) -> Callable[..., Any]:
     """Add the options that :func:`remote_from` takes."""
-    for option in reversed(_OPTIONS):
+    for option in reversed(_OPTIONS if own_timeout else (*_OPTIONS, _TIMEOUT_OPTION)):
         command = option(command)
     return command
 
@@ -345,17 +348,15 @@ _OPTIONS = (
         envvar="ZCONSENSUS_TOKEN_FILE",
         help="A file with your token. Or set ZCONSENSUS_TOKEN to the token itself.",
     ),
-    click.option(
-        "--timeout",
-        type=float,
-        callback=_seconds,
-        metavar="SECONDS",
-        help=f"How long a request may take; by default {_TIMEOUT:g}, or {_LONG_TIMEOUT:g} for long operations.",
-    ),
 )
-
-
-_NAMES = ("timeout", *inspect.signature(find_settings).parameters)
+_TIMEOUT_OPTION = click.option(
+    "--timeout",
+    type=float,
+    callback=_seconds,
+    metavar="SECONDS",
+    help=f"How long a request may take; by default {_TIMEOUT:g}, or {_LONG_TIMEOUT:g} for long operations.",
+)
+_NAMES = tuple(inspect.signature(find_settings).parameters)
 
 
 def completions(ctx: click.Context, action: Callable[[KeyValueClient], Awaitable[list[str]]]) -> list[CompletionItem]:
@@ -364,9 +365,7 @@ def completions(ctx: click.Context, action: Callable[[KeyValueClient], Awaitable
     :param action: fetches them from the cluster.
     """
     try:
-        remote = attrs.evolve(
-            remote_from(**{name: ctx.params.get(name) for name in _NAMES}), timeout=_COMPLETION_TIMEOUT
-        )
+        remote = remote_from(_COMPLETION_TIMEOUT, **{name: ctx.params.get(name) for name in _NAMES})
         return [CompletionItem(each) for each in remote.ask(action)]
     except (ConsensusError, click.ClickException, OSError):
         return []

@@ -7,9 +7,9 @@ Time, network, disks and processes are simulated, with faults; see ``docs/simula
 
 from __future__ import annotations
 
-from ._actions import Propose, Query, Record
+from ._actions import Propose, Read, Record
 from ._scenario import Scenario
 from ._simulate import SimulationFailed, simulate
 from ._store import key_value_store
 
-__all__ = ["Propose", "Query", "Record", "Scenario", "SimulationFailed", "key_value_store", "simulate"]
+__all__ = ["Propose", "Read", "Record", "Scenario", "SimulationFailed", "key_value_store", "simulate"]

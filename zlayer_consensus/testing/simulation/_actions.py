@@ -49,7 +49,7 @@ class Propose:
 
 
 @attrs.frozen(eq=False)
-class Query:
+class Read:
     """A read that does not go through the log.
 
     :param read: a query of the class, or the function for ``read_state``, whose rules apply. A
@@ -67,7 +67,7 @@ class Query:
     seen: Callable[[Any], object] | None = None
 
 
-Action = Propose | Query
+Action = Propose | Read
 
 
 class Logged(NamedTuple):

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 from twisted.internet.defer import Deferred, fail
 
 from ...errors import CommandTooNew, UnknownCall
-from ._actions import Action, Propose, Query
+from ._actions import Action, Propose, Read
 from ._cluster import SimulatedCluster
 from ._context import Context
 from ._host import Host, Process
@@ -100,7 +100,7 @@ class Task:
                 frees_space=action.frees_space,
                 retry=self.is_retried,
             )
-        if isinstance(action, Query):
+        if isinstance(action, Read):
             return process.read(action.read, timeout, forward, linearizable=not self.stale)
         if self.barrier:
             return node.ensure_linearizable(timeout, forward=forward)
@@ -236,7 +236,7 @@ class Client:
     def _next(self) -> Task | None:
         action = self._actions(self.random, self.number)
         task = Task(self, action, action.name, self.random.choice((1, 2, 4)))
-        if isinstance(action, Query):
+        if isinstance(action, Read):
             if self.focus is not None and self.focus.stale:
                 task.stale, task.name = True, "stale read"
             return task

@@ -16,7 +16,7 @@ from ...raft import Membership
 from ...replicated import Task
 from ...storage import IPlainState, IStateMachine, verify_machine
 from ..linearizability import Model
-from ._actions import Action, Logged, Propose, Query
+from ._actions import Action, Logged, Propose, Read
 from ._plan import Plan
 
 _READS = 0.3
@@ -33,11 +33,11 @@ class Scenario:
 
     :param application: a subclass of :class:`~zlayer_consensus.Replicated`, or an ``Application``.
     :param commands: ``commands(random, client)`` returns the next request of client number ``client``: a command, a
-        query of the class, a :class:`Propose` or a :class:`Query`. All randomness must come from ``random``.
+        query of the class, a :class:`Propose` or a :class:`Read`. All randomness must come from ``random``.
         If the commands all differ, the simulator can tell a command that is applied twice from two equal commands.
     :param read: a function that clients pass to ``read_state`` between their commands. The result is copied
         (``copy.deepcopy``) and compared by value (``==``). A :class:`~zlayer_consensus.errors.DomainError` is a result,
-        too. None: clients read only if ``commands`` returns a :class:`Query`.
+        too. None: clients read only if ``commands`` returns a :class:`Read`.
     :param upgrade_to: the next release of the class, or a later version of the state machine. Every cluster then starts
         with ``application``, and is upgraded one node at a time; some nodes go back. ``commands`` returns commands of
         the later one; those that the earlier one knows are converted for its nodes. ``read`` is called with the states
@@ -115,16 +115,16 @@ class Scenario:
         def draw(random: Random, client: int) -> Action:
             command = self._commands(random, client)
             if isinstance(command, raft_types.Query) and self.is_class:
-                return Query(command)
-            return command if isinstance(command, Propose | Query) else Propose(command)
+                return Read(command)
+            return command if isinstance(command, Propose | Read) else Propose(command)
 
         def choose(random: Random, client: int) -> Action:
             if self.read is not None and random.random() < _READS:
-                return Query(self.read)
+                return Read(self.read)
             # Before the upgrade is complete, a few new commands are enough: they are only refused.
             for _ in range(_DRAWS if version() < self.new.number and random.random() > _TOO_NEW else 0):
                 action = draw(random, client)
-                if isinstance(action, Query) or self.version_needed(action.request) <= version():
+                if isinstance(action, Read) or self.version_needed(action.request) <= version():
                     return action
             return draw(random, client)
 

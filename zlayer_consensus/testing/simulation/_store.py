@@ -28,7 +28,7 @@ from ...kv import (
 from ...node import Application
 from ...storage import ApplyContext
 from ..linearizability import VersionedRegister
-from ._actions import Action, Propose, Query, Record
+from ._actions import Action, Propose, Read, Record
 from ._plan import Plan
 from ._scenario import Scenario
 
@@ -166,7 +166,7 @@ class _Clients:
     def next_of_both(self, random: Random, client: int) -> Action:
         """Return the next action of a client that also uses the commands of the next release."""
         action = self.next(random, client)
-        if isinstance(action, Query) or random.random() > _SHARE_OF_NEW:
+        if isinstance(action, Read) or random.random() > _SHARE_OF_NEW:
             return action
         return attrs.evolve(action, request=_NEW + action.request, name=f"new {action.name}")
 
@@ -201,7 +201,7 @@ class _Clients:
         return Propose(request, "delete", (Record("delete", key),), _decoded, frees_space=True)
 
     def _get(self, random: Random, key: bytes, client: int) -> Action:
-        return Query(
+        return Read(
             lambda machine: machine.get(key),
             "get",
             (Record("get", key),),
@@ -253,7 +253,7 @@ class _Clients:
             return [found.get(each) for each in keys]
 
         records = tuple(Record("get", each) for each in keys)
-        return Query(lambda machine: machine.range(b"k", b"l"), "range", records, results)
+        return Read(lambda machine: machine.range(b"k", b"l"), "range", records, results)
 
     def _invalid(self, random: Random, key: bytes, client: int) -> Action:
         return Propose(b"\x00" + self._token(random, client), "invalid")

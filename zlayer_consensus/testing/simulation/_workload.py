@@ -30,7 +30,7 @@ from ...errors import (
 )
 from ...node import Applied
 from .._in_place import RULE
-from ._actions import Propose, Query
+from ._actions import Propose, Read
 from ._checker import Checker
 from ._classes._ledger import is_timeout
 from ._client import Attempt, Client, Focus, Task
@@ -299,7 +299,7 @@ class Workload:
                     raise self._checker.violated("real time", text)
             else:
                 task.client.registered(result)
-        elif isinstance(action, Query):
+        elif isinstance(action, Read):
             index, value = result
             self._ledger.has_read(task.floor, index, action.read, value)
             index = None if self.is_class else index
