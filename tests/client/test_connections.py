@@ -20,7 +20,7 @@ from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._driver import Exchange, Request
 from zlayer_consensus.client._treq import TreqDriver
-from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, OutcomeUnknown, PeerUnreachable
+from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, PeerUnreachable
 from zlayer_consensus.kv import KeyValue, KeyValueClient, PutResult, RangeResult, Result
 from zlayer_consensus.kv._commands import dump_result
 
@@ -114,17 +114,6 @@ class SlowLinkTests(SynchronousTestCase):
         self.accept()
         self.protocol.dataReceived(b"HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n")
         self.assertIn("302, and was not from a node", str(self.failureResultOf(reading, ClusterUnreachable).value))
-
-    def test_write_fails_with_outcome_unknown_if_the_response_body_is_invalid(self) -> None:
-        for body in (b"<html>", b"\0\0\0\1\1", encode_frame([Reply(1, RESULT, b"", 0)]), b""):
-            self.setUp()
-            writing = self.client.put(b"a", b"", timeout=0.05)
-            self.accept()
-            self.respond(b'{"session": 5}')
-            while self.transport.producer is not None:
-                self.transport.producer.resumeProducing()
-            self.respond(body)
-            self.assertIn("was not from a node", str(self.failureResultOf(writing, OutcomeUnknown).value))
 
     def test_call_cancelled_while_connecting_is_not_retried(self) -> None:
         writing = self.client.put(b"a", b"")

@@ -32,7 +32,7 @@ from zlayer_consensus import aio, blocking
 from zlayer_consensus._http._resolver import Names
 from zlayer_consensus._util import sessions
 from zlayer_consensus.cli._demo._local_cluster import free_ports
-from zlayer_consensus.client import _caller, _members, _names
+from zlayer_consensus.client import _caller, _driver, _members, _names
 from zlayer_consensus.errors import (
     ClientClosed,
     ClusterUnreachable,
@@ -475,6 +475,38 @@ def test_response_that_is_not_from_a_node_is_never_a_result(
     relay.on_response = lambda *_: response
     with pytest.raises(error):
         client.put("key", "", timeout=0.5)
+
+
+@pytest.mark.parametrize(
+    ("head", "repeated"),
+    [
+        (b"HTTP/1.1 200 OK\r\n", b"Name: %b\r\n" % (b"v" * 8000)),
+        (b"HTTP/1.1 200 OK\r\nName: ", b"v" * 8000),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9999999999\r\n\r\n", b" " * 8000),
+        (b"HTTP/1.1 500 Error\r\nTransfer-Encoding: chunked\r\n\r\n", b"2000\r\n%b\r\n" % bytes(0x2000)),
+    ],
+    ids=["headers", "one header", "body", "chunks of an error"],
+)
+def test_client_stops_reading_a_response_without_an_end(
+    connect: Connect, relay: Relay, monkeypatch: pytest.MonkeyPatch, head: bytes, repeated: bytes
+) -> None:
+    def flood(_data: bytes, client: socket.socket) -> bytes:
+        try:
+            client.sendall(head)
+            for _ in range(4000):  # far more than the limits and the sockets' buffers
+                client.sendall(repeated)
+        except OSError:
+            is_cut_off.set_result(True)
+        else:
+            is_cut_off.set_result(False)
+        raise ConnectionResetError
+
+    monkeypatch.setattr(_driver, "MAX_RESPONSE_BYTES", 1 << 18)
+    is_cut_off, client = Future[bool](), connect(relay.address)
+    relay.on_response = flood
+    with pytest.raises(ClusterUnreachable):
+        client.status()
+    assert is_cut_off.result(60)
 
 
 # Threads and signals

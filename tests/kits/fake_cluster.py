@@ -10,6 +10,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.client import ResponseNeverReceived
 from twisted.web.iweb import IAgent
+from twisted.web.resource import Resource
 from zope.interface import implementer
 
 from tests.kits.fake_node import FakeNode
@@ -23,6 +24,20 @@ from zlayer_consensus.kv import KeyValueClient
 
 ONE, TWO, THREE = (f"10.0.0.{each}:8000" for each in (1, 2, 3))
 TUNNEL = "127.0.0.1:9000"
+
+
+class Canned(Resource):
+    """Gives every request the same response."""
+
+    isLeaf = True
+
+    def __init__(self, status: int, body: bytes) -> None:
+        super().__init__()
+        self._status, self._body = status, body
+
+    def render(self, request: Any) -> bytes:
+        request.setResponseCode(self._status)
+        return self._body
 
 
 @implementer(IAgent)
@@ -49,8 +64,19 @@ class FakeCluster:
         self.silent: set[str] = set()
         self.losing_responses: set[str] = set()
         """Addresses that execute a request, but drop the connection before responding, except for the status."""
+        self._replacing: set[str] = set()
+        self._replaced_target = ""
+        self._replacement: Any = self._recovering
         self.requests: list[tuple[str, str]] = []
         """Address, and method and path, of the requests that are not for the status."""
+
+    def replace_responses(self, status: int, body: bytes, *addresses: str, target: str = "") -> None:
+        """Make addresses respond as a broken proxy does; by default all of them.
+
+        :param target: the start of the paths that are affected. By default, all but that of the status are.
+        """
+        self._replacing, self._replaced_target = set(addresses or (ONE, TWO, THREE)), target
+        self._replacement = RequestTraversalAgent(Canned(status, body))
 
     def flush(self) -> None:
         """Deliver pending data, and the requests that follow from it."""
@@ -58,6 +84,7 @@ class FakeCluster:
             self._agent.flush()
             self._recovering.flush()
             self._other_agent.flush()
+            self._replacement.flush()
 
     def request(self, method: bytes, uri: bytes, headers: Any = None, bodyProducer: Any = None) -> Deferred[Any]:
         """Respond or fail, as configured for the address."""
@@ -75,6 +102,12 @@ class FakeCluster:
             if bodyProducer is not None:
                 bodyProducer.startProducing(Sink())
             return Deferred()
+        is_affected = f"/{target}".startswith(self._replaced_target) if self._replaced_target else target != "v1/status"
+        if address in self._replacing and is_affected:
+            if bodyProducer is not None:
+                bodyProducer.startProducing(Sink())
+            replaced: Deferred[Any] = self._replacement.request(b"GET", uri)
+            return replaced
         agent = self._other_agent if address in self.foreign else self._agent
         self._node.node_id = {TWO: 2, THREE: 3}.get(address, 1)
         response: Deferred[Any] = agent.request(method, uri, headers, bodyProducer)

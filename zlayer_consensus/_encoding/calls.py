@@ -20,6 +20,11 @@ WAIT_HEADER: Final = "X-ZLayer-Wait-Ms"
 """How long the queries of a request may wait before they start. The rest of their timeouts is for their work."""
 MAX_CALLS: Final = 64
 """The most calls in one request."""
+MAX_RESPONSE_BYTES: Final = 64 << 20
+"""The most that a client takes in one piece: a frame, a message of a watch, or the body of another response. The
+largest of the store is an event with two values of 16 MiB, in base64."""
+MAX_REPLY_BYTES: Final = MAX_RESPONSE_BYTES - (1 << 20)
+"""The most data in the replies of one frame, and so the largest result that a node sends."""
 RESULT, NOT_YET, PART = 200, 204, 206
 """The statuses of a result, of a wait that has ended without one, and of a part that comes before a result. Errors have
 their HTTP status."""
@@ -84,7 +89,9 @@ def decode_calls(body: bytes) -> list[Call]:
 
 
 def encode_frame(replies: Sequence[Reply]) -> bytes:
-    """Return a part of the body of a response."""
+    """Return a part of the body of a response. Replies that are too large together get a frame each."""
+    if len(replies) > 1 and sum(len(each.data) for each in replies) > MAX_REPLY_BYTES:
+        return b"".join(encode_frame([each]) for each in replies)
     data = cbor.dumps(list(map(list, replies)), canonical=False)
     return _LENGTH.pack(len(data)) + data
 
@@ -92,11 +99,16 @@ def encode_frame(replies: Sequence[Reply]) -> bytes:
 def take_frames(buffer: bytearray) -> list[Reply]:
     """Remove the complete frames from the start of a buffer, and return their replies.
 
-    :raises ValueError: if a frame is invalid.
+    :raises ValueError: if a frame is invalid, or will be too large.
     """
     replies: list[Reply] = []
-    while len(buffer) >= _LENGTH.size and len(buffer) >= (end := _LENGTH.size + _LENGTH.unpack_from(buffer)[0]):
-        replies += validate(cbor.loads(bytes(buffer[_LENGTH.size : end]), schema=True), list[Reply], "replies")
+    while len(buffer) >= _LENGTH.size:
+        if (length := _LENGTH.unpack_from(buffer)[0]) > MAX_RESPONSE_BYTES:
+            raise ValueError(f"a frame has {length} bytes")
+        if len(buffer) < (end := _LENGTH.size + length):
+            break
+        plain = cbor.loads(bytes(buffer[_LENGTH.size : end]), max_items=cbor.MANY_ITEMS, schema=True)
+        replies += validate(plain, list[Reply], "replies")
         del buffer[:end]
     return replies
 

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from ..tls import ClientTls, PeerTls
 
 _UNSENT_BYTES: Final = 64 << 10
+_MAX_HEAD_BYTES: Final = 256 << 10
+"""The most that may arrive before a response's body. Twisted limits the length of headers, but not their number."""
 
 _log = Logger("zlayer_consensus.network")
 
@@ -57,15 +59,25 @@ class _Connections:
     def request(self, connection: Any, request: IClientRequest) -> Deferred[IResponse]:
         """Send a request over one of the connections."""
         self._requests += 1
-        number = self._requests
+        number, head_bytes, receive = self._requests, 0, connection.dataReceived
+
+        def receive_head(data: bytes) -> None:
+            nonlocal head_bytes
+            if head_bytes > _MAX_HEAD_BYTES:
+                _abort(connection)
+            else:
+                head_bytes += len(data)
+                receive(data)
 
         def ended(result: Any) -> Any:
+            del connection.dataReceived
             if isinstance(result, Failure):
                 self.close_idle(silent_since=number)
             else:
                 self.note_alive(connection)
             return result
 
+        connection.dataReceived = receive_head
         response: Deferred[IResponse] = connection.request(request)
         return response.addBoth(ended)
 

@@ -15,6 +15,10 @@ from ._driver import JSON as JSON
 from ._driver import Request as Request
 from ._json import JsonClient as JsonClient
 from ._members import Retry as Retry
+from ._responses import CallResponse as CallResponse
+from ._responses import json_as as json_as
+from ._responses import MALFORMED as MALFORMED
+from ._responses import Response as Response
 from ._settings import complete_settings as complete_settings
 from ._settings import DEFAULT_ENDPOINTS as DEFAULT_ENDPOINTS
 from ._settings import find_settings as find_settings

@@ -7,7 +7,7 @@ from typing import Any, TypeVar, cast
 
 from .._encoding.raft_types import Description, Query, RaftTypes, description_of
 from ..errors import DomainError, RequestRefused, ResultUnavailable, for_python
-from ._calls import Calls
+from ._calls import Calls, unparsed
 from ._cluster_calls import ClusterCalls
 
 _T = TypeVar("_T")
@@ -24,7 +24,7 @@ class ApplicationCalls:
     async def propose(self, command: Any, timeout: float | None) -> Any:
         """Have a command applied, at most once."""
         seconds, data = self._cluster.limit(timeout), self._types.client_command_codec.encode(command)
-        response = await self._with_own_refusals(self._calls.propose(data, seconds))
+        response = await self._with_own_refusals(self._calls.propose(data, seconds, unparsed))
         try:
             return self._types.response_codec(command).decode(response.body)
         except Exception as error:  # the application's classes may raise anything
@@ -33,7 +33,7 @@ class ApplicationCalls:
     async def query(self, query: Query[_T, Any], timeout: float | None, linearizable: bool) -> _T:
         """Return the result of a query."""
         seconds, data = self._cluster.limit(timeout), self._types.client_query_codec.encode(query)
-        response = await self._with_own_refusals(self._calls.query(data, seconds, linearizable))
+        response = await self._with_own_refusals(self._calls.query(data, seconds, linearizable, unparsed))
         return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
 
     async def wait_until(self, query: Query[_T | None, Any], timeout: float | None) -> _T:

@@ -24,13 +24,12 @@ from .._util.waiting import Event, Waiter, wait
 from ..errors import DeadlineExceeded, PeerUnreachable
 from ._caller import Caller
 from ._driver import Loop, Request, node_timeout
-from ._responses import CallResponse, Response
+from ._responses import NOT_A_NODE, CallResponse, Response
 
 BATCH_BYTES: Final = 64 << 10
 """The size at which a batch is complete. A call that is as large needs a request of its own."""
 _HOLD_SECONDS: Final = 0.005
 """How long calls wait for the end of the request before them."""
-_NOT_A_NODE: Final = "the response was not from a node"
 
 
 class Batches:
@@ -229,7 +228,7 @@ class _Batch:
         self._deliver()
         if self._unanswered:
             if isinstance(rest, Response) and rest.status < 300:
-                rest = PeerUnreachable(self._url, _NOT_A_NODE, sent=True)
+                rest = PeerUnreachable(self._url, NOT_A_NODE, sent=True)
             _end(self._unanswered.values(), rest)
 
     def _received(self, data: bytes) -> None:
@@ -242,7 +241,7 @@ class _Batch:
                 else:
                     self._answered.append((self._unanswered.pop(reply.position), reply))
         except (ValueError, KeyError):
-            raise PeerUnreachable(self._url, _NOT_A_NODE, sent=True) from None
+            raise PeerUnreachable(self._url, NOT_A_NODE, sent=True) from None
         if self._unanswered:  # otherwise the response ends now, which frees the connection for the callers' next calls
             self._deliver()
 

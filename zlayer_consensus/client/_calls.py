@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Annotated, Any, Final, TypeVar
 
-from .._encoding.calls import CONTENT_TYPE, NOT_YET, CallKind
+from msgspec import Meta
+
+from .._encoding.calls import CONTENT_TYPE, NOT_YET, RESULT, CallKind
 from .._util.retries import is_temporary
 from .._util.sessions import Sessions
 from .._util.waiting import reply_margin, wait
 from ..errors import ConsensusError, DeadlineExceeded, ProposalTooLarge, RequestRefused
 from ._driver import JSON, Request
 from ._members import Members, Retry
-from ._responses import CallResponse
+from ._responses import CallResponse, Response, json_field
 
+_T = TypeVar("_T")
+_SESSION: Any = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 _REGISTER: Final = Request("POST", "/v1/sessions", b"{}", JSON, waits=True)
 _ROUND_SECONDS: Final = 30.0
 """The timeout of each repetition of a wait. It leaves time to try several silent members."""
@@ -24,6 +29,8 @@ _PAUSE_SECONDS: Final = 0.5
 class Calls:
     """Sends commands and queries, each with as many attempts as fit into its timeout.
 
+    The parameter ``parse`` of a method makes its result; see :meth:`Members.send`.
+
     :param application: the name of the application, which nodes compare with theirs.
     """
 
@@ -32,23 +39,25 @@ class Calls:
         self._headers = {"Content-Type": CONTENT_TYPE, "X-ZLayer-Application": application}
         self._sessions = Sessions(members.caller.driver, self._register)
 
-    async def propose(self, data: bytes, timeout: float) -> CallResponse:
+    async def propose(self, data: bytes, timeout: float, parse: Callable[[CallResponse], _T]) -> _T:
         """Send a command in a session."""
         try:
-            return await self._sessions.write(partial(self._send_command, data), timeout)
+            return await self._sessions.write(partial(self._send_command, data, parse), timeout)
         except RequestRefused as error:
             if error.reason == "body_too_large":  # so far above the limit that the node has not even read it
                 raise ProposalTooLarge(len(data), error.details.get("limit", 0)) from None
             raise
 
-    async def propose_repeatable(self, data: bytes, timeout: float, silence: float | None) -> CallResponse:
+    async def propose_repeatable(
+        self, data: bytes, timeout: float, silence: float | None, parse: Callable[[CallResponse], _T]
+    ) -> _T:
         """Send a command that may be applied twice. With ``silence`` (see :class:`Request`), it waits for no other."""
-        return await self._send(data, (CallKind.COMMAND, 0, 0), timeout, Retry.ALWAYS, silence)
+        return await self._send(data, (CallKind.COMMAND, 0, 0), timeout, Retry.ALWAYS, parse, silence)
 
-    async def query(self, data: bytes, timeout: float, linearizable: bool) -> CallResponse:
+    async def query(self, data: bytes, timeout: float, linearizable: bool, parse: Callable[[CallResponse], _T]) -> _T:
         """Send a query."""
         kind = CallKind.QUERY if linearizable else CallKind.STALE_QUERY
-        return await self._send(data, (kind, 0, 0), timeout, Retry.ALWAYS)
+        return await self._send(data, (kind, 0, 0), timeout, Retry.ALWAYS, parse)
 
     async def wait(self, data: bytes, timeout: float | None) -> CallResponse:
         """Repeat a query until it is true, however long the cluster is unavailable. None is no time limit."""
@@ -61,7 +70,7 @@ class Calls:
         while True:
             try:
                 await self._members.discover(seconds())
-                response = await self._send(data, (CallKind.WAIT, 0, 0), seconds(), Retry.ALWAYS)
+                response = await self._send(data, (CallKind.WAIT, 0, 0), seconds(), Retry.ALWAYS, unparsed)
             except ConsensusError as error:
                 if not is_temporary(error) or not seconds() > _PAUSE_SECONDS + max(0.0, reply_margin(limit)):
                     raise
@@ -76,17 +85,35 @@ class Calls:
                 raise DeadlineExceeded("waiting for a condition on the state", limit)
             is_logged = False
 
-    async def _send_command(self, data: bytes, session: int, sequence: int, timeout: float) -> CallResponse:
+    async def _send_command(
+        self, data: bytes, parse: Callable[[CallResponse], _T], session: int, sequence: int, timeout: float
+    ) -> _T:
         retry = Retry.IN_SESSION if session else Retry.UNLESS_DONE
-        return await self._send(data, (CallKind.COMMAND, session, sequence), timeout, retry)
+        return await self._send(data, (CallKind.COMMAND, session, sequence), timeout, retry, parse)
 
     async def _send(
-        self, data: bytes, call: tuple[CallKind, int, int], timeout: float, retry: Retry, silence: float | None = None
-    ) -> CallResponse:
+        self,
+        data: bytes,
+        call: tuple[CallKind, int, int],
+        timeout: float,
+        retry: Retry,
+        parse: Callable[[CallResponse], _T],
+        silence: float | None = None,
+    ) -> _T:
         request = Request("POST", "/v1/calls", data, self._headers, waits=True, silence=silence, call=call)
-        response = await self._members.send(request, timeout, retry)
-        assert isinstance(response, CallResponse)
-        return response
+
+        def parse_reply(response: Response) -> _T:
+            assert isinstance(response, CallResponse)
+            if response.status != RESULT and not (response.status == NOT_YET and request.is_wait):
+                raise ValueError("a reply to this call cannot have this status")
+            return parse(response)
+
+        return await self._members.send(request, timeout, retry, parse_reply)
 
     async def _register(self, timeout: float) -> int:
-        return int((await self._members.send(_REGISTER, timeout, Retry.ALWAYS)).json["session"])
+        return await self._members.send(_REGISTER, timeout, Retry.ALWAYS, json_field("session", _SESSION))
+
+
+def unparsed(response: CallResponse) -> CallResponse:
+    """Return a reply as it is. If a result does not have an application's type, another member would send the same."""
+    return response

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
-
-import msgspec
 
 from ..status import ClusterStatus, LogPosition, MembershipStatus, Status
 from ._caller import Caller
 from ._driver import JSON, Driver, Request
 from ._members import STATUS, Members, Retry
-from ._responses import Response
+from ._responses import Parse, Response, json_as, json_field
 from ._settings import KnownCluster
 
 _T = TypeVar("_T")
+_MEMBERSHIP: Final = json_as(MembershipStatus)
+_INDEX_HEADER: Final = b"x-zlayer-index"
 
 
 class ClusterCalls:
@@ -51,15 +51,15 @@ class ClusterCalls:
 
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of one member. With Twisted, ``at`` chooses which."""
-        return _decoded(await self.send(STATUS, timeout, Retry.NEVER), Status)
+        return await self.send(STATUS, timeout, Retry.NEVER, json_as(Status))
 
     async def cluster(self, *, timeout: float | None = None) -> ClusterStatus:
         """Return the status of all members, as collected by one of them."""
-        return _decoded(await self.send(Request("GET", "/v1/cluster"), timeout, Retry.ALWAYS), ClusterStatus)
+        return await self.send(Request("GET", "/v1/cluster"), timeout, Retry.ALWAYS, json_as(ClusterStatus))
 
     async def members(self, *, timeout: float | None = None) -> MembershipStatus:
         """Return the members of the cluster."""
-        return _decoded(await self.send(Request("GET", "/v1/members"), timeout, Retry.ALWAYS), MembershipStatus)
+        return await self.send(Request("GET", "/v1/members"), timeout, Retry.ALWAYS, _MEMBERSHIP)
 
     async def add_member(
         self,
@@ -85,11 +85,11 @@ class ClusterCalls:
         body: dict[str, Any] = {"name" if isinstance(node_id, str) else "id": node_id}
         body |= {"peer_address": peer_address, "client_address": client_address}
         body |= {"role": "voter"} if voter else {"auto_promote": auto_promote, "wait": wait}
-        return _membership(await self._post("/v1/members", body, timeout))
+        return await self._post("/v1/members", body, timeout, _MEMBERSHIP)
 
     async def promote_member(self, node_id: int, *, timeout: float | None = None) -> MembershipStatus:
         """Promote a learner to voter once it has caught up."""
-        return _membership(await self._post(f"/v1/members/{node_id}/promote", {}, timeout))
+        return await self._post(f"/v1/members/{node_id}/promote", {}, timeout, _MEMBERSHIP)
 
     async def move_member(
         self,
@@ -106,8 +106,9 @@ class ClusterCalls:
         """
         body = {"peer_address": peer_address, "client_address": client_address}
         options = {"force": "yes" if force else None}
-        found = await self._post(f"/v1/members/{node_id}/address", body, timeout, method="PUT", options=options)
-        return _membership(found)
+        return await self._post(
+            f"/v1/members/{node_id}/address", body, timeout, _MEMBERSHIP, method="PUT", options=options
+        )
 
     async def replace_member(
         self, node_id: int, peer_address: str = "", *, timeout: float | None = None
@@ -119,8 +120,7 @@ class ClusterCalls:
 
         :param peer_address: where it runs now, if that is not its address in the cluster.
         """
-        found = await self._post(f"/v1/members/{node_id}/replace", {"peer_address": peer_address}, timeout)
-        return _membership(found)
+        return await self._post(f"/v1/members/{node_id}/replace", {"peer_address": peer_address}, timeout, _MEMBERSHIP)
 
     async def remove_member(
         self, node_id: int, *, retain: bool = False, force: bool = False, timeout: float | None = None
@@ -131,13 +131,12 @@ class ClusterCalls:
         :param force: whether to remove it even if no majority of the remaining voters can be reached.
         """
         options = {"retain": "yes" if retain else None, "force": "yes" if force else None}
-        found = await self._post(f"/v1/members/{node_id}", None, timeout, method="DELETE", options=options)
-        return _membership(found)
+        return await self._post(f"/v1/members/{node_id}", None, timeout, _MEMBERSHIP, method="DELETE", options=options)
 
     async def transfer(self, target: int | None = None, *, timeout: float | None = None) -> int:
         """Transfer leadership to a voter, by default the most up-to-date one; return the new leader's id."""
         body = {} if target is None else {"target": target}
-        return int((await self._post("/v1/transfer", body, timeout))["leader_id"])
+        return await self._post("/v1/transfer", body, timeout, json_field("leader_id", int))
 
     async def snapshot(self, node_id: int | None = None, *, timeout: float | None = None) -> LogPosition:
         """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member.
@@ -146,8 +145,7 @@ class ClusterCalls:
         """
         body = json.dumps({} if node_id is None else {"id": node_id}).encode()
         request = Request("POST", "/v1/snapshot", body, JSON, is_long=True)
-        found = (await self.send(request, timeout, Retry.NEVER)).json["snapshot"]
-        return LogPosition(found["term"], found["index"])
+        return await self.send(request, timeout, Retry.NEVER, json_field("snapshot", LogPosition))
 
     async def check_writes(self, *, timeout: float | None = None) -> int:
         """Verify that writes through one member work, by committing a no-op entry; return its index.
@@ -155,8 +153,8 @@ class ClusterCalls:
         Use :meth:`at` to choose the member. See :meth:`ConsensusNode.check_writes
         <zlayer_consensus.node.ConsensusNode.check_writes>`.
         """
-        response = await self.send(Request("POST", "/v1/check", b"{}", JSON, waits=True), timeout, Retry.NEVER)
-        return int(response.json["index"])
+        request = Request("POST", "/v1/check", b"{}", JSON, waits=True)
+        return await self.send(request, timeout, Retry.NEVER, json_field("index", int))
 
     async def backup(
         self, on_chunk: Callable[[bytes], object], *, stale: bool = False, timeout: float | None = None
@@ -169,8 +167,9 @@ class ClusterCalls:
         :return: the log index of the state.
         :raises PeerUnreachable: if the file ends too early.
         """
-        request = Request("GET", "/v1/backup" + _query(consistency="stale" if stale else None), is_long=True)
-        return int((await self.send(request, timeout, Retry.NEVER, on_chunk)).header(b"x-zlayer-index"))
+        target = "/v1/backup" + _query(consistency="stale" if stale else None)
+        request = Request("GET", target, is_long=True, required_header=_INDEX_HEADER)
+        return await self.send(request, timeout, Retry.NEVER, _index_of, on_chunk)
 
     # Requests
 
@@ -180,24 +179,30 @@ class ClusterCalls:
         return self.timeout if timeout is None else timeout
 
     async def send(
-        self, request: Request, timeout: float | None, retry: Retry, on_chunk: Callable[[bytes], object] | None = None
-    ) -> Response:
+        self,
+        request: Request,
+        timeout: float | None,
+        retry: Retry,
+        parse: Parse[_T],
+        on_chunk: Callable[[bytes], object] | None = None,
+    ) -> _T:
         """See :meth:`Members.send`."""
-        return await self.connection.send(request, self.limit(timeout), retry, on_chunk)
+        return await self.connection.send(request, self.limit(timeout), retry, parse, on_chunk)
 
     async def _post(
         self,
         path: str,
         value: Any,
         timeout: float | None,
+        parse: Parse[_T],
         *,
         method: str = "POST",
         options: Mapping[str, str | None] | None = None,
-    ) -> Any:
+    ) -> _T:
         """Send an administrative request, for which the node may use the whole timeout."""
         body = b"" if value is None else json.dumps(value).encode()
         request = Request(method, path + _query(**(options or {})), body, JSON, waits=True, is_long=True)
-        return (await self.send(request, timeout, Retry.UNLESS_DONE)).json
+        return await self.send(request, timeout, Retry.UNLESS_DONE, parse)
 
 
 def _query(**options: str | bytes | int | None) -> str:
@@ -206,9 +211,5 @@ def _query(**options: str | bytes | int | None) -> str:
     return "?" + urlencode(given) if given else ""
 
 
-def _decoded(response: Response, kind: type[_T]) -> _T:
-    return msgspec.json.decode(response.body, type=kind)
-
-
-def _membership(plain: Any) -> MembershipStatus:
-    return msgspec.convert(plain, MembershipStatus)
+def _index_of(backup: Response) -> int:
+    return int(backup.header(_INDEX_HEADER))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
 
-from .._encoding.calls import CallKind
+from .._encoding.calls import MAX_RESPONSE_BYTES, CallKind
 from .._util.waiting import Event, Timing, reply_margin
 from ..errors import PeerUnreachable
 from ._responses import Response
@@ -36,6 +36,7 @@ class Request(NamedTuple):
     :param stream: for a response without an end, and only with Twisted: returns a protocol for its body, given the
         node's URL. The request is then complete with the head of a successful response.
     :param call: the kind, the session and the sequence, if this is one call for a batch. The body is then its data.
+    :param required_header: in lower case. No chunk of a response without this header is passed to the consumer.
     """
 
     method: str
@@ -47,6 +48,7 @@ class Request(NamedTuple):
     silence: float | None = None
     stream: Callable[[str], Any] | None = None
     call: tuple[CallKind, int, int] | None = None
+    required_header: bytes = b""
 
     @property
     def is_wait(self) -> bool:
@@ -91,7 +93,7 @@ class Exchange:
         self._silence = silence
         self._timeout = timeout
         self._on_chunk = on_chunk
-        self._parts: list[bytes] = []
+        self._body = bytearray()
         self._has_progressed = self._has_delivered = False
 
     def progressed(self) -> None:
@@ -99,17 +101,27 @@ class Exchange:
         self._has_progressed = True
         self.due = min(self._timing.seconds() + self._silence, self.started + self._timeout)
 
-    def received(self, status: int, data: bytes) -> None:
-        """Take a chunk of the response's body. This raises what the consumer raises."""
-        if self._on_chunk is not None and status == 200:
+    def received(self, status: int, headers: Mapping[bytes, bytes], data: bytes) -> None:
+        """Take a chunk of the response's body. This raises what the consumer raises.
+
+        :raises PeerUnreachable: if the body is too large.
+        """
+        if self._on_chunk is not None and (self._has_delivered or self._is_for_consumer(status, headers)):
             self._has_delivered = True
             self._on_chunk(data)
+        elif len(self._body) + len(data) <= MAX_RESPONSE_BYTES:
+            self._body += data
         else:
-            self._parts.append(data)
+            self._body.clear()
+            raise self.failure(f"the response had more than {MAX_RESPONSE_BYTES:,} bytes", sent=True)
+
+    def _is_for_consumer(self, status: int, headers: Mapping[bytes, bytes]) -> bool:
+        name = self.request.required_header
+        return status == 200 and (not name or name in map(bytes.lower, headers))
 
     def response(self, status: int, headers: Mapping[bytes, bytes]) -> Response:
         """Return the complete response."""
-        return Response(status, headers, b"".join(self._parts))
+        return Response(status, headers, bytes(self._body))
 
     @property
     def timeout_reason(self) -> str:

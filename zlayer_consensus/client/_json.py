@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 from .._encoding.calls import ANY_IN_JSON
@@ -12,23 +12,33 @@ from ._calls import Calls
 from ._cluster import ClusterClient
 from ._driver import JSON, Request
 from ._members import Retry
+from ._responses import Response, json_as
+
+_T = TypeVar("_T")
 
 
 class JsonClient(ClusterClient):
     """Sends calls in JSON to whichever application a cluster runs. The node converts them, and their results."""
 
-    async def call(self, call: bytes, is_query: bool, linearizable: bool = True) -> bytes:
+    async def call(self, call: bytes, is_query: bool, linearizable: bool = True) -> Any:
         """Return the result of ``{"NAME": {"PARAMETER": ...}}``. A command is applied at most once."""
         calls, timeout = Calls(self._cluster.connection, ANY_IN_JSON), self._cluster.limit(None)
-        response = await (calls.query(call, timeout, linearizable) if is_query else calls.propose(call, timeout))
-        return response.body
+        if is_query:
+            return await calls.query(call, timeout, linearizable, _any_json)
+        return await calls.propose(call, timeout, _any_json)
 
-    async def get(self, path: str, options: Mapping[str, object]) -> Any:
-        """Return the JSON at a path. Options that are None are left out."""
+    async def get(self, path: str, options: Mapping[str, object], kind: type[_T]) -> _T:
+        """Return the JSON at a path, as a ``kind``. Options that are None are left out."""
         query = urlencode({name: value for name, value in options.items() if value is not None})
-        return (await self._cluster.send(Request("GET", f"{path}?{query}", waits=True), None, Retry.ALWAYS)).json
+        request = Request("GET", f"{path}?{query}", waits=True)
+        return await self._cluster.send(request, None, Retry.ALWAYS, json_as(kind))
 
-    async def post(self, path: str, body: object, is_repeatable: bool = False) -> Any:
-        """Send JSON, and return that of the response. Unless it is repeatable, it takes effect at most once."""
+    async def post(self, path: str, body: object, kind: type[_T], is_repeatable: bool = False) -> _T:
+        """Send JSON, and return that of the response as a ``kind``. Unless repeatable, it takes effect at most once."""
         request = Request("POST", path, json.dumps(body).encode(), JSON, waits=True, is_long=True)
-        return (await self._cluster.send(request, None, Retry.ALWAYS if is_repeatable else Retry.UNLESS_DONE)).json
+        retry = Retry.ALWAYS if is_repeatable else Retry.UNLESS_DONE
+        return await self._cluster.send(request, None, retry, json_as(kind))
+
+
+def _any_json(response: Response) -> Any:
+    return json.loads(response.body)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import attrs
 
@@ -30,7 +31,7 @@ from ..errors import (
 from ._batches import Batches
 from ._caller import Caller
 from ._driver import CLOSED_BY_PEER, Request, ResponseTruncated
-from ._responses import Response
+from ._responses import MALFORMED, NOT_A_NODE, Parse, Response
 from ._settings import KnownCluster
 
 _AVOID_SECONDS: Final = 5.0
@@ -40,6 +41,13 @@ _DISCOVERY_INTERVAL: Final = 10.0
 _IDLE_DISCOVERY_INTERVAL: Final = 120.0
 """The same for a client that only waits, as thousands may."""
 STATUS: Final = Request("GET", "/v1/status")
+_NOT_PASSED_ON: Final = frozenset({301, 302, 307, 308, 400, 401, 404, 405, 407, 411, 413, 414, 415, 421, 429, 431})
+"""The statuses with which a proxy refuses a request itself. Others, such as 403 and 408, may replace a response."""
+_FAILED_MIDWAY: Final = frozenset({500, 502, 504})
+"""The statuses of errors that may have changed something, for those whose class this version does not know."""
+_CLUSTER_ID_BYTES: Final = 16
+
+_T = TypeVar("_T")
 
 
 class Retry(Enum):
@@ -89,13 +97,19 @@ class Members:
     async def discover(self, timeout: float) -> None:
         """Learn about the other members now, unless that is done. Otherwise it happens after the first response."""
         if self._discover and not self._cluster.learned:
-            await self.send(STATUS, timeout, Retry.ALWAYS)
+            await self.send(STATUS, timeout, Retry.ALWAYS, lambda _: None)
 
     async def send(
-        self, request: Request, timeout: float, retry: Retry, on_chunk: Callable[[bytes], object] | None = None
-    ) -> Response:
+        self,
+        request: Request,
+        timeout: float,
+        retry: Retry,
+        parse: Parse[_T],
+        on_chunk: Callable[[bytes], object] | None = None,
+    ) -> _T:
         """Send a request until it succeeds, is refused, or times out.
 
+        :param parse: makes the result. A response that it cannot read counts as a lost one.
         :param on_chunk: see :meth:`Caller.call`. With it, ``timeout`` limits only the silence of the response.
         :raises ConsensusError: the last error. It is :exc:`OutcomeUnknown` if one of the attempts may have changed
             something, and :exc:`DeadlineExceeded` if other requests have occupied all connections.
@@ -103,12 +117,17 @@ class Members:
         if not timeout > 0:
             raise DeadlineExceeded("the call", timeout)
         if (slots := self.caller.slots_for(request)) is None:
-            return await self._send(request, timeout, retry, on_chunk)
-        return await slots.run(lambda left: self._send(request, left, retry, on_chunk), timeout)
+            return await self._send(request, timeout, retry, parse, on_chunk)
+        return await slots.run(lambda left: self._send(request, left, retry, parse, on_chunk), timeout)
 
     async def _send(
-        self, request: Request, timeout: float, retry: Retry, on_chunk: Callable[[bytes], object] | None
-    ) -> Response:
+        self,
+        request: Request,
+        timeout: float,
+        retry: Retry,
+        parse: Parse[_T],
+        on_chunk: Callable[[bytes], object] | None,
+    ) -> _T:
         end = self._driver.seconds() + timeout
         # A write that is sent at the last moment would only turn a definite failure into an unknown outcome.
         last_start = end - reply_margin(timeout)
@@ -136,6 +155,7 @@ class Members:
                 attempts.silence = timeout  # no later attempt needs the time
             try:
                 response = await self._attempt(url, request, attempts, end, on_chunk)
+                results = [_parsed(url, response, parse)] if response.status < 300 else []
             except ResponseTruncated:
                 raise
             except DeadlineExceeded as error:
@@ -157,12 +177,12 @@ class Members:
                 interval = _IDLE_DISCOVERY_INTERVAL if request.is_wait else _DISCOVERY_INTERVAL
                 if self._discover and self.caller.cluster.id and now >= self._discovered_at + interval:
                     await self._follow(end - now, now - started)
-            if response.status < 300:
+            if results:
                 if request.waits and not (request.is_long or request.silence or request.is_wait):
                     # The time of a query is also that of its work, during which its node is not silent.
                     is_query = request.call is not None and request.call[0] is not CallKind.COMMAND
                     self._silence = min(allowed, silence) if is_query else allowed
-                return response
+                return results[0]
             self._redirect(url, attempts.refused(url, response))
 
     async def _attempt(
@@ -217,10 +237,7 @@ class Members:
     def _identify(self, url: str, status: Response) -> Response:
         """Take the cluster's id from a member's status, unless it is known."""
         if status.status == 200:
-            try:
-                found = bytes.fromhex(status.json["cluster_id"]).hex()
-            except (ValueError, LookupError, TypeError, RecursionError):
-                raise PeerUnreachable(url, "the response was not from a node", sent=False) from None
+            found = _parsed(url, status, _cluster_id_of)
             self.caller.cluster.id = self.caller.cluster.id or found
         return status
 
@@ -261,7 +278,7 @@ class Members:
     async def _discover_leader(self, timeout: float, leader_timeout: float) -> None:
         cluster = self._cluster
         # No response, or one that comes from another kind of server.
-        with suppress(PeerUnreachable, ValueError, LookupError, TypeError, RecursionError):
+        with suppress(PeerUnreachable, *MALFORMED):
             status = await self._status(cluster.current, timeout)
             found = [cluster.url(each["client_address"]) for each in status["members"] if each["client_address"]]
             cluster.learned = found or cluster.learned
@@ -273,7 +290,25 @@ class Members:
 
     async def _status(self, url: str, timeout: float) -> Any:
         response = await self.caller.call(url, STATUS, timeout, timeout)
-        return response.json if response.status == 200 else {}
+        return json.loads(response.body) if response.status == 200 else {}
+
+
+def _parsed(url: str, response: Response, parse: Parse[_T]) -> _T:
+    """Return what a successful response says.
+
+    :raises PeerUnreachable: if it makes no sense. A proxy may have put it in place of the node's.
+    """
+    try:
+        return parse(response)
+    except MALFORMED:
+        raise PeerUnreachable(url, NOT_A_NODE, sent=True) from None
+
+
+def _cluster_id_of(status: Response) -> str:
+    found = bytes.fromhex(json.loads(status.body)["cluster_id"])
+    if len(found) not in (0, _CLUSTER_ID_BYTES):
+        raise ValueError("this is no cluster id")
+    return found.hex()
 
 
 class _Attempts:
@@ -311,7 +346,7 @@ class _Attempts:
         if error is None:
             # This comes from a proxy or from another server.
             reason = f"the response had status {response.status}, and was not from a node"
-            unknown = PeerUnreachable(url, reason, response.status >= 500)
+            unknown = PeerUnreachable(url, reason, response.status not in _NOT_PASSED_ON)
             self.unreachable(url, unknown)
             return unknown
         if isinstance(error, WrongCluster):
@@ -326,8 +361,9 @@ class _Attempts:
         if isinstance(error, DomainError | ResultUnavailable) and not isinstance(error, CommandRefused):
             # This is the command's result, whichever attempt has applied it.
             raise error
-        if error.may_have_happened:
-            self._may_have_happened(error.reason if isinstance(error, OutcomeUnknown) else str(error))
+        if error.may_have_happened or (isinstance(error, RequestRefused) and response.status in _FAILED_MIDWAY):
+            reason = error.reason if isinstance(error, OutcomeUnknown) else str(error)
+            self._may_have_happened(reason or error.code)
         if response.status not in RETRY_STATUSES or (response.status == 421 and not isinstance(error, NotLeader)):
             raise self.error()
         return error

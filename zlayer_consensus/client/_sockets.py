@@ -26,12 +26,14 @@ from .._util.waiting import Event, Waiter, wait
 from ..errors import ClientClosed
 from ._driver import CLOSED_BY_PEER, IDLE_CONNECTIONS, IDLE_TIMEOUT, Exchange
 from ._names import Address, Names
-from ._responses import Response
+from ._responses import NOT_A_NODE, Response
 
 if TYPE_CHECKING:
     from ..tls import ClientTls, TlsLayer
 
 _CHUNK_BYTES: Final = 64 << 10
+_MAX_HEAD_BYTES: Final = 256 << 10
+"""The most that may arrive without any of the body. httptools has no limit for headers or trailers."""
 _ATTEMPT_DELAY: Final = 0.01
 """Seconds between the attempts to connect to the addresses of a name; the least that RFC 8305 allows."""
 
@@ -173,6 +175,7 @@ class _Parser:
         self._headers: dict[bytes, bytes] = {}
         self._chunks: deque[bytes] = deque()
         self._unfinished = [None]
+        self._head_bytes = 0
         callbacks = SimpleNamespace(
             on_header=self._headers.__setitem__, on_body=self._chunks.append, on_message_complete=self._unfinished.pop
         )
@@ -183,14 +186,17 @@ class _Parser:
         try:
             self._parser.feed_data(data)
         except (HttpParserError, HttpParserUpgrade):
-            raise _Failed("the response was not from a node") from None
+            raise _Failed(NOT_A_NODE) from None
+        self._head_bytes = 0 if self._chunks else self._head_bytes + len(data)
+        if self._head_bytes > _MAX_HEAD_BYTES:
+            raise _Failed(NOT_A_NODE)
         status = self._parser.get_status_code()
         while self._chunks:
-            self._exchange.received(status, self._chunks.popleft())
+            self._exchange.received(status, self._headers, self._chunks.popleft())
         if self._unfinished:
             return None
         if status < 200:  # the final response would be taken for that of the next request
-            raise _Failed("the response was not from a node")
+            raise _Failed(NOT_A_NODE)
         return self._exchange.response(status, self._headers)
 
     def keeps_alive(self, response: Response) -> bool:

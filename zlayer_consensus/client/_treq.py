@@ -140,7 +140,7 @@ class _Transfer:
             return succeed(Response(response.code, headers, b"", protocol))
 
         def received(data: bytes) -> None:
-            exchange.received(response.code, data)
+            exchange.received(response.code, headers, data)
             self._progressed()
 
         self._progressed()

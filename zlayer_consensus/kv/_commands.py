@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any, Final
 
 import attrs
+import msgspec
 
 from .._encoding.raft_types import RaftTypes, declare_raft_types
 from ..errors import ConversionError, DomainError
@@ -27,14 +28,17 @@ from ._model import (
     DeleteResult,
     Grant,
     HistoryResult,
+    KeepAlive,
     KeyValue,
     LeaseResult,
     Put,
     PutResult,
     Range,
     RangeResult,
+    ResizeHistory,
     Result,
     Revoke,
+    TimeToLive,
     Txn,
     TxnResult,
     parts_of,
@@ -45,6 +49,26 @@ from ._validation import validate
 APPLICATION_NAME: Final = "kv"
 PUT, DELETE, RANGE, TXN, COMPACT, LEASE, HISTORY = 1, 2, 3, 4, 5, 6, 7
 """The first item of a result, which names its kind."""
+_KIND_OF_RESULT: Final = {
+    Put: PUT,
+    Range: RANGE,
+    Txn: TXN,
+    Compact: COMPACT,
+    ResizeHistory: HISTORY,
+    **dict.fromkeys((Delete, Revoke), DELETE),
+    **dict.fromkeys((Grant, KeepAlive, TimeToLive), LEASE),
+}
+_Pair = tuple[bytes, bytes]
+_ITEMS_OF_RESULT: Final[dict[int, tuple[Any, ...]]] = {
+    PUT: (int, int, int, _Pair),
+    DELETE: (int, int, list[_Pair]),
+    RANGE: (int, list[_Pair], bool, int),
+    TXN: (int, bool, list),
+    COMPACT: (int, int),
+    LEASE: (int, int, int, int, list[bytes]),
+    HISTORY: (int, int, int, int),
+}
+"""The types of the items after the first; see :func:`decode_result`."""
 _GET: Final = b"\0"
 _COMPACT_PUT: Final = 1
 _DECLARED: Final = 2
@@ -178,9 +202,24 @@ def dump_result(result: Result) -> bytes:
     return dumps(_plain_result(result))
 
 
-def load_result(data: bytes) -> Result:
-    """Decode the output of :func:`dump_result`."""
-    return decode_result(loads(data))
+def load_result(data: bytes, command: Command) -> Result:
+    """Decode the output of :func:`dump_result`, as a client has received it.
+
+    :raises Exception: one of the client's ``MALFORMED``, if it cannot be the result of this command.
+    """
+    plain = loads(data)
+    if plain[0] != _KIND_OF_RESULT[type(command)]:
+        raise ValueError("this is the result of another kind of command")
+    _check_items(plain)
+    return decode_result(plain)
+
+
+def _check_items(plain: Any) -> None:
+    for item, kind in zip(plain[1:], _ITEMS_OF_RESULT[plain[0]], strict=False):
+        if type(item) is not kind:
+            msgspec.convert(item, kind, builtin_types=(bytes,))
+    for each in plain[3] if plain[0] == TXN else ():
+        _check_items(each)
 
 
 def _plain_result(result: Result) -> list[Any]:

@@ -26,6 +26,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.cli import CliTestCase
 from tests.kits.fake_cluster import ONE, THREE, TUNNEL, TWO, FakeCluster
 from tests.kits.fake_node import FakeNode, member
+from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._cluster import _lease, _member, _remote, _status
@@ -535,6 +536,24 @@ class TunnelTests(RemoteTestCase):
             self.assertIn("a restore gives", self.run_program(*command, *options, exit_code=14).stderr)
         self.assertEqual(self.node.applied, 0)
         self.run_program("get", "a", "--cluster-id", "", exit_code=2)
+
+
+class BrokenServerTests(RemoteTestCase):
+    def test_commands_report_an_unavailable_cluster_if_a_response_is_not_that_of_a_node(self) -> None:
+        def connect(_remote: object, kind: Any, reactor: Any) -> Any:
+            self.cluster.reactor = reactor
+            return kind(reactor, [ONE], timeout=0.05, agent=self.cluster)
+
+        self.patch(_remote.Remote, "_connect", connect)
+        self.patch(_remote.Remote, "client", lambda remote, reactor: connect(remote, KeyValueClient, reactor))
+        ragged = b'{"columns": ["a"], "rows": [[]], "more": false, "changed": 0, "groups": [{}]}'
+        self.cluster.replace_responses(200, ragged)
+        for arguments in (["sql", "SELECT 1"], ["timers"], ["timers", "--run", "a"], ["backup", "-"]):
+            self.assertEqual(self.run_program(*arguments, exit_code=ExitCode.UNAVAILABLE).stdout, "")
+        self.cluster.replace_responses(200, encode_frame([Reply(0, RESULT, b"<html>", 0)]))
+        self.run_program("query", "name", exit_code=ExitCode.UNAVAILABLE)
+        self.cluster.replace_responses(200, b'{"cluster_id": "", "id": "1"}', target="/v1/status")
+        self.run_program("status", exit_code=ExitCode.UNAVAILABLE)
 
 
 class InterruptTests(SynchronousTestCase):

@@ -11,6 +11,7 @@ from tests.kits.etcd_wire import EtcdCase, Wire
 from zlayer_consensus import kv
 from zlayer_consensus._encoding.calls import PART, RESULT, Reply, decode_error, take_frames
 from zlayer_consensus._util.admission import RequestKind, TimeBudget
+from zlayer_consensus.daemon._api import _calls
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv._commands import load_result
 
@@ -106,8 +107,15 @@ class CallsTests(EtcdCase):
         self.cluster.until(lambda: wire.is_complete)
         replies = replies_of(wire)
         self.assertEqual([each.status for each in replies], [PART, *[RESULT] * 21])
-        results: list[Any] = [load_result(each.data) for each in replies[:2]]
+        results: list[Any] = [load_result(each.data, kv.Range(b"a", b"z")) for each in replies[:2]]
         self.assertEqual([each.key for result in results for each in result.kvs], [b"a", b"b", b"c"])
+
+    def test_result_that_is_too_large_for_a_client_is_replaced_by_an_error(self) -> None:
+        self.put("a", bytes(2000))
+        self.patch(_calls, "MAX_REPLY_BYTES", 1000)
+        large = call(QUERY, kv.Range(b"a")), call(COMMAND, kv.Txn(success=(kv.Range(b"a"),)))
+        wire = self.batch(*large, call(QUERY, kv.Range(b"b")))
+        self.assertEqual(codes_of(wire), ["conversion", "result_unavailable", ""])
 
     def test_connection_is_aborted_when_unread_results_exceed_the_memory_limit(self) -> None:
         self.put("a", bytes(600_000))

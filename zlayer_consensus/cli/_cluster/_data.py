@@ -3,14 +3,49 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, Literal, TypedDict
 
 import click
+import msgspec
 
 from .._output import Output, amount, duration, printable
 from ._remote import Remote, cluster_command
 
 _DONE = {"cancel": "is cancelled", "run": "is due now", "reset": "counts as having run just now"}
+
+
+class _SqlResult(msgspec.Struct):
+    columns: list[str]
+    rows: list[list[int | float | str | dict[Literal["hex"], str] | None]]
+    more: bool
+    changed: int
+
+    def __post_init__(self) -> None:
+        if any(len(row) != len(self.columns) for row in self.rows):
+            raise ValueError("a row does not have a value for each column")
+
+
+class _ListedCall(TypedDict):
+    id: str
+    call: str
+    due_seconds: float
+    failures: int
+    error: str
+
+
+class _Group(TypedDict):
+    type: str
+    method: str
+    total: int
+    calls: list[_ListedCall]
+
+
+class _Listing(TypedDict):
+    groups: list[_Group]
+
+
+class _Changed(TypedDict):
+    method: str
 
 
 @click.command("sql")
@@ -27,20 +62,20 @@ def sql_command(remote: Remote, out: Output, statements: str, write: bool) -> No
     Exit codes: 0 done, 14 the cluster does not respond, 19 the SQL was refused, and has changed nothing.
     """
     body = {"sql": sys.stdin.read() if statements == "-" else statements, "write": write}
-    found = remote.ask_in_json(lambda client: client.post("/v1/sql", body, is_repeatable=not write))
-    out.put("sql_result", found)
-    if found["columns"]:
-        out.table([*map(printable, found["columns"])], [[_cell(each, out) for each in row] for row in found["rows"]])
+    found = remote.ask_in_json(lambda client: client.post("/v1/sql", body, _SqlResult, is_repeatable=not write))
+    out.put("sql_result", msgspec.structs.asdict(found))
+    if found.columns:
+        out.table([*map(printable, found.columns)], [[_cell(each, out) for each in row] for row in found.rows])
     if write:
-        out.text(f"{amount(found['changed'], 'row')} changed")
-    if found["more"]:
-        out.note(f"the result is cut after {amount(len(found['rows']), 'row')}; select fewer rows, or shorter values")
+        out.text(f"{amount(found.changed, 'row')} changed")
+    if found.more:
+        out.note(f"the result is cut after {amount(len(found.rows), 'row')}; select fewer rows, or shorter values")
 
 
 def _cell(value: Any, out: Output) -> str:
     if value is None:
         return out.faint("NULL")
-    return printable(f"x'{value['hex']}'" if isinstance(value, dict) else str(value))
+    return printable(f"x'{value.get('hex', '')}'" if isinstance(value, dict) else str(value))
 
 
 @click.command("timers")
@@ -64,14 +99,15 @@ def timers_command(
         raise click.UsageError("--cancel, --run and --reset exclude each other, and the options for the list")
     if changes:
         [change] = changes
-        fields = change | remote.ask_in_json(lambda client: client.post("/v1/timers", change))
+        method = remote.ask_in_json(lambda client: client.post("/v1/timers", change, _Changed))["method"]
+        fields = change | {"method": method}
         out.put("timer_changed", fields, printable(f"the call of {fields['method']} {_DONE[fields['action']]}"))
         return
     options = {"method": method, "failing": "yes" if failing else None, "limit": limit, "offset": offset}
-    _show(remote.ask_in_json(lambda client: client.get("/v1/timers", options))["groups"], offset, out)
+    _show(remote.ask_in_json(lambda client: client.get("/v1/timers", options, _Listing))["groups"], offset, out)
 
 
-def _show(groups: list[Any], offset: int, out: Output) -> None:
+def _show(groups: list[_Group], offset: int, out: Output) -> None:
     rows = []
     for group in groups:
         out.put("timers", group)

@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 from ..._encoding.calls import (
     ANY_IN_JSON,
     CONTENT_TYPE,
+    MAX_REPLY_BYTES,
     NOT_YET,
     PART,
     RESULT,
@@ -30,7 +31,7 @@ from ..._encoding.calls import (
 from ..._http import BATCH_LABEL, ApiError, HttpRequest, LimitedSite, Options, Policy, Response, Stream, text_of
 from ..._util.admission import Admission, RequestKind, in_turns
 from ..._util.rights import Principal, Right
-from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused
+from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused, ResultUnavailable
 from ...node import Applied, ConsensusNode
 from ._application import ApplicationCalls
 from ._errors import ErrorResponses
@@ -148,6 +149,8 @@ class CallsApi:
             if not isinstance(outcome, Failure):
                 log_index, data = outcome if kind is CallKind.COMMAND else (0, outcome)
                 reply = Reply(position, NOT_YET, b"", 0) if data is None else Reply(position, RESULT, data, log_index)
+                if len(reply.data) > MAX_REPLY_BYTES:
+                    reply = Reply(position, *self._encode_error(request, _too_large(reply)), 0)
             elif replies.has_ended and outcome.check(CancelledError):
                 return
             else:  # a defect, too, fails only this call
@@ -226,6 +229,13 @@ class CallsApi:
             return described.status, encode_error(code, described.message, attributes)
         except ConversionError:
             return InternalError.http_status, encode_error(InternalError.code, str(InternalError()), {})
+
+
+def _too_large(reply: Reply) -> Exception:
+    problem = f"it has {len(reply.data):,} bytes, and a client takes at most {MAX_REPLY_BYTES:,}"
+    if reply.log_index:
+        return ResultUnavailable(reply.log_index, problem)
+    return ConversionError("result", "declared", problem)
 
 
 def _not_yet(result: Any, _seconds: float) -> Any:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, Final, cast
+from functools import partial
+from typing import Annotated, Any, Final, cast
 
 import attrs
+import msgspec
 
-from ...client import JSON, Calls, ClusterCalls, Request, Retry
+from ...client import JSON, CallResponse, Calls, ClusterCalls, Request, Retry, json_as
 from ...errors import DomainError
 from .._commands import APPLICATION_NAME, encode, encode_query, load_result
 from .._model import (
@@ -199,23 +201,43 @@ class RemoteKeys(Keys):
 
     async def send_command(self, command: Command, timeout: float, silence: float | None) -> Result:
         """Send a valid command."""
+        data, parse = encode(command), partial(_result_of, command)
         if isinstance(command, KeepAlive | TimeToLive):
-            return load_result((await self._calls.propose_repeatable(encode(command), timeout, silence)).body)
-        return load_result((await self._calls.propose(encode(command), timeout)).body)
+            return await self._calls.propose_repeatable(data, timeout, silence, parse)
+        return await self._calls.propose(data, timeout, parse)
 
     async def send_query(self, request: Range, stale: bool, timeout: float) -> RangeResult:
         """Read a valid range."""
-        response = await self._calls.query(encode_query(request), timeout, not stale)
-        results = [cast("RangeResult", load_result(each)) for each in (*response.parts, response.body)]
-        if not response.parts:
-            return results[0]
-        return attrs.evolve(results[-1], kvs=tuple(kv for each in results for kv in each.kvs))
+        return await self._calls.query(encode_query(request), timeout, not stale, partial(_range_result_of, request))
 
     async def leases(self, *, timeout: float | None = None) -> list[int]:
         """Return the ids of all leases, in ascending order. The read is linearizable."""
         request = Request("POST", "/v3/lease/leases", b"{}", V3_HEADERS, waits=True)
-        response = await self._cluster.send(request, timeout, Retry.ALWAYS)
-        return sorted(int(each["ID"]) for each in response.json.get("leases", ()))
+        found = await self._cluster.send(request, timeout, Retry.ALWAYS, json_as(_Leases))
+        return sorted(int(each.id) for each in found.leases)
+
+
+class _Lease(msgspec.Struct):
+    id: Annotated[str, msgspec.Meta(pattern=r"\A-?[0-9]{1,20}\Z")] = msgspec.field(name="ID")
+
+
+class _Leases(msgspec.Struct):
+    header: dict[str, Any]
+    leases: tuple[_Lease, ...] = ()
+
+
+def _result_of(command: Command, response: CallResponse) -> Result:
+    return load_result(response.body, command)
+
+
+def _range_result_of(request: Range, response: CallResponse) -> RangeResult:
+    result = cast("RangeResult", load_result(response.body, request))
+    if response.parts:
+        parts = [cast("RangeResult", load_result(each, request)) for each in response.parts]
+        result = attrs.evolve(result, kvs=tuple(kv for each in (*parts, result) for kv in each.kvs))
+    if result.more and not (result.kvs or request.count_only):
+        raise ValueError("a page has no key after which the next one could start")
+    return result
 
 
 def range_of(prefix: bytes | str, start: bytes | str = b"", end: bytes | str = b"") -> Range:

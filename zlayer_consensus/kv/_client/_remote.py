@@ -15,7 +15,7 @@ from .._model import Command, Range, RangeResult, Result, Watch
 from ._backend import OpenWatch
 from ._base import BaseKeyValueClient
 from ._keys import V3_HEADERS, RemoteKeys
-from ._stream import HttpWatch, watch_request_of
+from ._stream import HttpWatch, watch_of, watch_request_of
 
 if TYPE_CHECKING:
     from ...tls import ClientTls
@@ -91,9 +91,7 @@ class KeyValueClient(BaseKeyValueClient, ClusterClient):
 
         body = json.dumps(watch_request_of(request)).encode()
         opening = Request("POST", "/v3/watch", body, V3_HEADERS, waits=True, stream=receiver)
-        watch = (await self._cluster.connection.send(opening, timeout, Retry.ALWAYS)).protocol
-        assert isinstance(watch, HttpWatch)
-        return watch
+        return await self._cluster.connection.send(opening, timeout, Retry.ALWAYS, watch_of)
 
     async def _disconnect(self) -> None:
         await self._cluster.close()

@@ -13,6 +13,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 
+from ..._encoding.calls import MAX_RESPONSE_BYTES
+from ...client import MALFORMED, Response
 from ...errors import DomainError, PeerUnreachable
 from .._model import Changes, Event, KeyValue, Watch
 
@@ -32,7 +34,7 @@ class HttpWatch(Protocol):
         self._url = url
         self._silence = silence
         self._on_failure = on_failure
-        self._partial: list[bytes] = []
+        self._partial = bytearray()
         self._lines: deque[bytes] = deque()
         self._size = 0
         self._is_paused = False
@@ -46,12 +48,16 @@ class HttpWatch(Protocol):
             return
         *complete, rest = data.split(b"\n")
         for each in complete:
-            line = b"".join((*self._partial, each))
+            line = b"".join((self._partial, each))
             self._partial.clear()
             self._lines.append(line)
             self._size += len(line)
-        self._partial.append(rest)
+        self._partial += rest
         self._set_paused(self._size >= _BUFFER_BYTES)
+        if len(self._partial) > MAX_RESPONSE_BYTES:
+            self._partial.clear()
+            self.close()
+            self._end = f"a message of the watch had more than {MAX_RESPONSE_BYTES:,} bytes"
         self._wake()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -90,7 +96,7 @@ class HttpWatch(Protocol):
                     raise self._failed(f"the node has cancelled the watch: {result.get('cancel_reason', '')}")
                 if not result.get("created"):  # its revision says nothing about the events that follow
                     return _changes_of(result)
-            except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            except MALFORMED:
                 raise self._failed("a message of the watch was not from a node") from None
 
     async def _next_line(self) -> bytes:
@@ -129,6 +135,16 @@ class HttpWatch(Protocol):
             self._is_paused = paused
             producer: Any = self.transport
             producer.pauseProducing() if paused else producer.resumeProducing()
+
+
+def watch_of(response: Response) -> HttpWatch:
+    """Return the protocol that receives a response.
+
+    :raises ValueError: if its status is not that of a watch.
+    """
+    if not isinstance(response.protocol, HttpWatch):
+        raise ValueError(f"a watch cannot have the status {response.status}")
+    return response.protocol
 
 
 def watch_request_of(watch: Watch) -> dict[str, Any]:
