@@ -263,7 +263,7 @@ class SessionsExampleTests(SynchronousTestCase):
             self.assertIsNone(propose(3, store.use(b"b", {})))
             self.assertEqual(propose(26, store.use(b"a", {})), {"name": "anna", "page": "2"})
             propose(1, store.end(b"a"))
-            self.assertEqual(cluster.read(vars), {"sessions": {}})
+            self.assertEqual(cluster.read_state(vars), {"sessions": {}})
 
     def test_user_stays_signed_in_after_the_leader_crashes(self) -> None:
         cluster = cluster_of(self, self.program.SessionStore)

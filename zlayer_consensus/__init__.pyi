@@ -106,3 +106,4 @@ from .storage import IStateVersions as IStateVersions
 from .storage import INewCluster as INewCluster
 from .storage import MemLogStore as MemLogStore
 from .storage import MemStateMachine as MemStateMachine
+from ._calls import Calls as Calls

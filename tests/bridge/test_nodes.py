@@ -84,7 +84,7 @@ def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path
             node.propose("a")
         with node:
             assert (node.propose("a"), node.query(Length())) == (["a"] * count, count)
-            assert (node.is_leader, node.metrics().ready) == (True, True)
+            assert (node.is_leader, node.status().ready) == (True, True)
         assert node.when_stopped() is None
         for call in (lambda: node.propose("a"), node.changes):  # noqa: B023
             with pytest.raises(zc.NodeStopped):
@@ -195,7 +195,7 @@ def test_while_leader_function_that_raises_is_reported_and_restarted(node: block
 
     node.while_leader(faulty)
     assert calls.acquire(timeout=TIMEOUT) and calls.acquire(timeout=TIMEOUT)
-    assert "faulty as the leader: KeyError" in str(node.metrics().problems)
+    assert "faulty as the leader: KeyError" in str(node.status().problems)
 
 
 def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_path: Path) -> None:
@@ -212,7 +212,7 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
             return node.start()
 
         nodes = {n: start(n, first) for n in first}
-        assert nodes[1].wait_for_leader(TIMEOUT) in first
+        assert nodes[1].wait_for_leader(timeout=TIMEOUT) in first
         nodes[1].propose("a", timeout=TIMEOUT)
         for n in (4, 5):
             nodes[n] = start(n, {n: addresses[n]}, join=[addresses[1]])
@@ -230,7 +230,7 @@ def test_node_without_an_application_elects_a_leader_and_refuses_commands(tmp_pa
     async def main() -> None:
         node: aio.Node
         async with aio.Node(1, {1: members()[0].peer_address}, tmp_path, wait=False) as node:
-            assert (await node.wait_for_leader(TIMEOUT), node.is_leader, node.leader_id) == (1, True, 1)
+            assert (await node.wait_for_leader(timeout=TIMEOUT), node.is_leader, node.leader_id) == (1, True, 1)
             with pytest.raises(zc.DomainError, match="no application"):
                 await node.propose("a")
 
@@ -246,12 +246,12 @@ def test_cluster_without_an_application_cannot_get_one_later(tmp_path: Path) -> 
 
 def test_wait_for_a_leader_ends_at_its_timeout(tmp_path: Path) -> None:
     with blocking.Node(1, members(3), tmp_path, ITEMS, wait=False) as node, pytest.raises(zc.DeadlineExceeded):
-        node.wait_for_leader(0.01)
+        node.wait_for_leader(timeout=0.01)
 
 
 def test_wait_until_takes_a_query_or_a_function_whose_result_is_copied(node: blocking.Node) -> None:
     with pytest.raises(zc.DeadlineExceeded):
-        node.wait_until(Length(), 0.01)
+        node.wait_until(Length(), timeout=0.01)
     waiting = in_thread(lambda: node.wait_until(Length()))
     node.propose("a")
     assert waiting.result(TIMEOUT) == 1
@@ -337,7 +337,7 @@ def test_aio_start_that_is_cancelled_stops_the_node(tmp_path: Path) -> None:
             await asyncio.wait_for(node.start(), 0.3)
         assert await asyncio.wait_for(node.when_stopped(), TIMEOUT) is None
         async with aio.Node(1, cluster, tmp_path, ITEMS, wait=False) as node:
-            assert not (await node.metrics()).ready
+            assert not (await node.status()).ready
 
     asyncio.run(main())
 

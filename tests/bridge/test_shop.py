@@ -32,7 +32,7 @@ def test_unpaid_reservation_expires_and_paid_one_is_shipped_once_and_reported() 
         cluster.skip(15 * 60)
         with pytest.raises(DomainError, match="expired"):
             cluster.propose(Shop.pay(unpaid))
-        assert cluster.read(lambda shop: dict(shop.stock)) == {"tea": 1}
+        assert cluster.read_state(lambda shop: dict(shop.stock)) == {"tea": 1}
         assert [each.arguments for each in cluster.pending_tasks()] == [{"id": paid, "address": "anna"}]
         cluster.run_tasks(_ship=lambda id, address: Shop._shipped(id, f"to {address}"))
         assert cluster.query(Shop.order(paid)).label == "to anna"

@@ -46,7 +46,7 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         return client
 
     def wait(self, client: ApplicationClient[Queue] | None = None, timeout: float | None = None) -> Deferred[list[str]]:
-        waiting = (client or self.make()).wait_until(Queue.matching(), timeout)
+        waiting = (client or self.make()).wait_until(Queue.matching(), timeout=timeout)
         self.cluster.run(0.3)
         return waiting
 
@@ -75,15 +75,9 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         client = self.make()
         for timeout in (0.2, 5.2, 5.4, 12):
             started = self.clock.seconds()
-            self.cluster.error(client.wait_until(Queue.matching(), timeout), zc.DeadlineExceeded)
+            self.cluster.error(client.wait_until(Queue.matching(), timeout=timeout), zc.DeadlineExceeded)
             self.assertTrue(timeout - 0.7 < self.clock.seconds() - started <= timeout, timeout)
         self.assertEqual((self.waiters(), len(self.connections)), (0, 1))
-
-    def test_call_without_any_time_fails_as_too_late(self) -> None:
-        client = self.make()
-        for timeout in (0, -1, float("nan")):
-            self.failureResultOf(client.wait_until(Queue.matching(), timeout), zc.DeadlineExceeded)
-            self.failureResultOf(client.query(Queue.matching(), timeout), zc.DeadlineExceeded)
 
     def test_member_that_is_cut_off_does_not_respond_with_its_stale_state(self) -> None:
         self.put("job")
@@ -127,9 +121,10 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         self.put("job")
         self.assertEqual(self.cluster.result(waiting), ["job"])
 
-    def test_timeout_during_an_outage_says_that_the_cluster_is_unreachable(self) -> None:
+    def test_timeout_during_an_outage_has_the_outage_as_its_cause(self) -> None:
         self.frozen = {1, 2, 3}
-        self.cluster.error(self.make().wait_until(Queue.matching(), 4), ClusterUnreachable, 4.1)
+        error = self.cluster.error(self.make().wait_until(Queue.matching(), timeout=4), zc.DeadlineExceeded, 4.1)
+        self.assertIsInstance(error.__cause__, ClusterUnreachable)
 
     def test_many_waits_hold_up_no_other_call_of_their_client(self) -> None:
         client = self.make()

@@ -74,7 +74,7 @@ def test_bugs_fail_one_call_each_and_a_slow_command_and_timer_succeed_once(runni
         running.client.propose(Buggy.add("wrong type"))
     running.client.propose(Buggy.add("sleep"))
     running.client.propose(Buggy.later("sleep"))
-    running.client.wait_until(running.kind.all(3), WAIT_TIMEOUT)
+    running.client.wait_until(running.kind.all(3), timeout=WAIT_TIMEOUT)
     running.assert_unharmed("sleep", "sleep")
 
 

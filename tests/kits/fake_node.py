@@ -221,14 +221,14 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     def read_state(
         self,
         read: Callable[[Any], Any],
-        timeout: float | None = None,
         *,
-        linearizable: bool = True,
+        stale: bool = False,
+        timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[Any]:
         if self.stopped_by is not None:
             return fail(NodeStopped(self.stopped_by))
-        if not linearizable:
+        if stale:
             return maybeDeferred(read, self.machine)
         self.calls.append(("read", timeout, forward))
         return self._do(lambda: read(self.machine), forward)
@@ -236,7 +236,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     def read_now(self, read: Callable[[Any], Any]) -> Any:
         return read(self.machine)
 
-    def ensure_linearizable(self, timeout: float | None = None, *, forward: bool | None = None) -> Deferred[int]:
+    def ensure_linearizable(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[int]:
         return self._do(lambda: self.applied, forward)
 
     def when_stopped(self) -> Deferred[BaseException | None]:

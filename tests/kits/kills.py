@@ -281,7 +281,7 @@ def _write_as_node(directory: str, report: Callable[[bytes], None]) -> None:
         node = make_node(directory, reactor)
         await node.start()
         await node.bootstrap()
-        state = await node.read_state(lambda state: dict(state), 60.0)
+        state = await node.read_state(lambda state: dict(state), timeout=60.0)
         count = state.get("count", 0)
         report(json.dumps({"count": count, "hash": state.get("hash", b"").hex()}).encode() + b"\n")
 

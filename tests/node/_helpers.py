@@ -18,8 +18,8 @@ OPERATIONS_WITH_TIMEOUT: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]
     "propose_with_index": lambda node, timeout: node.propose_with_index(["set", "key", 1], timeout=timeout),
     "propose_many": lambda node, timeout: node.propose_many([["set", "key", 1]] * 3000, timeout=timeout),
     "register_session": lambda node, timeout: node.register_session(timeout=timeout),
-    "read_state": lambda node, timeout: node.read_state(lambda machine: 1, timeout),
-    "ensure_linearizable": lambda node, timeout: node.ensure_linearizable(timeout),
+    "read_state": lambda node, timeout: node.read_state(lambda machine: 1, timeout=timeout),
+    "ensure_linearizable": lambda node, timeout: node.ensure_linearizable(timeout=timeout),
     "add_learner": lambda node, timeout: node.add_learner(9, "node9:7000", timeout=timeout),
     "add_voter": lambda node, timeout: node.add_voter(9, "node9:7000", timeout=timeout),
     "remove_voter": lambda node, timeout: node.remove_voter(3, timeout=timeout),
@@ -27,8 +27,8 @@ OPERATIONS_WITH_TIMEOUT: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]
     "change_membership": lambda node, timeout: node.change_membership([1, 2], timeout=timeout),
     "change_address": lambda node, timeout: node.change_address(3, "elsewhere:7000", timeout=timeout),
     "transfer_leadership": lambda node, timeout: node.transfer_leadership(timeout=timeout),
-    "wait.metrics": lambda node, timeout: node.wait.metrics(lambda metrics: False, timeout),
-    "wait.applied_index_at_least": lambda node, timeout: node.wait.applied_index_at_least(1000, timeout),
+    "wait.metrics": lambda node, timeout: node.wait.metrics(lambda metrics: False, timeout=timeout),
+    "wait.applied_index_at_least": lambda node, timeout: node.wait.applied_index_at_least(1000, timeout=timeout),
 }
 
 

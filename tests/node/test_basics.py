@@ -174,7 +174,7 @@ class ReadTests(NodeTestCase):
     def test_stale_read_returns_immediately(self) -> None:
         self.cluster.result(self.leader.propose(["set", "n", 1]))
         self.cluster.settle()
-        waiting = self.follower.read_state(self.read, linearizable=False)
+        waiting = self.follower.read_state(self.read, stale=True)
         self.assertEqual(self.successResultOf(waiting), {"n": 1})
 
     def test_exception_in_read_function_fails_only_that_read(self) -> None:

@@ -34,15 +34,15 @@ class NewClusterTests(SynchronousTestCase):
         self.cluster.settle()
         return leader
 
-    def state(self, node: ConsensusNode, linearizable: bool = True) -> Any:
-        return self.cluster.result(node.read_state(lambda machine: dict(machine.state), linearizable=linearizable))
+    def state(self, node: ConsensusNode, stale: bool = False) -> Any:
+        return self.cluster.result(node.read_state(lambda machine: dict(machine.state), stale=stale))
 
     def test_on_new_cluster_is_called_once_on_each_node_after_restore(self) -> None:
         """The notification precedes the first stale read, needs no leader, and is not repeated after a restart."""
         restore(self.cluster, back_up(self.cluster, self.start_cluster(1, 2, 3)), 1, 2, 3, time_ms=77)
         expected = {"a": 1, "starts": [77]}
         for node_id in (1, 2, 3):
-            self.assertEqual(self.state(self.cluster.make(node_id), linearizable=False), expected)
+            self.assertEqual(self.state(self.cluster.make(node_id), stale=True), expected)
         self.cluster.result(self.cluster.nodes[1].trigger("snapshot"))
         self.cluster.power_failure(1, 2, 3)
         for node in [self.cluster.make(node_id) for node_id in (1, 2, 3)]:

@@ -60,7 +60,7 @@ class FailedSyncTests(TestCase):
             node = make_node(directory, reactor)
             self.addCleanup(node.shutdown)
             await node.start()
-            state = await node.read_state(lambda state: dict(state), 60.0)
+            state = await node.read_state(lambda state: dict(state), timeout=60.0)
             count = state.get("count", 0)
             expected: dict[str, object] = {}
             for number in range(1, count + 1):
@@ -78,7 +78,7 @@ class FailedSyncTests(TestCase):
         stopped = node.when_stopped()
         await node.start()
         await node.bootstrap()
-        await node.ensure_linearizable(60.0)
+        await node.ensure_linearizable(timeout=60.0)
         files.left = fails
         acknowledged, ended = 0, False
         while not ended:
@@ -139,7 +139,7 @@ class SlowDiskTests(TestCase):
         self.addCleanup(files.gate.set)
         await node.start()
         await node.bootstrap()
-        await node.ensure_linearizable(60.0)
+        await node.ensure_linearizable(timeout=60.0)
         files.gate.clear()
         waiting = node.propose("while it stalls", timeout=60.0)
         while not files.held:
@@ -147,7 +147,7 @@ class SlowDiskTests(TestCase):
         for _ in range(20):
             await deferLater(reactor, 0.01)
             self.assertFalse(waiting.called)
-            state = await node.read_state(lambda state: dict(state), 60.0)
+            state = await node.read_state(lambda state: dict(state), timeout=60.0)
             self.assertEqual({}, state)
         files.gate.set()
         await waiting

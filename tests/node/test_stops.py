@@ -380,7 +380,7 @@ class StopTests(SynchronousTestCase):
     def test_stopped_node_refuses_every_operation(self) -> None:
         node = self.cluster.bootstrap(1)
         self.cluster.result(node.shutdown())
-        self.failureResultOf(node.read_state(lambda machine: None, linearizable=False), NodeStopped)
+        self.failureResultOf(node.read_state(lambda machine: None, stale=True), NodeStopped)
         for name, operation in OPERATIONS.items():
             with self.subTest(name):
                 if name == "propose_many":

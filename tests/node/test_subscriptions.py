@@ -82,7 +82,7 @@ class SubscriptionTests(ReactingTestCase):
 
         def read(change: Change) -> None:
             self.assertEqual(self.leader.metrics().last_applied, change.index)
-            order.append(self.successResultOf(self.leader.read_state(dict, linearizable=False)))
+            order.append(self.successResultOf(self.leader.read_state(dict, stale=True)))
 
         self.leader.on_state_change(read)
         for _ in range(2):
@@ -93,7 +93,7 @@ class SubscriptionTests(ReactingTestCase):
     def test_installed_snapshot_is_reported_in_order_with_commands(self) -> None:
         node = self.follower
         changes, states = changes_at(node), list[Any]()
-        node.on_state_change(lambda _: states.append(self.successResultOf(node.read_state(dict, linearizable=False))))
+        node.on_state_change(lambda _: states.append(self.successResultOf(node.read_state(dict, stale=True))))
         index = self.write_and_snapshot_without(node)
         after, _ = self.cluster.result(self.leader.propose_with_index(["add", "n", 1]))
         self.cluster.settle()

@@ -54,7 +54,7 @@ class WrongThreadTests(NodeTestCase):
                 parameters = [each for each in parameters if each.kind is not each.VAR_KEYWORD]
                 required = {each.name: ARGUMENTS.get(each.name, 1) for each in parameters if each.default is each.empty}
                 self.assert_refused(getattr(node, name), **required)
-        self.assert_refused(node.read_state, len, linearizable=False)
+        self.assert_refused(node.read_state, len, stale=True)
         self.assert_refused(node.wait.ready)
         self.cluster.run(1)
         self.assertEqual((node.metrics().last, node.metrics().stopped, node.running), (before, False, Service.running))

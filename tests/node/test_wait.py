@@ -45,7 +45,7 @@ class WaitTests(NodeTestCase):
     def test_wait_fails_at_its_timeout(self) -> None:
         """The error names what the caller was waiting for (J-47)."""
         error = self.cluster.error(
-            self.leader.wait.metrics(lambda m: False, 0.5, "rain"), DeadlineExceeded, seconds=0.6
+            self.leader.wait.metrics(lambda m: False, timeout=0.5, what="rain"), DeadlineExceeded, seconds=0.6
         )
         self.assertEqual(error.operation, "waiting for rain")
 
@@ -62,7 +62,7 @@ class WaitTests(NodeTestCase):
         self.failureResultOf(waiting, ZeroDivisionError)
 
     def test_cancelled_wait_fails_with_cancelled_error(self) -> None:
-        waiting = self.leader.wait.metrics(lambda m: False, 5.0)
+        waiting = self.leader.wait.metrics(lambda m: False, timeout=5.0)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
         self.cluster.result(self.leader.propose(["time"]))

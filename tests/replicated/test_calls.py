@@ -273,7 +273,7 @@ class Faulty(zc.Replicated):
 def test_change_by_a_query_reaches_neither_the_state_nor_the_next_query() -> None:
     with Cluster(Faulty, 1) as cluster:
         cluster.propose(Faulty.add())
-        assert [cluster.query(Faulty.pop()) for _ in range(2)] == cluster.read(lambda state: state.values) * 2
+        assert [cluster.query(Faulty.pop()) for _ in range(2)] == cluster.read_state(lambda state: state.values) * 2
 
 
 def test_command_that_assigns_to_a_misspelt_field_fails() -> None:
@@ -285,4 +285,4 @@ def test_timer_that_sets_itself_again_without_a_delay_runs_at_most_a_hundred_tim
     with Cluster(Faulty, 1) as cluster:
         cluster.propose(Faulty.tick())
         cluster.advance(1)
-        assert 50 < cluster.read(lambda state: len(state.values)) <= 101
+        assert 50 < cluster.read_state(lambda state: len(state.values)) <= 101

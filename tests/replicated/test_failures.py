@@ -285,7 +285,7 @@ def test_cluster_for_tests_raises_a_bug_with_its_traceback_even_from_a_timer(kin
     with Cluster(kind) as cluster:
         follower = cluster.leader() % 3 + 1
         with pytest.raises(zc.CallFailed) as raised:
-            cluster.propose(Methods.add("KeyError"), at=follower)
+            cluster.at(follower).propose(Methods.add("KeyError"))
         assert isinstance(raised.value.__cause__, KeyError)
         cluster.propose(Methods.later(["StopIteration"]))
         with pytest.raises(zc.CallFailed) as raised:
@@ -326,7 +326,7 @@ def test_refusal_of_an_unusual_class_arrives_and_stops_no_member(kind: type[zc.D
         with pytest.raises(kind):
             cluster.propose(Hall.refuse(kind is FrozenRefusal))
         cluster.advance(1)
-        assert cluster.read(lambda hall: hall.rows) == {}
+        assert cluster.read_state(lambda hall: hall.rows) == {}
 
 
 def test_name_error_stops_no_member_although_python_looks_for_a_similar_name_in_self() -> None:
@@ -334,7 +334,7 @@ def test_name_error_stops_no_member_although_python_looks_for_a_similar_name_in_
         with pytest.raises(zc.CallFailed, match="NameError"):
             cluster.propose(Hall.misspell())
         cluster.advance(1)
-        assert cluster.read(lambda hall: hall.rows) == {}
+        assert cluster.read_state(lambda hall: hall.rows) == {}
 
 
 def test_old_member_with_subscribers_applies_an_unknown_call_that_has_objects_as_keys() -> None:

@@ -293,7 +293,7 @@ def test_timer_keeps_its_arguments_and_is_found_after_a_default_has_changed(
         cluster.restart(1, new)
         assert not is_cancelled or cluster.propose(new.disarm(fees))
         cluster.skip(61)
-        assert cluster.read(lambda state: state.charged) == ([] if is_cancelled else fees or [60])
+        assert cluster.read_state(lambda state: state.charged) == ([] if is_cancelled else fees or [60])
 
 
 def test_timers_that_have_become_equal_through_a_new_default_both_run() -> None:
@@ -303,7 +303,7 @@ def test_timers_that_have_become_equal_through_a_new_default_both_run() -> None:
         cluster.propose(old.arm([120]))
         cluster.restart(1, new)
         cluster.skip(61)
-        assert cluster.read(lambda state: sorted(state.charged)) == [60, 120]
+        assert cluster.read_state(lambda state: sorted(state.charged)) == [60, 120]
 
 
 def test_timers_and_tasks_run_after_the_rollback_of_an_optional_parameter_that_they_do_not_use() -> None:
@@ -315,7 +315,7 @@ def test_timers_and_tasks_run_after_the_rollback_of_an_optional_parameter_that_t
         cluster.restart(1, old)
         cluster.run_tasks()
         cluster.skip(61)
-        assert (cluster.read(lambda state: state.charged), cluster.pending_tasks()) == ([0], [])
+        assert (cluster.read_state(lambda state: state.charged), cluster.pending_tasks()) == ([0], [])
 
 
 @dataclass
@@ -335,4 +335,4 @@ def test_timer_that_sets_itself_for_a_past_moment_holds_up_no_other() -> None:
     with Cluster(Poller, 1) as cluster:
         cluster.propose(Poller.poll(datetime(2000, 1, 1, tzinfo=UTC)))
         cluster.advance(timedelta(seconds=2.5))
-        assert cluster.read(lambda poller: poller.ticks) == 2
+        assert cluster.read_state(lambda poller: poller.ticks) == 2

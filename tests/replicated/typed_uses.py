@@ -85,7 +85,7 @@ def call() -> None:
     shop.propose(Jobs.add())  # type: ignore[arg-type]
     shop.query(Seats.hold("A1"))  # type: ignore[arg-type]
     shop.query(Jobs.count())  # type: ignore[arg-type]
-    assert_type(Cluster(Seats).propose(Seats.hold("A1"), at=1), int)
+    assert_type(Cluster(Seats).at(1).propose(Seats.hold("A1")), int)
     assert_type(Cluster(Jobs).query(Jobs.count()), int)
     assert_type(blocking.Node(1, [], "data", Seats).propose(Seats.hold("A1"), forward=False), int)
 

@@ -77,19 +77,19 @@ class ClusterTests(SynchronousTestCase):
         cluster.advance(1)
         thread = machine_of(cluster.node(follower))._changes = HeldExecutor()
         self.addCleanup(thread.release)
-        cluster.propose(Jobs.add("a"), at=cluster.leader())
+        cluster.at(cluster.leader()).propose(Jobs.add("a"))
         cluster.advance_until(lambda: thread.calls)
         return follower, thread
 
     def test_member_sees_effects_of_timers_and_of_commands_proposed_at_other_members(self) -> None:
         cluster = self.start(release())
-        cluster.propose(Jobs.add("a"), at=1)
-        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, Jobs.add("a"), at=3).reason, "constraint")
-        self.assertEqual(cluster.query(Jobs.names(), at=2), ["a"])
-        self.assertEqual(len({repr(cluster.query(Jobs.select("SELECT * FROM jobs"), at=n)) for n in (1, 2, 3)}), 1)
+        cluster.at(1).propose(Jobs.add("a"))
+        self.assertEqual(self.assertRaises(zc.DomainError, cluster.at(3).propose, Jobs.add("a")).reason, "constraint")
+        self.assertEqual(cluster.at(2).query(Jobs.names()), ["a"])
+        self.assertEqual(len({repr(cluster.at(n).query(Jobs.select("SELECT * FROM jobs"))) for n in (1, 2, 3)}), 1)
         cluster.skip(1001)
         cluster.advance(1)
-        self.assertEqual(cluster.read(names, at=2), [])
+        self.assertEqual(cluster.at(2).read_state(names), [])
 
     def test_database_and_timers_are_rebuilt_from_snapshot_and_log(self) -> None:
         cluster, everything = self.start(release(due=DUE), 1), Jobs.select("SELECT * FROM jobs")
@@ -109,7 +109,7 @@ class ClusterTests(SynchronousTestCase):
         node, conflict = cluster.node(), Jobs.run("INSERT OR ROLLBACK INTO jobs (name) VALUES ('a')")
         first, refused, last = (node.propose(each) for each in (Jobs.add("a"), conflict, Jobs.add("b")))
         self.assertEqual(self.assertRaises(zc.DomainError, cluster.wait, refused).reason, "constraint")
-        self.assertEqual((cluster.wait(first), cluster.wait(last), cluster.read(names)), (None, None, ["a", "b"]))
+        self.assertEqual((cluster.wait(first), cluster.wait(last), cluster.read_state(names)), (None, None, ["a", "b"]))
 
     def test_migration_reaches_members_that_still_have_the_old_release(self) -> None:
         cluster, new = self.start(release()), release(due=DUE)
@@ -117,7 +117,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.restart(1, new)
         cluster.advance(5)
         for node_id in (1, 2, 3):
-            self.assertEqual(cluster.query(Jobs.select("SELECT name, due FROM jobs"), at=node_id), [("a", 7)])
+            self.assertEqual(cluster.at(node_id).query(Jobs.select("SELECT name, due FROM jobs")), [("a", 7)])
 
     def test_shutdown_gives_up_its_snapshot_if_applying_changes_takes_too_long(self) -> None:
         cluster = self.start(release())
@@ -147,7 +147,7 @@ class ClusterTests(SynchronousTestCase):
         follower, thread = self.hold_changes(cluster)
         node = cluster.node(follower)
         cluster.partition([follower])
-        cluster.propose(Jobs.add("b"), at=cluster.leader())
+        cluster.at(cluster.leader()).propose(Jobs.add("b"))
         cluster.advance(60)
         cluster.wait(cluster.node().trigger("snapshot"))
         cluster.advance(5)
@@ -155,8 +155,8 @@ class ClusterTests(SynchronousTestCase):
         cluster.advance_until(lambda: node.metrics().snapshot == cluster.node().metrics().snapshot)
         self.assertEqual(len(thread.calls), 1)
         thread.release()
-        cluster.propose(Jobs.add("c"), at=follower)
-        self.assertEqual(cluster.read(names, at=follower), ["a", "b", "c"])
+        cluster.at(follower).propose(Jobs.add("c"))
+        self.assertEqual(cluster.at(follower).read_state(names), ["a", "b", "c"])
 
     def test_subscribers_get_snapshot_restored_after_a_migration(self) -> None:
         """A migration can change any row without a command, so subscribers have to read the state again."""
@@ -177,7 +177,7 @@ class ClusterTests(SynchronousTestCase):
         node = cluster.node(cluster.leader() % 3 + 1)
         machine_of(node)._writer.run("INSERT INTO jobs (name) VALUES ('b')")
         for name in "bc":
-            cluster.propose(Jobs.add(name), at=cluster.leader())
+            cluster.at(cluster.leader()).propose(Jobs.add(name))
         cluster.advance(5)
         self.assertIn("INSERT INTO jobs (name, token)", node.metrics().release.unfit)
         self.assertEqual((node.metrics().stopped, machine_of(node).read(names)), (False, ["a", "b"]))
@@ -268,7 +268,7 @@ class ThreadTests(TestCase):
         self.addCleanup(node.shutdown)
         await node.start()
         await node.bootstrap([zc.InitialMember(1, "one:1")])
-        await node.wait.ready(60)
+        await node.wait.ready(timeout=60)
         return node
 
     async def wait_until(self, condition: Callable[[], object]) -> None:
@@ -288,7 +288,7 @@ class ThreadTests(TestCase):
         application = release(once=lambda db, context: seen.append(threading.current_thread().daemon))
         node = await self.start(directory, application)
         await node.propose(Jobs.add("a"), timeout=60)
-        reading = node.query(Jobs.look(numbered(slow)), 60)
+        reading = node.query(Jobs.look(numbered(slow)), timeout=60)
         await self.wait_until(started.is_set)
         await node.propose(Jobs.add("b"), timeout=60)
         await node.trigger("snapshot")
@@ -297,7 +297,7 @@ class ThreadTests(TestCase):
         await node.shutdown()
         self.assertFalse(os.path.exists(f"{directory}/work"))
         node = await self.start(directory, application)
-        self.assertEqual((await node.read_state(names, 60), seen), (["a", "b"], [True, ["a"]]))
+        self.assertEqual((await node.read_state(names, timeout=60), seen), (["a", "b"], [True, ["a"]]))
 
     @pytest.mark.slow
     async def test_endless_statement_fails_its_command_and_later_ones_succeed(self) -> None:
@@ -305,7 +305,9 @@ class ThreadTests(TestCase):
         calls = Jobs.add("a"), Jobs.run(f"INSERT INTO jobs (name) {ENDLESS}"), Jobs.add("b")
         first, endless, last = (node.propose(each, timeout=60) for each in calls)
         await self.assertFailure(endless, zc.CallFailed)
-        self.assertEqual((await first, await last, await node.query(Jobs.names(), 60)), (None, None, ["a", "b"]))
+        self.assertEqual(
+            (await first, await last, await node.query(Jobs.names(), timeout=60)), (None, None, ["a", "b"])
+        )
         self.flushLoggedErrors()
 
     @pytest.mark.slow
@@ -314,7 +316,9 @@ class ThreadTests(TestCase):
         refusals: list[Any] = []
         for number in range(400):  # each writes 1 MB
             if number % 10 == 0:
-                _ = node.query(Jobs.select(ENDLESS), 100).addErrback(lambda failure: refusals.append(failure.value))
+                _ = node.query(Jobs.select(ENDLESS), timeout=100).addErrback(
+                    lambda failure: refusals.append(failure.value)
+                )
             await node.propose(Jobs.run(f"UPDATE jobs SET token = zeroblob({1_000_000 + number})"), timeout=60)
         self.assertEqual({each.reason for each in refusals}, {"query_interrupted"})
 
@@ -330,10 +334,10 @@ class ThreadTests(TestCase):
         """Counting instructions would not do: each ``LIKE`` here takes many milliseconds."""
         sql = f"{ENDLESS} WHERE hex(zeroblob(5000 + i)) LIKE '%' || hex(zeroblob(1000)) || '1'"
         node = await self.start(self.mktemp(), release())
-        for slow in [node.query(Jobs.select(sql), 0.2) for _ in range(4)]:
+        for slow in [node.query(Jobs.select(sql), timeout=0.2) for _ in range(4)]:
             await self.assertFailure(slow, zc.DeadlineExceeded)
         await self.wait_until(lambda: not machine_of(node)._jobs._running)
-        self.assertEqual(await node.query(Jobs.select("SELECT 1"), 60), [(1,)])
+        self.assertEqual(await node.query(Jobs.select("SELECT 1"), timeout=60), [(1,)])
 
     async def test_timeout_and_shutdown_interrupt_a_query(self) -> None:
         events: list[str] = []
@@ -346,10 +350,10 @@ class ThreadTests(TestCase):
                 events.append("ended")
 
         node, query = await self.start(self.mktemp(), release()), Jobs.look(numbered(endless))
-        await self.assertFailure(node.query(query, 0.05, linearizable=False), zc.DeadlineExceeded)
+        await self.assertFailure(node.query(query, timeout=0.05, stale=True), zc.DeadlineExceeded)
         await self.wait_until(lambda: "ended" in events)
         events.clear()
-        reading: Deferred[Any] = self.assertFailure(node.query(query, 600), zc.NodeStopped)
+        reading: Deferred[Any] = self.assertFailure(node.query(query, timeout=600), zc.NodeStopped)
         await self.wait_until(lambda: events)
         await node.shutdown()
         await reading

@@ -50,15 +50,15 @@ class ClientTests(ClusterTestCase):
         for size in (1, 3, 5):
             cluster = self.cluster(COUNTER, size)
             ids = range(1, size + 1)
-            self.assertEqual([cluster.propose(100, at=node_id) for node_id in ids], list(ids))
-            self.assertEqual({cluster.read(count, at=node_id) for node_id in ids}, {size})
+            self.assertEqual([cluster.at(node_id).propose(100) for node_id in ids], list(ids))
+            self.assertEqual({cluster.at(node_id).read_state(count) for node_id in ids}, {size})
             self.assertRaises(DomainError, cluster.propose, -1)
 
     def test_propose_and_read_are_typed_with_the_types_of_the_application(self) -> None:
         """mypy checks the assert_type calls, and that the type: ignore comment is needed."""
         with Cluster(function_application(Basket(), change, types=TYPES)) as cluster:
             self.assertEqual(assert_type(cluster.propose(Add("tea")), int), 1)
-            self.assertEqual(assert_type(cluster.read(lambda basket: basket.items), list[str]), ["tea"])
+            self.assertEqual(assert_type(cluster.read_state(lambda basket: basket.items), list[str]), ["tea"])
             with self.assertRaises(ConsensusError):
                 cluster.propose("nonsense")  # type: ignore[call-overload]
 
@@ -76,7 +76,7 @@ class ClientTests(ClusterTestCase):
         self.assertRaises(TimeoutError, cluster.advance_until, lambda: False, 1)
         cluster.crash(1)
         cluster.partition([2])
-        error = self.assertRaises(TimeoutError, cluster.propose, 1)
+        error = self.assertRaises(TimeoutError, cluster.leader)
         self.assertEqual(str(error), "no node leads a majority after 60 s; the running nodes are [2] | [3]")
 
     def test_same_seed_gives_the_same_cluster_run(self) -> None:
@@ -94,7 +94,7 @@ class ClientTests(ClusterTestCase):
             (partial(cluster.crash, 4), "4 is not the id of a node"),
             (partial(cluster.restart, 0), "0 is not the id of a node"),
             (partial(cluster.partition, [1, 2], [2]), "in two of the groups"),
-            (partial(cluster.propose, 1, at=2), "node 2 does not run"),
+            (partial(cluster.at(2).propose, 1), "node 2 does not run"),
             (partial(cluster.advance, -1), "seconds must be"),
             (partial(self.cluster, COUNTER, 0), "size must be"),
         ]
@@ -110,9 +110,9 @@ class SimulatedTimeTests(ClusterTestCase):
         cluster = self.cluster(ALARMS)
         cluster.propose(["tea", 10_000])
         cluster.advance(9.9)
-        self.assertEqual(cluster.read(list), ["tea"])
+        self.assertEqual(cluster.read_state(list), ["tea"])
         cluster.advance(0.2)
-        self.assertEqual(cluster.read(list), [])
+        self.assertEqual(cluster.read_state(list), [])
 
     def test_skipped_time_fires_timers_and_survives_a_leader_crash(self) -> None:
         year = 365 * 86_400
@@ -120,12 +120,12 @@ class SimulatedTimeTests(ClusterTestCase):
         cluster.propose(["sooner", 1000 * year])
         cluster.propose(["later", 2000 * year])
         cluster.skip(year)
-        self.assertEqual(cluster.read(list), ["later"])
+        self.assertEqual(cluster.read_state(list), ["later"])
         cluster.skip(year - 60)
         cluster.crash(cluster.leader())
-        self.assertEqual(cluster.read(list), ["later"])
+        self.assertEqual(cluster.read_state(list), ["later"])
         cluster.advance(70)
-        self.assertEqual(cluster.read(list), [])
+        self.assertEqual(cluster.read_state(list), [])
 
     def test_skip_also_advances_the_wall_clock(self) -> None:
         def now(_state: list[int], _command: None, context: ApplyContext) -> int:
@@ -147,11 +147,11 @@ class FaultTests(ClusterTestCase):
         lost = cluster.node(old).propose(1)
         new = cluster.leader()
         self.assertNotEqual(new, old)
-        self.assertEqual(cluster.propose(100, at=6 - old - new), 1)
-        self.assertEqual(cluster.read(count, at=old, linearizable=False), 0)
+        self.assertEqual(cluster.at(6 - old - new).propose(100), 1)
+        self.assertEqual(cluster.at(old).read_state(count, stale=True), 0)
         self.assertRaises(ConsensusError, cluster.wait, lost)
         cluster.heal()
-        self.assertEqual((cluster.leader(), cluster.read(count, at=old)), (new, 1))
+        self.assertEqual((cluster.leader(), cluster.at(old).read_state(count)), (new, 1))
 
     def test_new_partition_replaces_the_previous_one(self) -> None:
         cluster = self.cluster()
@@ -169,7 +169,7 @@ class FaultTests(ClusterTestCase):
             for node_id in (1, 2, 3):
                 step(node_id)
         cluster.leader()
-        self.assertEqual([cluster.read(count, at=node_id) for node_id in (1, 2, 3)], [2, 2, 2])
+        self.assertEqual([cluster.at(node_id).read_state(count) for node_id in (1, 2, 3)], [2, 2, 2])
 
     def test_crash_fails_pending_proposals_with_outcome_unknown(self) -> None:
         cluster = self.cluster()
@@ -196,7 +196,7 @@ class FaultTests(ClusterTestCase):
         self.assertRaises(ValueError, cluster.node, 1)
         self.assertRaises(TypesChanged, cluster.restart, 1, function_application({"count": 0}, add, version=2))
         cluster.restart(1, new["limiter"])
-        self.assertTrue(cluster.propose(new["Take"]("a"), at=1))
+        self.assertTrue(cluster.at(1).propose(new["Take"]("a")))
 
 
 class BackgroundWorkTests(ClusterTestCase):
@@ -234,7 +234,7 @@ class BackgroundWorkTests(ClusterTestCase):
 
         cluster = self.cluster(function_application({"count": 0}, add, while_leader=tick), clock=clock)
         cluster.advance(35)
-        self.assertEqual(cluster.read(count), 3)
+        self.assertEqual(cluster.read_state(count), 3)
         cluster.close()
         clock.advance(1)  # deliver the messages in transit
         self.assertEqual(clock.getDelayedCalls(), [])

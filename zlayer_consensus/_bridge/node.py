@@ -144,9 +144,9 @@ class BaseNode(Generic[Request, Response, State]):
         if self._exit_trigger is not None:  # it would keep the state in memory
             self._reactor.removeSystemEventTrigger(self._exit_trigger)
 
-    def _read_state(self, read: Callable[[State], _T], timeout: float | None, **options: Any) -> Deferred[_T]:
+    def _read_state(self, read: Callable[[State], _T], **options: Any) -> Deferred[_T]:
         """Read a copy. The Twisted node leaves that to ``read`` if the state machine is of the user's own class."""
-        reading = self._target.read_state(read, timeout, **options)
+        reading = self._target.read_state(read, **options)
         is_copied = any(each.providedBy(self._target.machine) for each in (IPlainState, IEvaluatingMachine))
         return reading if is_copied else reading.addCallback(deepcopy)
 
@@ -154,8 +154,8 @@ class BaseNode(Generic[Request, Response, State]):
         """Return the call for the reactor's thread. The result of a function is copied, as by :meth:`_read_state`."""
         node = self._target
         if not callable(condition):
-            return bind(node.wait_until, condition, timeout)
-        return lambda: node.wait_until(condition, timeout).addCallback(deepcopy)
+            return bind(node.wait_until, condition, timeout=timeout)
+        return lambda: node.wait_until(condition, timeout=timeout).addCallback(deepcopy)
 
     async def _wait_for_leader(self, timeout: float | None) -> int:
         leader = (await self._target.wait.current_leader(timeout=timeout)).leader_id

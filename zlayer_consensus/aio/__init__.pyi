@@ -1,6 +1,7 @@
 """The public names. Each is loaded when it is first used."""
 
 from ._application import ApplicationClient as ApplicationClient
+from ._calls import Calls as Calls
 from ._client import KeyValueClient as KeyValueClient
 from ._client import LocalClient as LocalClient
 from ._coordination import Election as Election

@@ -11,7 +11,7 @@ from .._bridge.methods import Attribute, Proxy, async_method, bind
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._encoding.raft_types import Command, Query, Request, Response, State
 from ..node import Change, ConsensusNode, ProposeOptions
-from ..status import Status
+from ._calls import Calls
 
 _T = TypeVar("_T")
 
@@ -24,16 +24,16 @@ class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, 
 
     @overload
     async def propose(
-        self, request: Command[_T, Request], *, timeout: float | None = None, frees_space: bool = False
+        self, command: Command[_T, Request], /, *, timeout: float | None = None, frees_space: bool = False
     ) -> _T: ...
     @overload
     async def propose(
-        self, request: Request, *, timeout: float | None = None, frees_space: bool = False
+        self, command: Request, /, *, timeout: float | None = None, frees_space: bool = False
     ) -> Response: ...
 
-    async def propose(self, request: Any, *, timeout: float | None = None, frees_space: bool = False) -> Any:
+    async def propose(self, command: Any, /, *, timeout: float | None = None, frees_space: bool = False) -> Any:
         """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
-        return await self._reactor.acall(bind(self._target.propose, request, timeout=timeout, frees_space=frees_space))
+        return await self._reactor.acall(bind(self._target.propose, command, timeout=timeout, frees_space=frees_space))
 
 
 class _Changes(BaseChanges[Request, Response]):
@@ -48,7 +48,7 @@ class _Changes(BaseChanges[Request, Response]):
         return self._buffer.changes.popleft()
 
 
-class Node(BaseNode[Request, Response, State]):
+class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
     """A :class:`zlayer_consensus.blocking.Node` for asyncio. ``async with`` starts it and shuts it down.
 
     Cancelling a call ends the wait, but a command may still be applied.
@@ -79,65 +79,59 @@ class Node(BaseNode[Request, Response, State]):
         return await self._reactor.acall(self._service.when_stopped)
 
     @overload
-    async def propose(self, request: Command[_T, Request], **options: Unpack[ProposeOptions]) -> _T: ...
+    async def propose(self, command: Command[_T, Request], /, **options: Unpack[ProposeOptions]) -> _T: ...
     @overload
-    async def propose(self, request: Request, **options: Unpack[ProposeOptions]) -> Response: ...
+    async def propose(self, command: Request, /, **options: Unpack[ProposeOptions]) -> Response: ...
 
-    async def propose(self, request: Any, **options: Unpack[ProposeOptions]) -> Any:
+    async def propose(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Any:
         """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`.
 
         Here ``retry`` is true by default.
         """
         options.setdefault("retry", True)
         propose: Callable[..., Any] = self._target.propose
-        return await self._reactor.acall(bind(propose, request, **options))
+        return await self._reactor.acall(bind(propose, command, **options))
 
     async def query(
         self,
         query: Query[_T, Request],
-        timeout: float | None = None,
+        /,
         *,
-        linearizable: bool = True,
+        stale: bool = False,
+        timeout: float | None = None,
         forward: bool | None = None,
     ) -> _T:
         """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
-        return await self._reactor.acall(
-            bind(self._target.query, query, timeout, linearizable=linearizable, forward=forward)
-        )
+        return await self._reactor.acall(bind(self._target.query, query, stale=stale, timeout=timeout, forward=forward))
 
     async def read_state(
         self,
         read: Callable[[State], _T],
-        timeout: float | None = None,
+        /,
         *,
-        linearizable: bool = True,
+        stale: bool = False,
+        timeout: float | None = None,
         forward: bool | None = None,
     ) -> _T:
         """Return a copy of ``read(state)``; see :meth:`zlayer_consensus.node.ConsensusNode.read_state`."""
-        return await self._reactor.acall(
-            lambda: self._read_state(read, timeout, linearizable=linearizable, forward=forward)
-        )
+        return await self._reactor.acall(lambda: self._read_state(read, stale=stale, timeout=timeout, forward=forward))
 
     @overload
-    async def wait_until(self, condition: Query[_T | None, Request], timeout: float | None = None) -> _T: ...
+    async def wait_until(self, condition: Query[_T | None, Request], /, *, timeout: float | None = None) -> _T: ...
     @overload
-    async def wait_until(self, condition: Callable[[State], _T | None], timeout: float | None = None) -> _T: ...
+    async def wait_until(self, condition: Callable[[State], _T | None], /, *, timeout: float | None = None) -> _T: ...
 
-    async def wait_until(self, condition: Any, timeout: float | None = None) -> Any:
+    async def wait_until(self, condition: Any, /, *, timeout: float | None = None) -> Any:
         """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
         return await self._reactor.acall(self._wait_until(condition, timeout))
 
-    async def wait_for_leader(self, timeout: float | None = None) -> int:
+    async def wait_for_leader(self, *, timeout: float | None = None) -> int:
         """Wait until this node knows a leader, and return its id.
 
         :param timeout: seconds; by default there is no limit.
         :raises DeadlineExceeded: if there was none in time.
         """
         return await self._reactor.acall(lambda: self._wait_for_leader(timeout))
-
-    async def metrics(self) -> Status:
-        """Return the node's status at this moment, with its problems."""
-        return await self._reactor.acall(self._target.metrics)
 
     def changes(self) -> AsyncIterator[Change[Request, Response]]:
         """Return an iterator over the changes from now on; see :meth:`zlayer_consensus.blocking.Node.changes`."""
@@ -168,6 +162,9 @@ class Node(BaseNode[Request, Response, State]):
             return lambda: loop.call_soon_threadsafe(lambda: tasks[0].cancel())
 
         return self._while_leader(work, start)
+
+    async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return await self._reactor.acall(bind(getattr(self._target, name), *args, **kwargs))
 
     async def __aenter__(self) -> Self:
         return await self.start()

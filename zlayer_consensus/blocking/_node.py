@@ -13,7 +13,7 @@ from .._bridge.node import BaseChanges, BaseNode, Report
 from .._bridge.reactor import PrivateReactor
 from .._encoding.raft_types import Command, Query, Request, Response, State
 from ..node import Change, ConsensusNode, ProposeOptions
-from ..status import Status
+from ._calls import Calls
 
 _T = TypeVar("_T")
 
@@ -30,14 +30,14 @@ class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, 
 
     @overload
     def propose(
-        self, request: Command[_T, Request], *, timeout: float | None = None, frees_space: bool = False
+        self, command: Command[_T, Request], /, *, timeout: float | None = None, frees_space: bool = False
     ) -> _T: ...
     @overload
-    def propose(self, request: Request, *, timeout: float | None = None, frees_space: bool = False) -> Response: ...
+    def propose(self, command: Request, /, *, timeout: float | None = None, frees_space: bool = False) -> Response: ...
 
-    def propose(self, request: Any, *, timeout: float | None = None, frees_space: bool = False) -> Any:
+    def propose(self, command: Any, /, *, timeout: float | None = None, frees_space: bool = False) -> Any:
         """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
-        call = bind(self._target.propose, request, timeout=timeout, frees_space=frees_space)
+        call = bind(self._target.propose, command, timeout=timeout, frees_space=frees_space)
         result: Response = self._reactor.call(call)
         return result
 
@@ -54,7 +54,7 @@ class _Changes(BaseChanges[Request, Response]):
         return self._buffer.changes.popleft()
 
 
-class Node(BaseNode[Request, Response, State]):
+class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
     """A member of a cluster inside your program. ``with`` starts it and shuts it down. Threads can share it.
 
     The parameters are those of :func:`~zlayer_consensus.node_service`, and are checked at the start. The application's
@@ -96,61 +96,59 @@ class Node(BaseNode[Request, Response, State]):
         return self._reactor.call(self._service.when_stopped)
 
     @overload
-    def propose(self, request: Command[_T, Request], **options: Unpack[ProposeOptions]) -> _T: ...
+    def propose(self, command: Command[_T, Request], /, **options: Unpack[ProposeOptions]) -> _T: ...
     @overload
-    def propose(self, request: Request, **options: Unpack[ProposeOptions]) -> Response: ...
+    def propose(self, command: Request, /, **options: Unpack[ProposeOptions]) -> Response: ...
 
-    def propose(self, request: Any, **options: Unpack[ProposeOptions]) -> Any:
+    def propose(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Any:
         """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`.
 
         Here ``retry`` is true by default.
         """
         options.setdefault("retry", True)
         propose: Callable[..., Any] = self._target.propose
-        return self._reactor.call(bind(propose, request, **options))
+        return self._reactor.call(bind(propose, command, **options))
 
     def query(
         self,
         query: Query[_T, Request],
-        timeout: float | None = None,
+        /,
         *,
-        linearizable: bool = True,
+        stale: bool = False,
+        timeout: float | None = None,
         forward: bool | None = None,
     ) -> _T:
         """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
-        return self._reactor.call(bind(self._target.query, query, timeout, linearizable=linearizable, forward=forward))
+        return self._reactor.call(bind(self._target.query, query, stale=stale, timeout=timeout, forward=forward))
 
     def read_state(
         self,
         read: Callable[[State], _T],
-        timeout: float | None = None,
+        /,
         *,
-        linearizable: bool = True,
+        stale: bool = False,
+        timeout: float | None = None,
         forward: bool | None = None,
     ) -> _T:
         """Return a copy of ``read(state)``; see :meth:`zlayer_consensus.node.ConsensusNode.read_state`."""
-        return self._reactor.call(lambda: self._read_state(read, timeout, linearizable=linearizable, forward=forward))
+        return self._reactor.call(lambda: self._read_state(read, stale=stale, timeout=timeout, forward=forward))
 
     @overload
-    def wait_until(self, condition: Query[_T | None, Request], timeout: float | None = None) -> _T: ...
+    def wait_until(self, condition: Query[_T | None, Request], /, *, timeout: float | None = None) -> _T: ...
     @overload
-    def wait_until(self, condition: Callable[[State], _T | None], timeout: float | None = None) -> _T: ...
+    def wait_until(self, condition: Callable[[State], _T | None], /, *, timeout: float | None = None) -> _T: ...
 
-    def wait_until(self, condition: Any, timeout: float | None = None) -> Any:
+    def wait_until(self, condition: Any, /, *, timeout: float | None = None) -> Any:
         """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
         return self._reactor.call(self._wait_until(condition, timeout))
 
-    def wait_for_leader(self, timeout: float | None = None) -> int:
+    def wait_for_leader(self, *, timeout: float | None = None) -> int:
         """Wait until this node knows a leader, and return its id.
 
         :param timeout: seconds; by default there is no limit.
         :raises DeadlineExceeded: if there was none in time.
         """
         return self._reactor.call(lambda: self._wait_for_leader(timeout))
-
-    def metrics(self) -> Status:
-        """Return the node's status at this moment, with its problems."""
-        return self._reactor.call(self._target.metrics)
 
     def changes(self) -> Iterator[Change[Request, Response]]:
         """Return an iterator over copies of the changes of this node's state from now on, in log order, for one reader.
@@ -188,6 +186,9 @@ class Node(BaseNode[Request, Response, State]):
         if iscoroutinefunction(work):
             raise TypeError(f"{work!r} is a coroutine function, which needs aio.Node")
         return self._while_leader(work, start)
+
+    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return self._reactor.call(bind(getattr(self._target, name), *args, **kwargs))
 
     def __enter__(self) -> Self:
         return self.start()

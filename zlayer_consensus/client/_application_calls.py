@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from typing import Any, TypeVar, cast
 
 from .._encoding.raft_types import Description, Query, RaftTypes, description_of
+from .._util.timeouts import check_timeout, true_at_once
 from ..errors import DomainError, RequestRefused, ResultUnavailable, for_python
 from ._calls import Calls, unparsed
 from ._cluster_calls import ClusterCalls
@@ -14,7 +15,7 @@ _T = TypeVar("_T")
 
 
 class ApplicationCalls:
-    """Converts calls, results and refusals. :class:`ApplicationClient` describes the methods."""
+    """Converts calls, results and refusals. :class:`zlayer_consensus.Calls` describes the methods."""
 
     def __init__(self, cluster: ClusterCalls, application: Description) -> None:
         self._cluster = cluster
@@ -30,15 +31,18 @@ class ApplicationCalls:
         except Exception as error:  # the application's classes may raise anything
             raise ResultUnavailable(response.log_index, str(error)) from error
 
-    async def query(self, query: Query[_T, Any], timeout: float | None, linearizable: bool) -> _T:
+    async def query(self, query: Query[_T, Any], stale: bool, timeout: float | None) -> _T:
         """Return the result of a query."""
         seconds, data = self._cluster.limit(timeout), self._types.client_query_codec.encode(query)
-        response = await self._with_own_refusals(self._calls.query(data, seconds, linearizable, unparsed))
+        response = await self._with_own_refusals(self._calls.query(data, seconds, stale, unparsed))
         return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
 
     async def wait_until(self, query: Query[_T | None, Any], timeout: float | None) -> _T:
         """Return the first true result of a query."""
         self._cluster.check()
+        check_timeout(timeout, is_wait=True)
+        if timeout == 0:
+            return await true_at_once(self.query(query, stale=False, timeout=None))
         response = await self._with_own_refusals(
             self._calls.wait(self._types.client_query_codec.encode(query), timeout)
         )

@@ -12,6 +12,7 @@ from msgspec import Meta
 from .._encoding.calls import CONTENT_TYPE, NOT_YET, RESULT, CallKind
 from .._util.retries import is_temporary
 from .._util.sessions import Sessions
+from .._util.timeouts import WAITING_FOR_STATE
 from .._util.waiting import reply_margin, wait
 from ..errors import ConsensusError, DeadlineExceeded, ProposalTooLarge, RequestRefused
 from ._driver import JSON, Request
@@ -54,9 +55,9 @@ class Calls:
         """Send a command that may be applied twice. With ``silence`` (see :class:`Request`), it waits for no other."""
         return await self._send(data, (CallKind.COMMAND, 0, 0), timeout, Retry.ALWAYS, parse, silence)
 
-    async def query(self, data: bytes, timeout: float, linearizable: bool, parse: Callable[[CallResponse], _T]) -> _T:
+    async def query(self, data: bytes, timeout: float, stale: bool, parse: Callable[[CallResponse], _T]) -> _T:
         """Send a query."""
-        kind = CallKind.QUERY if linearizable else CallKind.STALE_QUERY
+        kind = CallKind.STALE_QUERY if stale else CallKind.QUERY
         return await self._send(data, (kind, 0, 0), timeout, Retry.ALWAYS, parse)
 
     async def wait(self, data: bytes, timeout: float | None) -> CallResponse:
@@ -72,8 +73,10 @@ class Calls:
                 await self._members.discover(seconds())
                 response = await self._send(data, (CallKind.WAIT, 0, 0), seconds(), Retry.ALWAYS, unparsed)
             except ConsensusError as error:
-                if not is_temporary(error) or not seconds() > _PAUSE_SECONDS + max(0.0, reply_margin(limit)):
+                if not is_temporary(error):
                     raise
+                if seconds() <= _PAUSE_SECONDS + reply_margin(limit):
+                    raise DeadlineExceeded(WAITING_FOR_STATE, limit) from error
                 if not is_logged:
                     driver.warn(f"wait_until keeps failing, and is retried: {error}")
                 is_logged = True
@@ -82,7 +85,7 @@ class Calls:
             if response.status != NOT_YET:
                 return response
             if seconds() <= 2 * reply_margin(limit):  # the node has used all that it was given
-                raise DeadlineExceeded("waiting for a condition on the state", limit)
+                raise DeadlineExceeded(WAITING_FOR_STATE, limit)
             is_logged = False
 
     async def _send_command(

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
+from .._util.timeouts import check_timeout
 from ..status import ClusterStatus, LogPosition, MembershipStatus, Status
 from ._caller import Caller
 from ._driver import JSON, Driver, Request
@@ -27,6 +28,7 @@ class ClusterCalls:
     """
 
     def __init__(self, connection: Members, timeout: float, check: Callable[[], None]) -> None:
+        check_timeout(timeout)
         self.connection = connection
         self.timeout = timeout
         self.check = check
@@ -50,7 +52,7 @@ class ClusterCalls:
         await self.connection.caller.driver.close()
 
     async def status(self, *, timeout: float | None = None) -> Status:
-        """Return the status of one member. With Twisted, ``at`` chooses which."""
+        """Return the status of one member. :meth:`at` chooses which."""
         return await self.send(STATUS, timeout, Retry.NEVER, json_as(Status))
 
     async def cluster(self, *, timeout: float | None = None) -> ClusterStatus:
@@ -174,8 +176,9 @@ class ClusterCalls:
     # Requests
 
     def limit(self, timeout: float | None) -> float:
-        """Check the caller's thread, and return the timeout of its call."""
+        """Check the caller's thread and its timeout, and return the timeout of its call."""
         self.check()
+        check_timeout(timeout)
         return self.timeout if timeout is None else timeout
 
     async def send(

@@ -20,11 +20,11 @@ _T = TypeVar("_T")
 class JsonClient(ClusterClient):
     """Sends calls in JSON to whichever application a cluster runs. The node converts them, and their results."""
 
-    async def call(self, call: bytes, is_query: bool, linearizable: bool = True) -> Any:
+    async def call(self, call: bytes, is_query: bool, stale: bool = False) -> Any:
         """Return the result of ``{"NAME": {"PARAMETER": ...}}``. A command is applied at most once."""
         calls, timeout = Calls(self._cluster.connection, ANY_IN_JSON), self._cluster.limit(None)
         if is_query:
-            return await calls.query(call, timeout, linearizable, _any_json)
+            return await calls.query(call, timeout, stale, _any_json)
         return await calls.propose(call, timeout, _any_json)
 
     async def get(self, path: str, options: Mapping[str, object], kind: type[_T]) -> _T:

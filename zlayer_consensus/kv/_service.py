@@ -187,7 +187,7 @@ class KeyValueService:
         def read(machine: KeyValueMachine) -> tuple[KeyValue | None, int, int]:
             return machine.get(key, revision), machine.revision, machine.index
 
-        return self._node.read_state(read, timeout, linearizable=not stale, forward=forward)
+        return self._node.read_state(read, timeout=timeout, stale=stale, forward=forward)
 
     def range(
         self,
@@ -226,7 +226,7 @@ class KeyValueService:
             reading = RangeRead(self._reader, machine, request, client.name, timeout)
             return (Deferred.fromCoroutine(reading.run(on_part)),)  # read_state does not wait for a Deferred
 
-        return self._node.read_state(read, timeout, linearizable=not stale, forward=forward).addCallback(itemgetter(0))
+        return self._node.read_state(read, timeout=timeout, stale=stale, forward=forward).addCallback(itemgetter(0))
 
     def leases(
         self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None
@@ -239,7 +239,7 @@ class KeyValueService:
         def read(machine: KeyValueMachine) -> tuple[int, list[int]]:
             return machine.revision, machine.store.leases.ids()
 
-        return self._node.read_state(read, timeout, linearizable=not stale, forward=forward)
+        return self._node.read_state(read, timeout=timeout, stale=stale, forward=forward)
 
     def catch_up(self, timeout: float | None = None) -> Deferred[None]:
         """Wait until this node has once been up to date since it started; that needs a leader only the first time.
@@ -251,7 +251,7 @@ class KeyValueService:
         """
         if self._has_caught_up or self._node.has_passed_barrier:
             return succeed(None)
-        return self._node.ensure_linearizable(timeout).addCallback(self._caught_up)
+        return self._node.ensure_linearizable(timeout=timeout).addCallback(self._caught_up)
 
     def _caught_up(self, _result: object) -> None:
         self._has_caught_up = True
@@ -269,7 +269,7 @@ class KeyValueService:
 
         def start(_result: None) -> Deferred[Watcher]:
             return self._node.read_state(
-                lambda machine: self._watches.open(machine, request, client.name), timeout, linearizable=False
+                lambda machine: self._watches.open(machine, request, client.name), timeout=timeout, stale=True
             )
 
         return self.catch_up(timeout).addCallback(start)

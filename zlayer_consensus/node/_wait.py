@@ -9,9 +9,9 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.error import TimeoutError as DeferredTimeout
 from twisted.python.failure import Failure
 
+from .._util.timeouts import check_timeout
 from ..errors import ConsensusError, DeadlineExceeded, MemberUnfit
 from ..status import Status
-from ._deadlines import check_timeout
 from ._observers import Observers
 
 _T = TypeVar("_T")
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 def wait_at_most(timeout: float | None, clock: Any, what: str, start: Callable[[], Deferred[_T]]) -> Deferred[_T]:
     """Start a wait, and fail it with ``DeadlineExceeded`` after ``timeout`` seconds, unless that is None."""
     try:
-        check_timeout(timeout)
+        check_timeout(timeout, is_wait=True)
     except ValueError as error:
         return fail(error)
     waiting = start()
@@ -38,7 +38,7 @@ def wait_at_most(timeout: float | None, clock: Any, what: str, start: Callable[[
 class Wait:
     """``node.wait``: each method returns a Deferred that fires with the :class:`Status` as soon as a condition holds.
 
-    ``timeout`` is in seconds, a day at most. When it has passed, the Deferred fails with
+    ``timeout`` is in seconds, a day at most; 0 checks once. When it has passed, the Deferred fails with
     :class:`~zlayer_consensus.errors.DeadlineExceeded`. If the node stops first, it fails with
     :class:`~zlayer_consensus.errors.NodeStopped`. There is no default timeout.
     """
@@ -48,7 +48,7 @@ class Wait:
         self._clock = clock
 
     def metrics(
-        self, predicate: Callable[[Status], bool], timeout: float | None = None, what: str = "a condition"
+        self, predicate: Callable[[Status], bool], *, timeout: float | None = None, what: str = "a condition"
     ) -> Deferred[Status]:
         """Wait until ``predicate`` holds. It is called after every step of the node, so it should be fast.
 
@@ -56,17 +56,17 @@ class Wait:
         """
         return wait_at_most(timeout, self._clock, what, lambda: self._observers.until(predicate))
 
-    def current_leader(self, leader_id: int | None = None, timeout: float | None = None) -> Deferred[Status]:
+    def current_leader(self, leader_id: int | None = None, *, timeout: float | None = None) -> Deferred[Status]:
         """Wait until this node knows a leader; with ``leader_id``, until it is that one."""
         if leader_id is None:
-            return self.metrics(lambda m: m.leader_id is not None, timeout, "a leader")
-        return self.metrics(lambda m: m.leader_id == leader_id, timeout, f"node {leader_id} to lead")
+            return self.metrics(lambda m: m.leader_id is not None, timeout=timeout, what="a leader")
+        return self.metrics(lambda m: m.leader_id == leader_id, timeout=timeout, what=f"node {leader_id} to lead")
 
-    def applied_index_at_least(self, index: int, timeout: float | None = None) -> Deferred[Status]:
+    def applied_index_at_least(self, index: int, *, timeout: float | None = None) -> Deferred[Status]:
         """Wait until ``index`` is applied."""
-        return self.metrics(lambda m: m.last_applied >= index, timeout, f"{index} to be applied")
+        return self.metrics(lambda m: m.last_applied >= index, timeout=timeout, what=f"{index} to be applied")
 
-    def ready(self, timeout: float | None = None) -> Deferred[Status]:
+    def ready(self, *, timeout: float | None = None) -> Deferred[Status]:
         """Wait until this node is ready (see :attr:`Status.ready`), so that another one may be stopped.
 
         :raises MemberUnfit: if it is unfit, for example because its migration has failed.
@@ -77,17 +77,17 @@ class Wait:
                 raise MemberUnfit(status.node_id, status.release.unfit)
             return status.ready
 
-        return self.metrics(is_ready, timeout, "the node to be ready")
+        return self.metrics(is_ready, timeout=timeout, what="the node to be ready")
 
-    def state(self, role: str, timeout: float | None = None) -> Deferred[Status]:
+    def state(self, role: str, *, timeout: float | None = None) -> Deferred[Status]:
         """Wait until the node has this role."""
-        return self.metrics(lambda m: m.role == role, timeout, f"the role {role}")
+        return self.metrics(lambda m: m.role == role, timeout=timeout, what=f"the role {role}")
 
-    def voter_ids(self, ids: Iterable[int], timeout: float | None = None) -> Deferred[Status]:
+    def voter_ids(self, ids: Iterable[int], *, timeout: float | None = None) -> Deferred[Status]:
         """Wait until exactly these nodes are voters, and the configuration is not joint."""
         wanted = frozenset(ids)
 
         def met(metrics: Status) -> bool:
             return metrics.voter_ids == wanted and not metrics.joint
 
-        return self.metrics(met, timeout, f"the voters {sorted(wanted)}")
+        return self.metrics(met, timeout=timeout, what=f"the voters {sorted(wanted)}")

@@ -126,7 +126,7 @@ def test_command_is_refused_if_check_client_raises_or_returns_false(board: Board
         board.propose(BERT, {"Write": {"author": "bug"}})
     with pytest.raises(RequestRefused, match="but returned False"):
         board.propose(BERT, {"Write": {"author": "false"}})
-    assert board.cluster.read(len) == 0
+    assert board.cluster.read_state(len) == 0
 
 
 def test_result_of_the_frees_space_function_is_passed_to_propose(board: Board) -> None:
@@ -168,7 +168,7 @@ def nested(depth: int) -> Any:
 def test_malformed_command_does_not_reach_apply(board: Board, note: Any) -> None:
     with pytest.raises(zc.ConversionError):
         board.propose(ANNA, {"Write": {"author": "anna", "note": note}})
-    assert board.cluster.read(len) == 0
+    assert board.cluster.read_state(len) == 0
 
 
 def test_corrupted_commands_that_are_accepted_survive_a_snapshot_and_restart(board: Board) -> None:
@@ -185,4 +185,4 @@ def test_corrupted_commands_that_are_accepted_survive_a_snapshot_and_restart(boa
             continue
     board.cluster.wait(board.cluster.node().trigger("snapshot"))
     board.cluster.restart(1)
-    assert 0 < applied == board.cluster.read(len) < 500
+    assert 0 < applied == board.cluster.read_state(len) < 500

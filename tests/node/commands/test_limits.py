@@ -33,6 +33,8 @@ class TimeoutTests(NodeTestCase):
         for node in (self.leader, self.follower):
             for name, operation in OPERATIONS_WITH_TIMEOUT.items():
                 for timeout in INVALID_TIMEOUTS:
+                    if timeout == 0 and name.startswith("wait"):  # that checks once
+                        continue
                     with self.subTest(f"{name}, {timeout!r}"):
                         error = self.failureResultOf(operation(node, timeout), ValueError).value
                         self.assertIn(repr(timeout), str(error))
@@ -46,9 +48,9 @@ class TimeoutTests(NodeTestCase):
         for node in (self.leader, self.follower):
             for timeout in (86_400, 86_400.0, 1, None):
                 self.cluster.result(node.propose(["set", "key", 1], timeout=timeout))
-                self.assertEqual(self.cluster.result(node.read_state(lambda state: state["key"], timeout)), 1)
-            self.cluster.result(node.wait.metrics(lambda metrics: True, 1e-9))
-        self.cluster.error(self.follower.wait.metrics(lambda metrics: False, 1e-9))
+                self.assertEqual(self.cluster.result(node.read_state(lambda state: state["key"], timeout=timeout)), 1)
+            self.cluster.result(node.wait.metrics(lambda metrics: True, timeout=1e-9))
+        self.cluster.error(self.follower.wait.metrics(lambda metrics: False, timeout=1e-9))
 
 
 class ReadLimitTests(NodeTestCase):

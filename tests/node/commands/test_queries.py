@@ -41,7 +41,7 @@ def test_query_sees_acknowledged_writes_and_adds_no_entry() -> None:
     with Cluster(GROUPS) as cluster:
         cluster.propose("ann")
         last = cluster.node().metrics().last_applied
-        assert [assert_type(cluster.query(Count(), at=node), int) for node in (1, 2, 3)] == [1, 1, 1]
+        assert [assert_type(cluster.at(node).query(Count()), int) for node in (1, 2, 3)] == [1, 1, 1]
         assert cluster.node().metrics().last_applied == last
 
 
@@ -50,9 +50,9 @@ def test_isolated_node_serves_only_stale_queries() -> None:
         old = cluster.leader()
         cluster.partition([old])
         cluster.propose("ann")
-        assert cluster.query(Count(), at=old, linearizable=False) == 0
+        assert cluster.at(old).query(Count(), stale=True) == 0
         with pytest.raises(zc.NotLeader):
-            cluster.query(Count(), at=old)
+            cluster.at(old).query(Count())
 
 
 def test_changing_a_query_result_does_not_change_state() -> None:
@@ -82,7 +82,7 @@ def test_deferred_query_result_is_cancelled_at_timeout() -> None:
     cancelled: list[object] = []
     application: zc.Application = function_application({}, add, query=lambda state, query: Deferred(cancelled.append))
     with Cluster(application, 1) as cluster:
-        waiting = cluster.node().query(Count(), 30)
+        waiting = cluster.node().query(Count(), timeout=30)
         cluster.advance(29)
         assert not cancelled
         with pytest.raises(zc.DeadlineExceeded):

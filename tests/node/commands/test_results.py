@@ -144,9 +144,9 @@ class IsolationTests(ResultTestCase):
     def test_changing_a_read_result_does_not_change_state(self) -> None:
         self.cluster.result(self.leader.propose(["add", {"name": "a"}]))
         self.cluster.settle()
-        for linearizable in (True, False):
+        for stale in (False, True):
             for node in (self.leader, self.follower):
-                waiting = node.read_state(lambda state: state["jobs"], linearizable=linearizable)
+                waiting = node.read_state(lambda state: state["jobs"], stale=stale)
                 self.cluster.result(waiting)[0]["name"] = "changed"
         self.assert_healthy()
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}]})

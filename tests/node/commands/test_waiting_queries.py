@@ -61,7 +61,7 @@ class WaitingTests(ClassTestCase):
 
     def test_nothing_is_evaluated_again_while_the_state_is_unchanged(self) -> None:
         for _ in range(3):
-            self.cluster.error(self.follower.wait_until(Queue.matching(), 2), zc.DeadlineExceeded)
+            self.cluster.error(self.follower.wait_until(Queue.matching(), timeout=2), zc.DeadlineExceeded)
             self.cluster.result(self.leader.check_writes())
         self.assertEqual(self.evaluations(), 1)
 
@@ -153,7 +153,7 @@ def test_cluster_waits_for_a_query_of_a_database_until_its_timeout() -> None:
         cluster.propose(jobs.add("work"))
         cluster.propose(jobs.claim(10))
         with pytest.raises(zc.DeadlineExceeded):
-            cluster.wait_until(jobs.ready(), 5, at=2)
+            cluster.at(2).wait_until(jobs.ready(), timeout=5)
         assert cluster.wait_until(jobs.ready()) is True
         with pytest.raises(TypeError, match="use advance_until"):
             cluster.wait_until(lambda: True)  # type: ignore[arg-type]

@@ -355,7 +355,7 @@ class UpgradeTests(UpgradeTestCase):
                     cluster.restart(1, function_application(Count(), fail_late, version=2))
                     cluster.advance(10)
                 cluster.restart(1, FIRST)
-                self.assertEqual(cluster.read(lambda state: state.value), 1000)
+                self.assertEqual(cluster.read_state(lambda state: state.value), 1000)
         self.flushLoggedErrors(KeyError)
 
     @pytest.mark.slow

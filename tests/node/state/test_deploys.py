@@ -236,7 +236,7 @@ class StartupCheckTests(DeployCase):
         self.cluster.settle()
         self.kill(1, 2)
         node = self.start(2, seats.first)
-        self.assertEqual(self.cluster.result(node.read_state(list, linearizable=False)), ["A1"])
+        self.assertEqual(self.cluster.result(node.read_state(list, stale=True)), ["A1"])
 
     def test_start_takes_the_entry_of_the_recorded_digest_as_committed_and_no_later_one(self) -> None:
         """The record says nothing about later entries, including itself. Another leader may replace them."""
@@ -287,8 +287,8 @@ class SlowStartupCheckTests(DeployCase):
 
     def test_reads_snapshots_and_later_entries_wait_for_startup_check(self) -> None:
         node, clock = self.node, self.cluster.clock
-        stale = node.read_state(lambda state: state["a"], 60, linearizable=False)
-        waits = [stale, node.read_state(dict, 60), node.wait_until(dict), node.trigger("snapshot")]
+        stale = node.read_state(lambda state: state["a"], timeout=60, stale=True)
+        waits = [stale, node.read_state(dict, timeout=60), node.wait_until(dict), node.trigger("snapshot")]
         ended: list[Any] = []
         for wait in waits:
             _ = wait.addBoth(ended.append)

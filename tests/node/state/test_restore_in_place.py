@@ -83,8 +83,8 @@ class RestoreInPlaceTests(NodeTestCase):
         self.start_restore()
         self.let_through(5)
         self.assertTrue(self.node.metrics().replacing)
-        stale = self.node.read_state(lambda machine: dict(machine.state), linearizable=False)
-        linearizable = self.node.read_state(lambda machine: dict(machine.state), 600.0)
+        stale = self.node.read_state(lambda machine: dict(machine.state), stale=True)
+        linearizable = self.node.read_state(lambda machine: dict(machine.state), timeout=600.0)
         index = parts(self.node).applier.when_applied(known)
         self.cluster.run(1.0)
         for waiting in (stale, linearizable, index):
@@ -100,7 +100,7 @@ class RestoreInPlaceTests(NodeTestCase):
         self.start_restore()
         self.let_through(5)
         seen: list[object] = []
-        stale = self.node.read_state(seen.append, 0.5, linearizable=False)
+        stale = self.node.read_state(seen.append, timeout=0.5, stale=True)
         self.cluster.run(0.6)
         self.failureResultOf(stale, DeadlineExceeded)
         self.finish()
@@ -151,18 +151,18 @@ class RestoreInPlaceTests(NodeTestCase):
         """The old state is already gone, so the node must not serve any read (J-89)."""
         self.start_restore()
         self.let_through(5)
-        stale = self.node.read_state(lambda machine: machine.state, linearizable=False)
+        stale = self.node.read_state(lambda machine: machine.state, stale=True)
         stopped = self.node.when_stopped()
         _, waiting = self.held.pop()
         waiting.errback(StorageCorrupt("/data/snap/7-2/0", 5, "as the test wants"))
         self.assertIsInstance(self.cluster.result(stopped), StorageCorrupt)
         self.cluster.error(stale, NodeStopped)
-        self.cluster.error(self.node.read_state(lambda machine: machine.state, linearizable=False), NodeStopped)
+        self.cluster.error(self.node.read_state(lambda machine: machine.state, stale=True), NodeStopped)
         self.flushLoggedErrors(StorageCorrupt)
 
     def test_shutdown_during_restore_fails_waiting_reads(self) -> None:
         self.start_restore()
         self.let_through(5)
-        stale = self.node.read_state(lambda machine: machine.state, linearizable=False)
+        stale = self.node.read_state(lambda machine: machine.state, stale=True)
         self.cluster.result(self.node.shutdown())
         self.cluster.error(stale, NodeStopped)

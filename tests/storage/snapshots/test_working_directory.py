@@ -156,7 +156,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.propose(4)
         cluster.crash(1)
         cluster.restart(1)
-        self.assertEqual(cluster.read(Counter.value), 7)
+        self.assertEqual(cluster.read_state(Counter.value), 7)
 
     @pytest.mark.slow
     def test_simulator_opens_and_closes_machines_with_separate_working_directories(self) -> None:

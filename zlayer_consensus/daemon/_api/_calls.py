@@ -168,9 +168,9 @@ class CallsApi:
                 ended(Failure(error), position, has_slot=False)
         try:
             if calls and kind in (CallKind.QUERY, CallKind.WAIT):
-                await self._node.ensure_linearizable(wait)
+                await self._node.ensure_linearizable(timeout=wait)
             elif calls and kind is CallKind.STALE_QUERY:
-                await self._node.read_state(lambda _: None, wait, linearizable=False)
+                await self._node.read_state(lambda _: None, timeout=wait, stale=True)
             while calls:
                 # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
                 if (calls[0][0] or kind is not CallKind.COMMAND) and (replies.is_full or self._budget.over):

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, cast
 import attrs
 import msgspec
 
+from ..._util.timeouts import check_timeout
 from ...client import JSON, CallResponse, Calls, ClusterCalls, Request, Retry, json_as
 from ...errors import DomainError
 from .._commands import APPLICATION_NAME, encode, encode_query, load_result
@@ -56,13 +57,15 @@ class Keys:
     """
 
     def __init__(self, timeout: float, execute: Execute, read: Read, check: Callable[[], object]) -> None:
+        check_timeout(timeout)
         self.timeout = timeout
         self._execute = execute
         self._read = read
         self._check = check
 
     def seconds(self, timeout: float | None) -> float:
-        """Return the timeout of a call, or else the default."""
+        """Check the timeout of a call; return it, or else the default."""
+        check_timeout(timeout)
         return self.timeout if timeout is None else timeout
 
     async def execute(self, command: Command, timeout: float | None = None, silence: float | None = None) -> Any:
@@ -208,7 +211,7 @@ class RemoteKeys(Keys):
 
     async def send_query(self, request: Range, stale: bool, timeout: float) -> RangeResult:
         """Read a valid range."""
-        return await self._calls.query(encode_query(request), timeout, not stale, partial(_range_result_of, request))
+        return await self._calls.query(encode_query(request), timeout, stale, partial(_range_result_of, request))
 
     async def leases(self, *, timeout: float | None = None) -> list[int]:
         """Return the ids of all leases, in ascending order. The read is linearizable."""

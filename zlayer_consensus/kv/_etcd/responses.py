@@ -295,11 +295,11 @@ class Responder:
 
     def revision(self) -> Deferred[int]:
         """Fires with the revision of this node's state."""
-        return self._node.read_state(lambda machine: machine.revision, linearizable=False)
+        return self._node.read_state(lambda machine: machine.revision, stale=True)
 
     def compacted_revision(self) -> Deferred[int]:
         """Fires with the oldest revision in this node's history."""
-        return self._node.read_state(lambda machine: machine.compacted_revision, linearizable=False)
+        return self._node.read_state(lambda machine: machine.compacted_revision, stale=True)
 
     async def leases(self, encode: Callable[[LeaseLeasesResponse, bool, bool], bytes], **options: Any) -> bytes:
         """Return the encoded list of all leases. One list is made at a time, because no limit counts its memory yet.
@@ -362,7 +362,7 @@ class Responder:
                 "isLearner": metrics.node_id in self._node.learner_ids,
             }
 
-        return self._node.read_state(read, timeout, linearizable=False)
+        return self._node.read_state(read, timeout=timeout, stale=True)
 
     def authenticated(self, password: str) -> AuthenticateResponse:
         """Return the response to a correct password.

@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred, DeferredLock
 from twisted.python.failure import Failure
 
 from ..._util.addresses import is_loopback
+from ..._util.timeouts import check_timeout
 from ...errors import ConsensusError, MembershipRefused, NodeStopped, OutcomeUnknown, VersionTooOld
 from ...network import IdentifyReply
 from ...raft import (
@@ -27,7 +28,6 @@ from ...raft import (
 )
 from ...status import Status
 from .._context import NodeContext, Part
-from .._deadlines import check_timeout
 from .._driver import Driver
 from .._log_limit import LogLimit
 from .._observers import Observers

@@ -592,7 +592,7 @@ class Calm:
         if self._workload.is_class:
             self._do(writer, "a command", lambda: self._workload.last_command(writer, timeout))
         for process in processes:
-            self._do(process, "a read", functools.partial(process.node.read_state, lambda _: None, timeout))
+            self._do(process, "a read", functools.partial(process.node.read_state, lambda _: None, timeout=timeout))
 
     def _do(self, process: Process, what: str, call: Callable[[], Deferred[Any]]) -> None:
         """Call a node, and retry while it is overloaded by earlier requests or does not know the new leader."""

@@ -101,9 +101,9 @@ class Task:
                 retry=self.is_retried,
             )
         if isinstance(action, Read):
-            return process.read(action.read, timeout, forward, linearizable=not self.stale)
+            return process.read(action.read, timeout, forward, stale=self.stale)
         if self.barrier:
-            return node.ensure_linearizable(timeout, forward=forward)
+            return node.ensure_linearizable(timeout=timeout, forward=forward)
         return node.register_session(timeout=timeout, forward=forward)
 
 

@@ -518,12 +518,10 @@ class Process:
         """See :meth:`Scenario.command_for`."""
         return self._scenario.command_for(self.version, command)
 
-    def read(
-        self, read: Any, timeout: float | None, forward: bool | None, *, linearizable: bool = True
-    ) -> Deferred[Any]:
+    def read(self, read: Any, timeout: float | None, forward: bool | None, *, stale: bool = False) -> Deferred[Any]:
         """Read the state; fires with the index of its last command or timer, and with the result of ``ask``."""
         if isinstance(self.replica, ClassReplica):
-            return self.replica.read(read, timeout, forward, linearizable)
+            return self.replica.read(read, timeout, forward, stale)
         refusals: list[DomainError] = []  # kept aside: the node copies results, and these cannot be copied
 
         def call(state: Any) -> tuple[int, Any]:
@@ -532,7 +530,7 @@ class Process:
                 refusals.append(value)
             return self._ledger.last_change(self.internals.applied), None if refusals else value
 
-        found = self.node.read_state(call, timeout, linearizable=linearizable, forward=forward)
+        found = self.node.read_state(call, timeout=timeout, stale=stale, forward=forward)
         return found.addCallback(lambda pair: (pair[0], *refusals) if refusals else pair)
 
     def begin(self) -> None:

@@ -114,9 +114,7 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.isolate(self.leader)
         lost = self.leader.propose(Methods.add(50), timeout=60)
         self.cluster.run(0.1)
-        self.assertEqual(
-            (RUNS, self.cluster.result(self.leader.query(self.kind.get(), linearizable=False))), (["add"], 0)
-        )
+        self.assertEqual((RUNS, self.cluster.result(self.leader.query(self.kind.get(), stale=True))), (["add"], 0))
         self.propose(Methods.add(), self.cluster.leader(among={1, 2, 3} - {self.leader.node_id}))
         self.cluster.network.heal()
         self.cluster.error(lost, zc.NotLeader)

@@ -214,7 +214,7 @@ class DeployTests(ReleaseTestCase):
         learner = self.restart(4, Second)
         self.cluster.result(self.leader.add_learner(4, learner.address))
         self.assertEqual(self.cluster.error(learner.propose(Second.buy("A1")), zc.UnknownCall).method, "buy")
-        self.cluster.error(learner.wait.ready(5), DeadlineExceeded)
+        self.cluster.error(learner.wait.ready(timeout=5), DeadlineExceeded)
         self.assertEqual(learner.metrics().not_ready, "no member with its release has led yet")
         self.deploy(self.one, Second)
         self.cluster.result(learner.wait.ready())
@@ -239,7 +239,7 @@ class DeployTests(ReleaseTestCase):
     def test_failing_migration_changes_nothing_halts_the_rollout_and_is_not_tried_again(self) -> None:
         broken = self.restart(self.one, Broken)
         self.assert_unfit(broken, "hodls")
-        self.cluster.error(broken.query(Renamed.count(), linearizable=False), zc.MemberUnfit)
+        self.cluster.error(broken.query(Renamed.count(), stale=True), zc.MemberUnfit)
         self.cluster.run(20, step=0.05)
         self.assertEqual((broken.is_leader, MIGRATED), (False, ["buyer"]))
         self.assertEqual((self.propose(First.hold("A2")), self.query(First.count())), (60, 2))
@@ -346,7 +346,7 @@ def test_cluster_for_tests_takes_calls_of_both_classes_through_a_deploy_and_its_
         cluster.propose(First.hold("A1"))
         cluster.restart(1, Second)
         assert cluster.propose(Second.buy("A1"))
-        assert (cluster.propose(First.hold("A2", 60)), cluster.query(Second.count(), at=2)) == (60, 2)
+        assert (cluster.propose(First.hold("A2", 60)), cluster.at(2).query(Second.count())) == (60, 2)
         cluster.restart(1, First)
         with pytest.raises(zc.UnknownCall):
             cluster.propose(Second.buy("A2"))

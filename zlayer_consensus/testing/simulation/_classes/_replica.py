@@ -135,9 +135,9 @@ class ClassReplica:
         self.index = self._ledger.last_change(change.index)
         self._changed(change.index, is_restored)
 
-    def read(self, read: Any, timeout: float | None, forward: bool | None, linearizable: bool) -> Deferred[Any]:
+    def read(self, read: Any, timeout: float | None, forward: bool | None, stale: bool) -> Deferred[Any]:
         """Send a query of the clients, or a function for ``read_state``; fires with a ``Reading`` and the result."""
-        node, first, after = self._node, self._internals.applied, len(self._ledger.readings) * linearizable
+        node, first, after = self._node, self._internals.applied, 0 if stale else len(self._ledger.readings)
 
         def ended(result: Any) -> Any:
             if isinstance(result, Failure):
@@ -148,9 +148,9 @@ class ClassReplica:
 
         if not isinstance(read, Query):
             own = read
-            return node.read_state(read, timeout, linearizable=linearizable, forward=forward).addBoth(ended)
+            return node.read_state(read, timeout=timeout, stale=stale, forward=forward).addBoth(ended)
         try:
             own = self._version.own_call(read)
         except UnknownCall:
             return fail()
-        return node.query(own, timeout, linearizable=linearizable, forward=forward).addBoth(ended)
+        return node.query(own, timeout=timeout, stale=stale, forward=forward).addBoth(ended)

@@ -1,0 +1,78 @@
+"""The calls that every node and every client of an application has, and what they promise."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+from twisted.internet.defer import Deferred
+
+from ._encoding.raft_types import Command, Query, Request, Response
+
+if TYPE_CHECKING:
+    from .status import Status
+
+_T = TypeVar("_T")
+
+
+class Calls(Generic[Request, Response]):
+    """The base of :class:`ConsensusNode` and :class:`zlayer_consensus.client.ApplicationClient`.
+
+    A function with a parameter of the type ``Calls[Seats]`` takes either. :class:`zlayer_consensus.blocking.Calls` and
+    :class:`zlayer_consensus.aio.Calls` are the same for programs without Twisted.
+
+    Each method reports its errors through its Deferred. Cancelling that ends the wait, but a command may still be
+    applied.
+
+    A ``timeout`` is a number of seconds above 0 and up to a day; anything else is a ``ValueError``. The default is a
+    client's ``timeout``, or a node's ``proposal_timeout``. Both are 10 seconds unless you change them.
+    """
+
+    @overload
+    def propose(self, command: Command[_T, Request], /, *, timeout: float | None = None) -> Deferred[_T]: ...
+    @overload
+    def propose(self, command: Request, /, *, timeout: float | None = None) -> Deferred[Response]: ...
+
+    def propose(self, command: Any, /, *, timeout: float | None = None) -> Deferred[Any]:
+        """Replicate a command, and apply it at most once; fires with its result.
+
+        The command is repeated through an election, until the timeout. Calls that overlap in time have no order.
+
+        :raises DomainError: if the command raised it, as its result.
+        :raises CallFailed: if it raised another exception. It has changed nothing, and is not retried.
+        :raises ResultUnavailable: the command was applied, but its result was lost, or does not fit the types.
+        :raises OutcomeUnknown: the command may have been applied, or may still be.
+        :raises NotLeader: if there was no leader in time.
+        :raises ConsensusError: after any other error, too, the command is not applied. That includes
+            ``CommandRefused``, ``UnknownCall``, and ``ConversionError`` if the types do not allow it.
+        """
+        return self._call("propose", command, timeout=timeout)
+
+    def query(self, query: Query[_T, Request], /, *, stale: bool = False, timeout: float | None = None) -> Deferred[_T]:
+        """Execute a query; fires with its result, which reflects every command that was acknowledged before this call.
+
+        :param stale: whether a member uses its own state instead, which needs no leader, and may be arbitrarily old.
+        :raises DomainError: if the query raised it.
+        :raises CallFailed: if it raised another exception.
+        :raises ConversionError: if the query or its result does not fit the types.
+        :raises NotLeader: if there was no leader in time.
+        """
+        return self._call("query", query, stale=stale, timeout=timeout)
+
+    def wait_until(self, query: Query[_T | None, Request], /, *, timeout: float | None = None) -> Deferred[_T]:
+        """Wait until a query has a true result; fires with that result. See :ref:`waiting`.
+
+        It is linearizable, and goes on while the cluster is unavailable. The other errors are those of :meth:`query`.
+
+        :param timeout: seconds; by default there is no limit. With 0, the query is executed once, within the default
+            timeout of :meth:`query`.
+        :raises DeadlineExceeded: if the result was not true in time, or could not be read.
+        """
+        return self._call("wait_until", query, timeout=timeout)
+
+    def status(self, *, timeout: float | None = None) -> Deferred[Status]:
+        """Fires with the status of one member, which needs no leader. A node gives its own."""
+        return self._call("status", timeout=timeout)
+
+    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Deferred[Any]:
+        """Execute one of the methods above, unless the subclass overrides it."""
+        raise NotImplementedError

@@ -1,0 +1,45 @@
+"""The calls that every node and every client of an application has, for asyncio programs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
+
+from .._encoding.raft_types import Command, Query, Request, Response
+
+if TYPE_CHECKING:
+    from ..status import Status
+
+_T = TypeVar("_T")
+
+
+class Calls(Generic[Request, Response]):
+    """The base of :class:`Node` and :class:`ApplicationClient`.
+
+    A function with a parameter of the type ``Calls[Seats]`` takes either. :class:`zlayer_consensus.Calls`
+    describes the parameters and the errors.
+    """
+
+    @overload
+    async def propose(self, command: Command[_T, Request], /, *, timeout: float | None = None) -> _T: ...
+    @overload
+    async def propose(self, command: Request, /, *, timeout: float | None = None) -> Response: ...
+
+    async def propose(self, command: Any, /, *, timeout: float | None = None) -> Any:
+        """Have a command applied, at most once, and return its result."""
+        return await self._call("propose", command, timeout=timeout)
+
+    async def query(self, query: Query[_T, Request], /, *, stale: bool = False, timeout: float | None = None) -> _T:
+        """Return the result of a query."""
+        return cast("_T", await self._call("query", query, stale=stale, timeout=timeout))
+
+    async def wait_until(self, query: Query[_T | None, Request], /, *, timeout: float | None = None) -> _T:
+        """Return the first true result of a query."""
+        return cast("_T", await self._call("wait_until", query, timeout=timeout))
+
+    async def status(self, *, timeout: float | None = None) -> Status:
+        """Return the status of one member. A node returns its own."""
+        return cast("Status", await self._call("status", timeout=timeout))
+
+    async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Execute one of the methods above."""
+        raise NotImplementedError
