@@ -123,6 +123,8 @@ def define(source: str, monkeypatch: pytest.MonkeyPatch) -> Any:
         ("@staticmethod\n@zc.command\ndef f(self) -> None: ...", "outermost decorator"),
         ("@zc.command\ndef f(self, a: object) -> None: ...", "a type of App.f cannot be replicated: f.a"),
         ("@zc.query\ndef f(self) -> 'Missing': ...", "annotations of App.f cannot be resolved"),
+        ("@zc.task(cron='0 2 * * *')\n@staticmethod\ndef f() -> None: ...", "a task cannot have a schedule"),
+        ("@zc.task(retries=3)\n@staticmethod\ndef f() -> None: ...", "unknown keyword retries"),
         ("def timers(self): ...", "App.timers would hide self.timers"),
         ("context: int = 0", "App.context would hide self.context"),
         ("count: int", "App.count needs a default"),

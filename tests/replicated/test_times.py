@@ -148,10 +148,11 @@ def test_result_field_and_key_keep_moment_and_offset(
 
 
 @each_moment
-def test_parameter_of_sql_keeps_its_moment_and_offset(
+def test_parameter_of_sql_keeps_its_moment_in_utc(
     value: datetime, expected: datetime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Calendar, "given", value)
+    expected = expected.astimezone(UTC)
     row = [str(expected), -86399.999999, int(expected.timestamp())]
     with Cluster(Table, 1) as cluster:
         for result in (cluster.propose(Table.store()), cluster.query(Table.both())):

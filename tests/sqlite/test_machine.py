@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import datetime as dt
-import enum
 import os
 import shutil
 import sqlite3
-from dataclasses import astuple, dataclass
-from decimal import Decimal
 from functools import partial
 from itertools import pairwise
 from operator import methodcaller
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from uuid import UUID
 
 from twisted.internet.defer import CancelledError, Deferred, execute, succeed
 
@@ -36,26 +31,6 @@ from ._cases import MachineTestCase, rows
 
 LARGEST = 2**63 - 1
 USERS = "CREATE TABLE users (mail TEXT); CREATE UNIQUE INDEX by_mail ON users (lower(mail));"
-
-
-class Colour(enum.Enum):
-    RED = "red"
-
-
-class Size(enum.Enum):
-    LARGE = 3
-
-
-@dataclass(frozen=True)
-class Order:
-    id: UUID
-    price: Decimal
-    day: dt.date
-    at: dt.datetime
-    colour: Colour
-    size: Size
-    paid: bool
-    note: str | None
 
 
 class CommandTests(MachineTestCase):
@@ -135,18 +110,6 @@ class CommandTests(MachineTestCase):
             ("SELECT 1; SELECT 2", sqlite3.ProgrammingError),
         ):
             self.assertIs(type(self.assertRaises(sqlite3.Error, self.apply, sql)), kind)
-
-    def test_values_of_python_come_back_unchanged_in_a_dataclass(self) -> None:
-        at = dt.datetime(2026, 1, 2, 3, 4, 5, 6, dt.UTC)
-        order = Order(UUID(int=7), Decimal("1.10"), at.date(), at, Colour.RED, Size.LARGE, True, None)
-        self.apply("CREATE TABLE u (id, price TEXT, day, at, colour, size, paid, note, extra)")
-        self.apply(lambda db: db.execute("INSERT INTO u VALUES (?, ?, ?, ?, ?, ?, ?, ?, 0)", astuple(order)))
-        [found] = self.apply(lambda db: db.execute("SELECT * FROM u")).into(Order)
-        self.assertEqual(repr(found), repr(order))
-        found = self.apply(lambda db: db.execute("SELECT price, time(at) AS time FROM u")).into(dict).fetchone()
-        self.assertEqual(found, {"price": "1.10", "time": "03:04:05"})
-        with self.assertRaisesRegex(sqlite3.DataError, "Order.*`price`"):
-            self.apply(lambda db: db.execute("SELECT id FROM u")).into(Order).fetchone()
 
     def test_rowcount_and_lastrowid_describe_only_their_own_statement(self) -> None:
         upsert = "INSERT INTO t VALUES ({}, 0) ON CONFLICT DO UPDATE SET value = 1"

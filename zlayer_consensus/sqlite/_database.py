@@ -5,15 +5,16 @@ from __future__ import annotations
 import datetime as dt
 import re
 import sqlite3
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property
+from functools import cache, cached_property
 from hashlib import sha256
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, get_type_hints
 from uuid import UUID
 
 import msgspec
@@ -68,14 +69,23 @@ def as_storable(position: int | str, value: object) -> str | float:
         return str.__str__(str(value.value))
     if isinstance(value, TIMES):
         try:
-            value = standard_time(value)
-        except ValueError as error:
+            value = _in_utc(standard_time(value))
+        except (ValueError, OverflowError) as error:
             raise InvalidValue(f"parameter {position}: {error}") from None
     if isinstance(value, dt.timedelta):
         return value.total_seconds()  # so that SQL can compare and add durations
     if isinstance(value, Decimal | UUID | dt.date | dt.time):
         return str.__str__(str(value))  # a datetime has a space between date and time, as in SQLite's functions
     raise InvalidValue(f"parameter {position} is of type {type(value).__qualname__}, which SQLite cannot store")
+
+
+def _in_utc(value: Any) -> Any:
+    """Remove the offset of a time, because SQL compares it as text."""
+    if isinstance(value, dt.timedelta) or not value.utcoffset():
+        return value
+    if isinstance(value, dt.time):  # in UTC, it might be on another day
+        raise ValueError("a time of day with an offset from UTC would not sort; pass a datetime, or leave out the zone")
+    return value.astimezone(dt.UTC)
 
 
 def plain_values(sql: str, parameters: Parameters) -> Values:
@@ -189,20 +199,39 @@ class Rows(Iterator[_Row], Generic[_Row]):
         return list(self._rows)
 
     def into(self, kind: type[_T]) -> Rows[_T]:
-        """Return the remaining rows by the names of their columns: each as a ``dict``, a dataclass or an attrs class.
+        """Return the remaining rows by the names of their columns, as a ``dict`` or as instances of a class.
 
-        A class gets each column that has the name of a field, converted to the field's type. That turns text back into
-        a ``Decimal``, ``UUID``, date, time or enum, seconds into a ``timedelta``, and 0 and 1 into ``bool``. A row that
-        does not fit raises ``sqlite3.DataError`` when it is fetched.
+        A dataclass, an attrs class or a named tuple gets each column that has the name of a field, converted to the
+        field's type. That turns text back into a ``Decimal``, ``UUID``, date, time or enum, seconds into a
+        ``timedelta``, and 0 and 1 into ``bool``.
+
+        :raises sqlite3.ProgrammingError: if two columns have the same name, or when a row that does not fit is fetched.
         """
+        if repeated := [name for name, count in Counter(self.columns).items() if count > 1]:
+            advice = "select only the columns that you need, or rename them with AS"
+            raise sqlite3.ProgrammingError(f"more than one column is called {', '.join(repeated)}: {advice}")
 
         def convert(row: Any) -> _T:
             try:
-                return msgspec.convert(dict(zip(self.columns, row, strict=True)), kind, strict=False)
+                return _converted(dict(zip(self.columns, row, strict=True)), kind)
             except msgspec.ValidationError as error:
-                raise InvalidValue(f"a row does not fit {kind.__name__}: {error}") from None
+                raise sqlite3.ProgrammingError(f"a row does not fit {kind.__name__}: {error}") from None
 
         return Rows(map(convert, self._rows), lambda: self.columns, self.rowcount, self.lastrowid)
+
+
+def _converted(row: dict[str, Any], kind: Any) -> Any:
+    if not hasattr(kind, "_fields"):
+        return msgspec.convert(row, kind, strict=False)
+    # msgspec would fill a named tuple by position.
+    return kind(**msgspec.structs.asdict(msgspec.convert(row, _struct_like(kind), strict=False)))
+
+
+@cache
+def _struct_like(named_tuple: Any) -> Any:
+    hints, defaults = get_type_hints(named_tuple, include_extras=True), named_tuple._field_defaults
+    fields = [(name, hints.get(name, Any), defaults.get(name, msgspec.NODEFAULT)) for name in named_tuple._fields]
+    return msgspec.defstruct(named_tuple.__name__, fields)
 
 
 class Database:
@@ -215,8 +244,8 @@ class Database:
         """Run one statement. All its rows are fetched at once, except in a query.
 
         :param parameters: None, numbers, text or bytes. A ``Decimal``, ``UUID``, ``date``, ``time`` or ``datetime`` is
-            passed as text, and so is the value of an enum, unless the enum is derived from ``int``. A
-            ``timedelta`` is passed as its seconds.
+            passed as text, and so is the value of an enum, unless the enum is derived from ``int``. An aware
+            ``datetime`` is converted to UTC. A ``timedelta`` is passed as its seconds.
         """
         raise NotImplementedError
 
@@ -230,6 +259,14 @@ class Database:
         check_script(script)
         for _, statement in statements_of(script):
             self.execute(statement)
+
+    if not TYPE_CHECKING:  # so that a type checker finds the mistake, too
+
+        def __getattr__(self, name: str) -> Any:
+            if name in ("commit", "rollback"):
+                rule = "each command is a transaction, which is committed if it returns, and rolled back if it raises"
+                raise AttributeError(f"the database has no {name}(): {rule}")
+            return object.__getattribute__(self, name)
 
 
 Migration: TypeAlias = str | Callable[[Database, "ApplyContext"], object]
