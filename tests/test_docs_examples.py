@@ -21,7 +21,6 @@ from tests.kits.examples import EXAMPLES, example
 from tests.kits.fake_cluster import ClientTestCase
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus import Application
-from zlayer_consensus.kv import APPLICATION
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import simulate
 
@@ -43,14 +42,6 @@ class ExamplesInDocumentationTests(SynchronousTestCase):
         shown = {name for name, code in self.examples.items() if textwrap.indent(code, "   ") in self.pages}
         named = set(re.findall(r"\bexamples/(\w+\.\w+)", self.pages))
         self.assertEqual(shown | named, set(self.examples))
-
-
-class StoreServiceExampleTests(SynchronousTestCase):
-    def test_watch_reports_the_deletion_when_the_lease_expires(self) -> None:
-        main = runpy.run_path(str(EXAMPLES / "store_service.py"))["main"]
-        with Cluster(APPLICATION, 1) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
-            cluster.wait(main(cluster.node()))
-        self.assertEqual(printed.getvalue(), "workers/a is gone\n")
 
 
 class ThreeCoresExampleTests(SynchronousTestCase):

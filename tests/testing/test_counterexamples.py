@@ -17,12 +17,12 @@ from zlayer_consensus.testing.linearizability import (
     History,
     Model,
     Operation,
-    VersionedRegister,
     check,
     timeline,
 )
 from zlayer_consensus.testing.linearizability._closure import Closure, settle_unknown
 from zlayer_consensus.testing.linearizability._minimize import _after, _until
+from zlayer_consensus.testing.linearizability._versioned import VersionedRegister
 
 
 def starting_state(kind: str, state: Any) -> Any:

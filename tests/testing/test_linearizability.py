@@ -21,9 +21,9 @@ from zlayer_consensus.testing.linearizability import (
     Model,
     Operation,
     Outcome,
-    VersionedRegister,
     check,
 )
+from zlayer_consensus.testing.linearizability._versioned import VersionedRegister
 
 from .. import DOCS
 

@@ -1,7 +1,7 @@
 """The replicated key-value store, which is the daemon's default application.
 
-An embedding application can use it as well: run :data:`APPLICATION`. Every protocol uses the store through one
-:class:`KeyValueService`, which checks rights, proposes commands, and serves reads and watches.
+An embedding application can use it as well: run :data:`APPLICATION`, and use a :class:`LocalClient`. Every protocol
+uses the store through one service, which checks rights, proposes commands, and serves reads and watches.
 """
 
 from lazy_loader import attach_stub
@@ -11,8 +11,6 @@ __getattr__, _, _ = attach_stub(__name__, __file__)
 __all__ = [
     "APPLICATION",
     "TO_THE_END",
-    "TYPES",
-    "Changes",
     "Compact",
     "Compare",
     "Comparison",
@@ -24,8 +22,6 @@ __all__ = [
     "KeepAlive",
     "KeyValue",
     "KeyValueClient",
-    "KeyValueMachine",
-    "KeyValueService",
     "Lease",
     "LeaseResult",
     "LocalClient",
@@ -40,11 +36,7 @@ __all__ = [
     "TimeToLive",
     "Txn",
     "TxnResult",
-    "Watch",
     "WatchStream",
-    "Watcher",
-    "decode_result",
-    "encode",
     "prefix_end",
 ]
 __dir__ = __all__.copy

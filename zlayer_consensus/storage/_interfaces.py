@@ -160,10 +160,9 @@ class IStateMachine(Interface):
     """The application's state machine. It must be deterministic and do no I/O; it runs on the reactor's thread.
 
     Whatever else a machine offers, it declares with further interfaces: :class:`IStateTimers`, :class:`IStateDigest`,
-    :class:`IStopsIfDiverged`, :class:`IStateVersions`, :class:`INewCluster`, :class:`IRestoresInPlace`,
-    :class:`IStateLibrary`, :class:`IStateThreads` and :class:`IWorkingDirectory`. A node verifies them when it is
-    created. It refuses a machine that lacks a method of an interface that it declares, or that has a method of one that
-    it does not declare, even a misspelt one.
+    :class:`IStopsIfDiverged`, :class:`IStateVersions`, :class:`INewCluster`, :class:`IRestoresInPlace` and
+    :class:`IWorkingDirectory`. A node verifies them when it is created. It refuses a machine that lacks a method of an
+    interface that it declares, or that has a method of one that it does not declare, even a misspelt one.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:

@@ -24,5 +24,5 @@ from lazy_loader import attach_stub
 
 __getattr__, _, _ = attach_stub(__name__, __file__)
 
-__all__ = ["CertificateAuthority", "ClientTls", "ListenerTls", "PeerTls", "certified_name"]
+__all__ = ["ClientTls", "PeerTls", "certified_name"]
 __dir__ = __all__.copy

@@ -257,8 +257,13 @@ class ListenerTls:
 class PeerTls(ListenerTls):
     """TLS between members, for both sides. Each side presents a member's certificate, which has its name.
 
-    :param certificate, key, authority, crl: as for :class:`ListenerTls`. The certificate is that of this node itself,
-        and has to work for both sides. ``authority`` is required.
+    The files are in PEM format, and may be replaced while they are in use. Connections use at least TLS 1.2.
+
+    :param certificate: path of this node's certificate, which has to work for both sides. Intermediate ones may follow.
+    :param key: path of its private key, without a passphrase, and not accessible to all users of the machine.
+    :param authority: path of one or more CA certificates, which have issued those of the members.
+    :param crl: path of the certificate revocation lists of these CAs; empty if there are none.
+    :raises ConfigError: if a file cannot be used. Its field is the name of the parameter.
     """
 
     callers = "members"

@@ -39,8 +39,8 @@ def config_from_arguments(
     if type(node_id) is not int:
         raise ConfigFileError(source, "node_id", node_id, "must be a number")
     if isinstance(members, Mapping):  # node_service has converted its own
-        rule = "needs client addresses, too: pass a list of InitialMember(id, peer_address, client_address)"
-        raise ConfigFileError(source, "members", UNSET, rule)
+        advice = "needs client addresses, too: pass a list of InitialMember(id, peer_address, client_address)"
+        raise ConfigFileError(source, "members", UNSET, advice)
     for at, member in enumerate(members, 1):
         if not isinstance(member, InitialMember):
             raise ConfigFileError(source, f"members[{at}]", member, "must be a zlayer_consensus.InitialMember")

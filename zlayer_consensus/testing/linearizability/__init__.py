@@ -21,7 +21,6 @@ from ._history import History, HistoryError
 from ._model import Conflict, Model, Operation
 from ._registers import CasRegister
 from ._timeline import timeline
-from ._versioned import VersionedRegister
 
 __all__ = [
     "CasRegister",
@@ -33,7 +32,6 @@ __all__ = [
     "Operation",
     "Outcome",
     "Verdict",
-    "VersionedRegister",
     "check",
     "timeline",
 ]

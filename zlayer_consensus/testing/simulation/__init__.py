@@ -10,6 +10,5 @@ from __future__ import annotations
 from ._actions import Propose, Read, Record
 from ._scenario import Scenario
 from ._simulate import SimulationFailed, simulate
-from ._store import key_value_store
 
-__all__ = ["Propose", "Read", "Record", "Scenario", "SimulationFailed", "key_value_store", "simulate"]
+__all__ = ["Propose", "Read", "Record", "Scenario", "SimulationFailed", "simulate"]

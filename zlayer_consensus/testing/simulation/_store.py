@@ -27,7 +27,7 @@ from ...kv import (
 )
 from ...node import Application
 from ...storage import ApplyContext
-from ..linearizability import VersionedRegister
+from ..linearizability._versioned import VersionedRegister
 from ._actions import Action, Propose, Read, Record
 from ._plan import Plan
 from ._scenario import Scenario
