@@ -608,6 +608,9 @@ class EnvironmentTests(DirectoryTestCase):
         self.assertIn("node.data_dir by ZCONSENSUS_NODE__DATA_DIR", config.sources.overrides())
         self.assertIn("clients.web-1.token by ZCONSENSUS_CLIENTS__WEB_1__TOKEN", config.sources.overrides())
 
+    def test_paths_are_relative_to_the_current_directory_if_the_file_is_a_device(self) -> None:
+        self.assertEqual(Sources(os.devnull).resolve("data"), os.path.abspath("data"))
+
     def test_errors_name_the_environment_variable(self) -> None:
         self.assert_refused("ZCONSENSUS_NODE__ID", "two", "must be an integer")
         self.assert_refused("ZCONSENSUS_NODE__IDD", "2", 'did you mean "id"?')

@@ -62,8 +62,12 @@ class Sources:
         return ConfigFileError(self.of(key), key, value, rule)
 
     def resolve(self, path: str) -> str:
-        """Return the absolute form of a path that may be relative to the file."""
-        base = os.path.dirname(os.path.abspath(self.path))
+        """Return the absolute form of a path that may be relative to the file.
+
+        A pipe or a device, such as ``/dev/null``, has no directory of its own, so the current one is used.
+        """
+        is_special = os.path.exists(self.path) and not os.path.isfile(self.path)
+        base = os.getcwd() if is_special else os.path.dirname(os.path.abspath(self.path))
         return os.path.normpath(os.path.join(base, os.path.expanduser(path)))
 
     def overrides(self) -> str:

@@ -85,6 +85,19 @@ class BootstrapTests(SynchronousTestCase):
         second.cancel()
         _ = second.addErrback(lambda _: None)
 
+    def test_error_shows_just_the_member_whose_client_address_or_name_differs(self) -> None:
+        for node_id in (1, 2):
+            self.cluster.make(node_id)
+        ours = self.members(1, 2, 3)
+        theirs = [*ours[:2], dataclasses.replace(ours[2], client_address="elsewhere:8000", name="third")]
+        first, second = self.cluster.nodes[1].bootstrap(ours), self.cluster.nodes[2].bootstrap(theirs)
+        there, here = self.cluster.error(first, BootstrapMismatch).detail.split("only this node's has")
+        self.assertIn("(third, clients at elsewhere:8000)", there)
+        self.assertIn("(node-3, clients at ", here)
+        self.assertNotIn("node 1", there + here)
+        second.cancel()
+        _ = second.addErrback(lambda _: None)
+
     def test_bootstrap_fails_if_cluster_names_differ(self) -> None:
         self.cluster.make(1, cluster_name="red")
         self.cluster.make(2, cluster_name="blue")

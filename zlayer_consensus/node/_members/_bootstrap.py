@@ -261,7 +261,7 @@ class Bootstrap(Part):
                 return f"belongs to cluster {reply.cluster_id.hex()}, but does not know its members yet"
             return "runs, but has not been told to bootstrap the cluster"
         if reply.members != listed and not reply.membership:
-            raise BootstrapMismatch(f"{where} was given another list of members: {_listed(reply.members)}")
+            raise BootstrapMismatch(f"{where} was given another list of members: {_list_difference(reply.members, listed)}")
         return reply
 
     def _existing(
@@ -427,17 +427,23 @@ def _difference(reply: IdentifyReply, release: ApplicationVersion) -> str:
     return ""
 
 
-def _names(members: Iterable[tuple[int, str]]) -> str:
-    return ", ".join(f"{node_id} at {address}" for node_id, address in sorted(members))
-
-
 def _where(member: InitialMember) -> str:
     return f"node {member.node_id} at {member.peer_address}"
 
 
-def _listed(members: bytes) -> str:
+def _list_difference(theirs: bytes, ours: bytes) -> str:
+    """Return how another node's list of initial members differs from this node's."""
     try:
-        name, found = decode_members(members)
-        return _names((each.node_id, each.peer_address) for each in found) + f" (cluster name {name!r})"
+        there, here = _list_items(theirs), _list_items(ours)
     except ValueError:
-        return "one that cannot be read" if members else "none, it joined another cluster"
+        return "one that cannot be read"
+    only_there = "; ".join(each for each in there if each not in here)
+    only_here = "; ".join(each for each in here if each not in there)
+    parts = [only_there and f"only that list has {only_there}", only_here and f"only this node's has {only_here}"]
+    return ", and ".join(filter(None, parts))
+
+
+def _list_items(listed: bytes) -> list[str]:
+    name, members = decode_members(listed)
+    items = [f"{_where(each)} ({each.name}, clients at {each.client_address or 'no address'})" for each in members]
+    return [*items, f"the cluster name {name!r}"]
