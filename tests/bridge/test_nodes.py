@@ -16,6 +16,7 @@ from queue import SimpleQueue
 from typing import Any, assert_type
 
 import pytest
+from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 import zlayer_consensus as zc
@@ -91,6 +92,19 @@ def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path
                 call()
         with pytest.raises(RuntimeError, match="only once"):
             node.start()
+
+
+def test_shutdown_while_the_node_records_its_cluster_is_no_failure(tmp_path: Path) -> None:
+    started = threading.Event()
+
+    class SlowStore(zc.FileLogStore):
+        def adopt(self, identity: Any) -> Deferred[None]:
+            started.set()
+            return Deferred()
+
+    with blocking.Node(1, members(), tmp_path, ITEMS, log_store=SlowStore, wait=False) as node:
+        assert started.wait(TIMEOUT)
+    assert node.when_stopped() is None
 
 
 def test_start_raises_if_the_address_or_the_data_directory_is_in_use(tmp_path: Path) -> None:

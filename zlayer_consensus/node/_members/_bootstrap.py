@@ -108,7 +108,9 @@ class Bootstrap(Part):
             self._lifecycle.fail_with(failure)
             return failure
 
-        return self._log_store.adopt(mine).addCallbacks(adopted, failed)
+        done: Deferred[None] = Deferred()  # a caller that cancels must not make the write look like a failure
+        self._log_store.adopt(mine).addCallbacks(adopted, failed).chainDeferred(done)
+        return done
 
     async def bootstrap(self, members: Sequence[InitialMember] | None) -> None:
         """See :meth:`ConsensusNode.bootstrap <zlayer_consensus.node.ConsensusNode.bootstrap>`."""
@@ -261,7 +263,8 @@ class Bootstrap(Part):
                 return f"belongs to cluster {reply.cluster_id.hex()}, but does not know its members yet"
             return "runs, but has not been told to bootstrap the cluster"
         if reply.members != listed and not reply.membership:
-            raise BootstrapMismatch(f"{where} was given another list of members: {_list_difference(reply.members, listed)}")
+            difference = _list_difference(reply.members, listed)
+            raise BootstrapMismatch(f"{where} was given another list of members: {difference}")
         return reply
 
     def _existing(
