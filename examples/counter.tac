@@ -28,20 +28,14 @@ async def count_starts(node):
     print("starts so far:", await node.propose(Counter.add(1)))
 
 
-def stopped(error):
-    if error is not None:
-        reactor.callWhenRunning(reactor.stop)
-
-
 zc.install_monotonic_clock(reactor)
 application = service.Application("shop")
 
 counter = zc.Application(Counter, main=count_starts)
 consensus = zc.node_service(
-    NUMBER, MEMBERS, f"shop{NUMBER}", counter, reactor=reactor, listen={"allow_anonymous": True}
+    NUMBER, MEMBERS, f"shop{NUMBER}", counter, reactor=reactor, listen={"allow_anonymous": True}, exit_on_failure=True
 )
 consensus.setServiceParent(application)
-consensus.when_stopped().addCallback(stopped)
 
 root = Resource()
 root.putChild(b"cluster", consensus.resource())

@@ -1,8 +1,8 @@
-"""A counter in three web servers. For N = 1, 2 and 3, run: NODE=N uvicorn fastapi_counter:app --port 900N"""
+"""A counter in three web servers. Write their files with: zconsensus init site node-1 node-2 node-3
 
-import asyncio
-import os
-import signal
+For N = 1, 2 and 3, run: ZCONSENSUS_CONFIG=site/node-N/node.toml uvicorn fastapi_counter:app --port 900N
+"""
+
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
@@ -27,22 +27,13 @@ class Counter(zc.Replicated):
         return self.count
 
 
-number = int(os.environ["NODE"])
-members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-node = aio.Node(number, members, f"site{number}", Counter, wait=False)
-
-
-async def exit_if_the_node_fails():
-    if await node.when_stopped():
-        signal.raise_signal(signal.SIGTERM)
+node = aio.Node.from_environment(Counter, wait=False, exit_on_failure=True)
 
 
 @asynccontextmanager
 async def lifespan(app):
     async with node:
-        monitor = asyncio.create_task(exit_if_the_node_fails())
         yield
-        monitor.cancel()
 
 
 app = FastAPI(lifespan=lifespan)

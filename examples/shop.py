@@ -1,8 +1,9 @@
-"""A shop in three web servers. For N = 1, 2 and 3, run: NODE=N CARRIER=URL uvicorn shop:app --port 900N"""
+"""A shop in three web servers. Write their files with: zconsensus init site node-1 node-2 node-3
 
-import asyncio
+For N = 1, 2 and 3, run: ZCONSENSUS_CONFIG=site/node-N/node.toml CARRIER=URL uvicorn shop:app --port 900N
+"""
+
 import os
-import signal
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import date, timedelta
@@ -82,20 +83,10 @@ class Shop(zc.Replicated):
         return self.shipped, self.reports
 
 
-async def exit_if_it_fails(node):
-    if await node.when_stopped():
-        signal.raise_signal(signal.SIGTERM)
-
-
 @asynccontextmanager
 async def lifespan(app):
-    number = int(os.environ["NODE"])
-    members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-    app.state.node = aio.Node(number, members, f"shop{number}", Shop, wait=False)
-    async with app.state.node:
-        monitor = asyncio.create_task(exit_if_it_fails(app.state.node))
+    async with aio.Node.from_environment(Shop, wait=False, exit_on_failure=True) as app.state.node:
         yield
-        monitor.cancel()
 
 
 app = FastAPI(lifespan=lifespan)

@@ -17,6 +17,7 @@ from .daemon import Host as Host
 from .daemon import node_service as node_service
 from .daemon import NodeService as NodeService
 from .daemon import run as run
+from .daemon import run_from_environment as run_from_environment
 from .errors import AddressInUse as AddressInUse
 from .errors import ApplyFailed as ApplyFailed
 from .errors import BootstrapMismatch as BootstrapMismatch

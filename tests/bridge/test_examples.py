@@ -47,9 +47,8 @@ def test_fastapi_with_an_embedded_node_loses_no_acknowledged_write_despite_leade
     deployment: Deployment,
 ) -> None:
     for n, port in enumerate(deployment.web_ports, 1):
-        deployment.nodes.append(
-            deployment.run("-m", "uvicorn", "fastapi_counter:app", "--port", port, "--no-access-log", NODE=str(n))
-        )
+        command = "-m", "uvicorn", "fastapi_counter:app", "--port", port, "--no-access-log"
+        deployment.nodes.append(deployment.run(*command, stdout=None, **deployment.settings(n)))
     deployment.wait_until_ready()
     wait_for(lambda: all(request(port) == (200, 0) for port in deployment.web_ports))
     ports, unknown = itertools.cycle(deployment.web_ports), []

@@ -89,7 +89,9 @@ def test_every_paid_order_is_shipped_once_despite_a_bad_service_and_killed_leade
 
         def start(at: int) -> Any:
             options = "--port", deployment.web_ports[at], "--no-access-log"
-            return deployment.run("-m", "uvicorn", "shop:app", *options, NODE=str(at + 1), CARRIER=url)
+            return deployment.run(
+                "-m", "uvicorn", "shop:app", *options, stdout=None, CARRIER=url, **deployment.settings(at + 1)
+            )
 
         def pay_for_orders() -> None:
             """Return when the carrier has a request for each."""

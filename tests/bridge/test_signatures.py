@@ -52,6 +52,7 @@ def test_node_takes_the_same_arguments_as_the_twisted_node(module: Any) -> None:
     assert parameters(module.Node, without=("wait",)) == parameters(node_service, without=("reactor",))
     for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - {
         "changes",
+        "from_environment",
         "propose",
         "wait_for_leader",
     }:

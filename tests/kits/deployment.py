@@ -56,7 +56,7 @@ class Deployment:
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self._directory, self._cleanup = directory, cleanup
         ports = free_ports(9)
-        self.client_ports, self.web_ports = ports[3:6], ports[6:]
+        self._peer_ports, self.client_ports, self.web_ports = ports[:3], ports[3:6], ports[6:]
         self.nodes: list[subprocess.Popen[str]] = []
         programs = {path.name: path.read_text(encoding="utf-8") for path in (ROOT / "examples").glob("*.py")}
         for name, text in {**programs, "node.py": NODE}.items():
@@ -72,6 +72,20 @@ class Deployment:
         self._cleanup.enter_context(process)
         self._cleanup.callback(process.kill)  # the workers of gunicorn notice that, and end
         return process
+
+    def settings(self, number: int) -> dict[str, str]:
+        """Return the variables that configure a member."""
+        members = (
+            f'{{id = {n}, peer = "127.0.0.1:{peer}", client = "127.0.0.1:{client}"}}'
+            for n, (peer, client) in enumerate(zip(self._peer_ports, self.client_ports, strict=True), 1)
+        )
+        return {
+            "ZCONSENSUS_NODE__ID": str(number),
+            "ZCONSENSUS_NODE__DATA_DIR": f"data{number}",
+            "ZCONSENSUS_LISTEN__PEER": f"tcp:{self._peer_ports[number - 1]}:interface=127.0.0.1",
+            "ZCONSENSUS_LISTEN__CLIENT": f"tcp:{self.client_ports[number - 1]}:interface=127.0.0.1",
+            "ZCONSENSUS_CLUSTER__MEMBERS": f"[{', '.join(members)}]",
+        }
 
     def wait_until_ready(self) -> None:
         wait_for(lambda: all(request(port, path="/ready")[0] == 200 for port in self.client_ports))

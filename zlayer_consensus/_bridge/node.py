@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial, wraps
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, DeferredQueue, race
 
@@ -63,10 +63,11 @@ class BaseNode(Generic[Request, Response, State]):
         transport: str | Callable[[Any], ITransport] = "stream",
         log_store: Callable[..., ILogStore] | None = None,
         state_machine: Callable[..., IStateMachineStore] | None = None,
+        exit_on_failure: bool = False,
         wait: bool = True,
     ) -> None:
         tables: dict[str, Any] = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
-        self._make_service = partial(
+        make_service = partial(
             node_service,
             node_id,
             members,
@@ -77,8 +78,26 @@ class BaseNode(Generic[Request, Response, State]):
             transport=transport,
             log_store=log_store,
             state_machine=state_machine,
+            exit_on_failure=exit_on_failure,
             **tables,
         )
+        self._set_up(make_service, wait)
+
+    @classmethod
+    def from_environment(
+        cls,
+        application: Application[Request, Response, State] | type[Request] | None = None,
+        *,
+        exit_on_failure: bool = False,
+        wait: bool = True,
+    ) -> Self:
+        """Return a node that reads the daemon's configuration when it starts (:ref:`from-environment`)."""
+        node = cls.__new__(cls)
+        node._set_up(partial(NodeService.from_environment, application, exit_on_failure=exit_on_failure), wait)
+        return node
+
+    def _set_up(self, make_service: Callable[..., NodeService[Request, Response, State]], wait: bool) -> None:
+        self._make_service = make_service
         self._wait = wait
         self._reactor = private_reactor()
         self._started: NodeService[Request, Response, State] | None = None

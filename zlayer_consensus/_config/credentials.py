@@ -12,6 +12,7 @@ from msgspec import UNSET
 
 from .._encoding.checked import InvalidValue
 from .._util.rights import Principal, Right
+from .._util.variables import names_variable
 from ..errors import ConfigError
 from ..tls import ClientTls, ListenerTls, PeerTls
 from .clients import Clients
@@ -76,7 +77,7 @@ def _tls(
         if not getattr(files, key):
             rule = "is missing; it must be a file in PEM format, relative to this file"
             raise InvalidValue(f"tls.{listener}.{key}", UNSET, rule)
-    paths = [path and sources.resolve(path) for path in (files.certificate, files.key, files.authority, files.crl)]
+    paths = [sources.resolve_credential(path) for path in (files.certificate, files.key, files.authority, files.crl)]
     try:
         return kind(*paths)
     except ConfigError as error:
@@ -99,12 +100,12 @@ def clients_of(file: ConfigFile, sources: Sources) -> Clients | None:
             Right.WRITE: tuple(map(unquote_to_bytes, table.write)),
             Right.ADMINISTER: (b"",) if table.administer else (),
         }
-        path = table.token and sources.resolve(table.token)
+        path = sources.resolve_credential(table.token)
         try:
             clients.add(Principal(name, rights), path, table.certificate)
         except ConfigError as error:
             rule = error.rule
-            if error.field == "token" and not os.path.exists(path):
-                rule = f"must name a file with the token; the file that it names {rule}"
+            if error.field == "token" and not (names_variable(path) or os.path.exists(path)):
+                rule = f"must name a file with the token, or a variable as env:NAME; the file that it names {rule}"
             raise InvalidValue(f"{key}.{error.field}", getattr(table, error.field), rule) from None
     return clients or None

@@ -13,12 +13,13 @@ import attrs
 from msgspec import UNSET
 
 from .._encoding.checked import convert
+from .._util.variables import names_variable, read_variable
 from ..errors import ConfigError
 from .tables import ConfigFile
 
 _SECRET_FILES = (".token", ".key")
-"""Keys that name a file with a secret. Errors show their value only if it is an existing path, since it might be the
-secret itself."""
+"""Keys that name a file with a secret. Errors show their value only if the file or variable exists, since it might
+be the secret itself."""
 _PATHOLOGICAL = {
     "a number of more than 1000 digits": re.compile(r"(?<![0-9_])[0-9][0-9_]{1000}"),
     "a key of more than 50 parts": re.compile(r"(?<![\w-])(?:[\w-]++[ \t]*\.[ \t]*){50}"),
@@ -57,9 +58,19 @@ class Sources:
 
     def error(self, key: str, value: object, rule: str) -> ConfigFileError:
         """Return the error for a setting that breaks a rule."""
-        if key.endswith(_SECRET_FILES) and not (isinstance(value, str) and os.path.exists(self.resolve(value))):
+        # One PEM text often has both a certificate and its key.
+        if "PRIVATE KEY-" in str(value) or (key.endswith(_SECRET_FILES) and not self._exists(value)):
             value = UNSET
         return ConfigFileError(self.of(key), key, value, rule)
+
+    def _exists(self, path: object) -> bool:
+        if not isinstance(path, str):
+            return False
+        return read_variable(path) is not None if names_variable(path) else os.path.exists(self.resolve(path))
+
+    def resolve_credential(self, path: str) -> str:
+        """Like :meth:`resolve`, for a token, key or certificate. It may be missing, or be in a variable."""
+        return path if not path or names_variable(path) else self.resolve(path)
 
     def resolve(self, path: str) -> str:
         """Return the absolute form of a path that may be relative to the file.
@@ -94,10 +105,29 @@ def read_document(path: str, environment: Mapping[str, str]) -> tuple[dict[str, 
         # tomllib.TOMLDecodeError, or another ValueError from the conversion of a value.
         reason = "nested too deeply" if isinstance(error, RecursionError) else str(error)
         raise ConfigFileError(path, "", UNSET, f"is not valid TOML: {reason}") from None
+    return with_variables(document, path, environment)
+
+
+def with_variables(
+    document: dict[str, Any], path: str, environment: Mapping[str, str]
+) -> tuple[dict[str, Any], Sources]:
+    """Put the settings of the environment into a document; see :func:`read_document`.
+
+    :param path: where the document comes from.
+    """
     variables = _override(document, environment)
     sources = Sources(path, variables)
     _check_extent(sources, "", document, 0)
     return document, sources
+
+
+def setting_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that have settings of a node."""
+    return sorted(
+        name
+        for name, text in environment.items()
+        if name.startswith(_VARIABLE) and "__" in name.removeprefix(_VARIABLE) and text
+    )
 
 
 def tables_of(document: Mapping[str, Any]) -> ConfigFile:
@@ -126,10 +156,8 @@ def _toml(text: str) -> dict[str, Any]:
 def _override(document: dict[str, Any], environment: Mapping[str, str]) -> dict[str, str]:
     """Put the settings of the environment into the document; return the variable of each, by dotted key."""
     found = {}
-    for variable, text in sorted(environment.items()):
+    for variable in setting_variables(environment):
         *tables, last = variable.removeprefix(_VARIABLE).split("__")
-        if not variable.startswith(_VARIABLE) or not tables or not text:
-            continue
         table, path = document, ""
         for part in tables:
             name = _key(table, part)
@@ -138,7 +166,7 @@ def _override(document: dict[str, Any], environment: Mapping[str, str]) -> dict[
                 break  # the file has a value where a table belongs, which is refused later
         else:
             name = _key(table, last)
-            table[name] = _value(text)
+            table[name] = _value(environment[variable])
             found[path + name] = variable
     return found
 

@@ -36,6 +36,10 @@ def application_rule(value: str) -> str | None:
     return None if value == "kv" or _DOTTED.fullmatch(value) else 'must be "kv" or "package.module:attribute"'
 
 
+def _credential_rule(value: str) -> str | None:
+    return text_rule(value) and "must be the path of a file, or env:NAME if the variable NAME has its content"
+
+
 def _host_rule(value: str) -> str | None:
     return address_rule(f"{value}:1") and "must be a host name, without a scheme or port"
 
@@ -68,6 +72,7 @@ def _endpoint_rule(listener: str, value: str) -> str | None:
 
 
 _Text = Annotated[str, Meta(description="text, in quotes"), text_rule]
+_Credential = Annotated[str, Meta(description="the path of a file, or env:NAME"), _credential_rule]
 _Directory = Annotated[str, Meta(description="a directory, relative to this file or absolute"), text_rule]
 _Endpoint = Annotated[str, Meta(description=_ENDPOINT), text_rule]
 _Address = Annotated[str, Meta(description='text, "host:port"'), address_rule]
@@ -133,10 +138,10 @@ class ClusterTable(Struct, frozen=True):
 class TlsFiles(Struct, frozen=True):
     """``[tls.client]``: the paths of a listener's files."""
 
-    certificate: _Text = ""
-    key: _Text = ""
-    authority: _Text = ""
-    crl: _Text = ""
+    certificate: _Credential = ""
+    key: _Credential = ""
+    authority: _Credential = ""
+    crl: _Credential = ""
 
 
 class PeerTlsTable(TlsFiles, frozen=True):
@@ -155,7 +160,7 @@ class TlsTable(Struct, frozen=True):
 class ClientTable(Struct, frozen=True):
     """``[clients.NAME]``: how a client is authenticated, and its rights. Prefixes are percent-encoded as in a URL."""
 
-    token: _Text = ""
+    token: _Credential = ""
     certificate: _Text = ""
     read: _Prefixes = ()
     write: _Prefixes = ()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from .._util.addresses import base_url
+from .._util.variables import names_variable, read_variable
 
 if TYPE_CHECKING:
     from ..tls import ClientTls
@@ -148,10 +149,14 @@ def _token_reader(path: str | None) -> Callable[[], str]:
 def _token(path: str | None) -> str:
     """Return the client's token, or an empty string. There is no option for it, since other users can see arguments.
 
-    :param path: a file or a pipe with the token; None to read it from the environment.
+    :param path: a file, a pipe or ``env:NAME`` with the token; None to read it from ``ZCONSENSUS_TOKEN``.
     """
     if path is None:
         source, text = _TOKEN, os.environ.get(_TOKEN, "")
+    elif names_variable(path):
+        if (content := read_variable(path)) is None:  # without the name, which may be the token itself
+            raise ValueError("the variable with the token is not set")
+        source, text = path, content.decode("latin-1")
     else:
         try:
             with open(path, "rb") as file:

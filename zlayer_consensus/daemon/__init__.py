@@ -8,5 +8,5 @@ from lazy_loader import attach_stub
 
 __getattr__, _, _ = attach_stub(__name__, __file__)
 
-__all__ = ["Host", "NodeService", "node_service", "run"]
+__all__ = ["Host", "NodeService", "node_service", "run", "run_from_environment"]
 __dir__ = __all__.copy

@@ -14,4 +14,5 @@ from ._node_service import node_service as node_service
 from ._node_service import NodeService as NodeService
 from ._process._descriptors import connection_limits as connection_limits
 from ._run import run as run
+from ._run import run_from_environment as run_from_environment
 from ._application import check_state as check_state

@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from operator import attrgetter
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final
 
@@ -110,6 +111,18 @@ def application_named(name: str, source: str) -> Application:
     except (TypeError, ValueError) as error:
         raise refuse(str(error)) from error
     return as_application(found)
+
+
+def is_name_of(name: str, application: object) -> bool:
+    """Return whether a value of ``node.application`` stands for this object.
+
+    Nothing is imported: that could run a program for a second time, or wait for a thread that is importing it.
+    """
+    module_name, _, attribute = _BUNDLED.get(name, name).partition(":")
+    try:
+        return attrgetter(attribute)(sys.modules[module_name]) is application
+    except (KeyError, AttributeError):
+        return False
 
 
 def _search_path_hint(module_name: str) -> str:

@@ -63,7 +63,9 @@ from ._config._advertised import loopback_warning
 from ._config._arguments import config_from_arguments
 from ._config._effective import effective_config
 from ._config._model import NodeConfig
+from ._environment import config_from_environment
 from ._process._descriptors import connection_limits, descriptor_limit
+from ._process._exit import exit_now
 from ._process._gc import CollectorStats
 from ._process._listen import SiteListener
 from ._threads import in_thread
@@ -105,6 +107,7 @@ def node_service(
     transport: str | Callable[[Any], ITransport] = "stream",
     log_store: Callable[..., ILogStore] | None = None,
     state_machine: Callable[..., IStateMachineStore] | None = None,
+    exit_on_failure: bool = False,
 ) -> NodeService[Request, Response, State]:
     """Return a Twisted service that runs one node of a cluster inside your program.
 
@@ -139,20 +142,42 @@ def node_service(
         (:doc:`/storage`). By default it is a :class:`~zlayer_consensus.FileLogStore`.
     :param state_machine: ``state_machine(directory, machine, reactor=reactor)`` returns a store of your own for the
         snapshots of ``machine``. By default it is a :class:`~zlayer_consensus.FileStateMachine`.
+    :param exit_on_failure: whether the process ends if a setting is wrong, or the node stops by itself. It prints the
+        reason, and ends at once with the daemon's exit code (:ref:`exit-codes`): no ``finally`` clause and no
+        ``atexit`` function runs. A program that has to clean up waits for ``when_stopped`` instead.
     :raises TypeError: if ``application`` is not one, or a part of your own does
         not provide its interface.
     :raises ConfigError: if a setting is wrong. Its text names the setting.
     :raises StorageError: if the data directory belongs to another node, or its identity cannot be read.
     """
-    application = as_application(_NO_APPLICATION if application is None else application)
     if isinstance(members, Mapping):
         members = [InitialMember(*each) for each in members.items()]
     replacements = Replacements.of(log_store, state_machine, transport)
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
-    settings = config_from_arguments(
-        node_id, members, directory, config, join, tables, embedded=True, transport=transport
+    configure = partial(
+        config_from_arguments, node_id, members, directory, config, join, tables, embedded=True, transport=transport
     )
-    return NodeService(settings, application, reactor, replacements=replacements)
+    return _embedded(configure, application, reactor, exit_on_failure, replacements)
+
+
+def _embedded(
+    configure: Callable[[], NodeConfig],
+    application: Application[Request, Response, State] | type[Request] | None,
+    reactor: Any,
+    exit_on_failure: bool,
+    replacements: Replacements = Replacements(),
+) -> NodeService[Request, Response, State]:
+    """Create the service of a node in a process that belongs to another program."""
+    application = as_application(_NO_APPLICATION if application is None else application)
+    try:
+        service = NodeService(configure(), application, reactor, replacements=replacements)
+    except ConsensusError as error:
+        if exit_on_failure:
+            exit_now(error)
+        raise
+    if exit_on_failure:
+        _ = service.when_stopped().addCallback(lambda cause: None if cause is None else exit_now(cause))
+    return service
 
 
 class OwnedProcess(NamedTuple):
@@ -242,6 +267,20 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._stopping = self._stopped = False
         self._waiters: list[Deferred[BaseException | None]] = []
         _ = self.node.when_stopped().addCallback(self._node_stopped)
+
+    @staticmethod
+    def from_environment(
+        application: Application[Request, Response, State] | type[Request] | None = None,
+        *,
+        reactor: Any,
+        exit_on_failure: bool = False,
+    ) -> NodeService[Request, Response, State]:
+        """Like :func:`node_service`, with the daemon's configuration (:ref:`from-environment`).
+
+        :raises ConfigError: if a setting is wrong, or would have no effect. Its text names the file or the variable.
+        """
+        configure = partial(config_from_environment, application, embedded=True)
+        return _embedded(configure, application, reactor, exit_on_failure)
 
     def resource(self) -> IResource:
         """Return the node's HTTP interface as a resource, to mount at any path of your own site.
@@ -363,6 +402,13 @@ class NodeService(Service, Generic[Request, Response, State]):
         config = self._config
         if overrides := config.sources.overrides():
             _log.info("The environment sets {overrides}", overrides=overrides)
+        if config.unread_variables:
+            _log.warn(
+                "node {id} ignores {variables}: the program passes its settings as arguments, and does not call "
+                "from_environment",
+                id=config.node_id,
+                variables=", ".join(config.unread_variables),
+            )
         for line in self._ignored:
             _log.info("{line}", line=line)
         if config.exposure:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .._config.consensus import ConsensusConfig
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
     from ..network import ITransport
     from ..node import InitialMember
     from ..storage import ILogStore, IStateMachineStore
+    from ._assembly import Replacements
+    from ._config._model import NodeConfig
 
 
 def run(
@@ -48,27 +51,43 @@ def run(
     :raises SystemExit: if the node fails, after one line that says why. The exit codes are those of the daemon
         (:doc:`/running`). After an orderly stop, also by a signal, the call returns.
     """
-    application = as_application(application)
-    from twisted.internet import reactor
-    from twisted.logger import globalLogBeginner
-
     from ._assembly import Replacements
     from ._config._arguments import config_from_arguments
-    from ._process._exit import ProcessExit, exit_on_error, stop_on_signals
-    from ._process._log import observer_for
-    from ._process_service import ProcessService
 
     replacements = Replacements.of(log_store, state_machine, transport)
     if log_level is None and log_format != "text":
         raise TypeError("log_format has no effect with log_level=None, which leaves logging to the program")
     log = {"format": log_format} | ({} if log_level is None else {"level": log_level})
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup, "log": log}
-    foreground = None if log_level is None else {"nodaemon": True}
+    configure = partial(
+        config_from_arguments, node_id, members, directory, config, join, tables, embedded=False, transport=transport
+    )
+    _run(configure, as_application(application), replacements, logs=log_level is not None)
+
+
+def run_from_environment(application: Application | type[Any]) -> None:
+    """Like :func:`run`, with the daemon's configuration (:ref:`from-environment`), including its ``[log]``."""
+    from ._assembly import Replacements
+    from ._environment import config_from_environment
+
+    configure = partial(config_from_environment, application, embedded=False)
+    _run(configure, as_application(application), Replacements(), logs=True)
+
+
+def _run(
+    configure: Callable[[], NodeConfig], application: Application, replacements: Replacements, *, logs: bool
+) -> None:
+    from twisted.internet import reactor
+    from twisted.logger import globalLogBeginner
+
+    from ._process._exit import ProcessExit, exit_on_error, stop_on_signals
+    from ._process._log import observer_for
+    from ._process_service import ProcessService
+
+    foreground = {"nodaemon": True} if logs else None
     process = ProcessExit()
     with exit_on_error():
-        settings = config_from_arguments(
-            node_id, members, directory, config, join, tables, embedded=False, transport=transport
-        )
+        settings = configure()
         install_monotonic_clock(reactor)
         service = ProcessService(settings, application, reactor, process, foreground, replacements)
     observer = observer_for(foreground, settings.log, reactor)

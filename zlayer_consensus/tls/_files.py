@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Final, Generic, TypeVar
 
+from .._util.variables import names_variable, read_variable
 from ..errors import ConfigError
 
 _T = TypeVar("_T")
@@ -35,6 +36,10 @@ def read_secret(field: str, path: str) -> bytes:
 
 
 def _read(field: str, path: str) -> tuple[bytes, int]:
+    if names_variable(path):
+        if (content := read_variable(path)) is None:
+            raise ConfigError(field, path, "names an environment variable that is not set")
+        return content, 0o600
     try:
         with open(path, "rb") as file:
             data, mode = file.read(_LARGEST_FILE + 1), os.fstat(file.fileno()).st_mode

@@ -11,7 +11,7 @@ from msgspec import UNSET
 from twisted.internet.endpoints import quoteStringArgument
 
 from ..._config.consensus import ConsensusConfig
-from ..._config.file import ConfigFileError, Sources
+from ..._config.file import ConfigFileError, Sources, setting_variables
 from ..._util.addresses import address_rule
 from ...node import InitialMember
 from ._model import NodeConfig
@@ -71,7 +71,8 @@ def config_from_arguments(
         document["cluster"]["join"] = list(join)
         document["node"]["name"] = own.name
     settings = parse_config(document, Sources(source), clients_optional=embedded)
-    return attrs.evolve(settings, consensus=config or settings.consensus)
+    unread = tuple(setting_variables(os.environ))
+    return attrs.evolve(settings, consensus=config or settings.consensus, unread_variables=unread)
 
 
 def _addresses(member: InitialMember) -> dict[str, str]:

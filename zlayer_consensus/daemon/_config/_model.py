@@ -43,6 +43,7 @@ class NodeConfig:
     :param log: the settings of the log.
     :param peer_tls, client_tls: certificates and keys of both listeners; None if a listener does not use TLS.
     :param warnings: settings that work in unusual networks only; one line each, with file, key, value and reason.
+    :param unread_variables: variables with settings that have no effect, because the program passes arguments instead.
     """
 
     sources: Sources
@@ -69,6 +70,7 @@ class NodeConfig:
     peer_tls: PeerTls | None = None
     client_tls: ListenerTls | None = None
     warnings: tuple[str, ...] = ()
+    unread_variables: tuple[str, ...] = ()
 
     @property
     def certificates(self) -> dict[str, ListenerTls]:

@@ -11,14 +11,18 @@ import atexit
 import os
 import signal
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, NoReturn
 
 from twisted.internet.error import CannotListenError, ReactorNotRunning
 
 from ...errors import ConsensusError, ExitCode, NodeStopped, exit_code_for
 from ._log_writer import BackgroundWriter
+
+_FLUSH_SECONDS = 3.0
+"""How long :func:`exit_now` waits for the program's output."""
 
 
 def explain(error: BaseException) -> tuple[ExitCode, str]:
@@ -54,6 +58,28 @@ def exit_on_error() -> Iterator[None]:
         code, line = explain(error)
         print_error(line)
         raise SystemExit(int(code)) from None
+
+
+def exit_now(error: BaseException) -> NoReturn:
+    """End the process of an embedded node, from any thread, with one line and the exit code for an error.
+
+    Asking the program to end would lose the exit code. After SIGTERM, uvicorn ends with that signal, which systemd
+    takes for a success, or with 0 if it is process 1. It also waits for open connections without a limit.
+    """
+    code, line = explain(error)
+    try:
+        threading.Timer(_FLUSH_SECONDS, os._exit, [code]).start()  # the output may be a pipe that nobody reads
+        print_error(f"{line} (exit code {int(code)})")
+        _flush_output()
+    finally:
+        os._exit(code)
+
+
+def _flush_output() -> None:
+    for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
+        if stream is not None:
+            with suppress(OSError):  # the terminal is closed
+                stream.flush()
 
 
 def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
@@ -93,9 +119,6 @@ class ProcessExit:
     def _leave(self) -> None:
         if self.code is None:
             return
-        for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
-            if stream is not None:
-                with suppress(OSError):  # the terminal is closed
-                    stream.flush()
+        _flush_output()
         # The exit code of sys.exit() in here would be ignored.
         os._exit(self.code)

@@ -109,7 +109,7 @@ class Bootstrap(Part):
             return failure
 
         done: Deferred[None] = Deferred()  # a caller that cancels must not make the write look like a failure
-        self._log_store.adopt(mine).addCallbacks(adopted, failed).chainDeferred(done)
+        _ = self._log_store.adopt(mine).addCallbacks(adopted, failed).chainDeferred(done)
         return done
 
     async def bootstrap(self, members: Sequence[InitialMember] | None) -> None:

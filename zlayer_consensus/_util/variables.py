@@ -1,0 +1,22 @@
+"""``env:NAME`` in place of the path of a token, a key or a certificate: the variable NAME has the file's content.
+
+Settings and messages only ever have the name, so they cannot show the secret.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+_PREFIX: Final = "env:"
+
+
+def names_variable(path: str) -> bool:
+    """Return whether a path stands for an environment variable."""
+    return path.startswith(_PREFIX)
+
+
+def read_variable(path: str) -> bytes | None:
+    """Return the content of the variable that a path stands for, or None if it is not set."""
+    text = os.environ.get(path.removeprefix(_PREFIX))
+    return None if text is None else os.fsencode(text)
