@@ -43,7 +43,7 @@ class BatchTests(StoreTestCase):
     def hold(self, is_held: Callable[[Any], bool]) -> list[Deferred[None]]:
         """Make the first node propose some commands only once a Deferred in the returned list has been fired."""
         held: list[Deferred[None]] = []
-        propose = self.home.propose_encoded
+        propose = self.home.serving.propose_encoded
 
         def holding(data: bytes, **options: Any) -> Deferred[Any]:
             if not is_held(kv.decode(data)):
@@ -51,7 +51,7 @@ class BatchTests(StoreTestCase):
             held.append(Deferred())
             return held[-1].addCallback(lambda _: propose(data, **options))
 
-        self.patch(self.home, "propose_encoded", holding)
+        self.patch(self.home.serving, "propose_encoded", holding)
         return held
 
     def test_first_call_is_sent_at_once_and_later_calls_are_batched(self) -> None:

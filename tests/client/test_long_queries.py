@@ -59,5 +59,5 @@ class LongQueryTests(StoreTestCase):
 
     def test_stale_query_with_a_long_timeout_leaves_a_member_that_cannot_catch_up_after_its_start(self) -> None:
         self.cluster.isolate(self.away)
-        self.patch(type(self.away), "has_passed_barrier", False)
+        self.patch(type(self.away.serving), "has_passed_barrier", False)
         self.assertIsNotNone(self.result(self.other.get(b"key", stale=True, timeout=60), 3.5))

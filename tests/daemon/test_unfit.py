@@ -60,7 +60,7 @@ class ReportTests(HostTestCase):
         self.assertIn("unfit", [each["kind"] for each in self.json("GET", "/v1/status", "monitor")["problems"]])
 
     def test_events_do_not_have_the_statement(self) -> None:
-        _, events = self.successResultOf(self.host.node.ask_status(self.host.node.node_id, 0))
+        _, events = self.successResultOf(self.host.node.serving.ask_status(self.host.node.node_id, 0))
         texts = " ".join(each.text for each in events)
         self.assertRegex(texts, "migration at node . has failed.* runs no methods")
         self.assertNotIn("secret", texts)

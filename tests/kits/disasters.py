@@ -30,7 +30,7 @@ def back_up(cluster: DiskCluster, node: ConsensusNode) -> bytes:
 
 def backup_of(node: ConsensusNode) -> bytes:
     """Return a backup of a node's newest snapshot."""
-    reader = node._store.reader()
+    reader = node._runtime.store.reader()
     data = encode_backup_head(BackupHeader(node.cluster_id, "name", reader.manifest))
     for part, (size, _) in enumerate(reader.manifest.parts):
         data += result(reader.read(part, 0, size))

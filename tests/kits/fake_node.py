@@ -9,7 +9,6 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
 from twisted.internet.task import Clock
 
-from zlayer_consensus import ConsensusNode
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.errors import (
     DomainError,
@@ -23,7 +22,7 @@ from zlayer_consensus.errors import (
     TransferFailed,
 )
 from zlayer_consensus.kv import TYPES, KeyValueMachine
-from zlayer_consensus.node import Applied
+from zlayer_consensus.node import Applied, Serving
 from zlayer_consensus.node._health._status import members_of
 from zlayer_consensus.raft import (
     AddLearner,
@@ -58,6 +57,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     def __init__(self, machine: Any = None, clock: Clock | None = None) -> None:
         self.machine = KeyValueMachine() if machine is None else machine
         self.node_id = 1
+        self.serving = self._runtime = self
         self.clock = clock or Clock()
         self.term = self.applied_term = 3
         self.has_passed_barrier = False
@@ -105,7 +105,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
 
     # --- the public interface
 
-    check_session = ConsensusNode.check_session
+    check_session = Serving.check_session
 
     @property
     def is_leader(self) -> bool:
@@ -119,11 +119,11 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     def learner_ids(self) -> frozenset[int]:
         return self.membership.learners
 
-    def member(self, node_id: int) -> Member | None:
+    def _member(self, node_id: int) -> Member | None:
         return self.membership.members.get(node_id)
 
     def leader_member(self) -> Member | None:
-        return None if self.leader_id is None else self.member(self.leader_id)
+        return None if self.leader_id is None else self._member(self.leader_id)
 
     def metrics(self) -> Status:
         leader = self.leader_member()
@@ -195,8 +195,8 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
 
         return self._do(act, forward)
 
-    def propose_encoded(self, request: Any, **options: Any) -> Deferred[Applied]:
-        applied = self.propose_with_index(request, **options)
+    def propose_encoded(self, command: Any, /, **options: Any) -> Deferred[Applied]:
+        applied = self.propose_with_index(command, **options)
         return applied.addCallback(lambda each: Applied(each.index, TYPES.encode_response(each.result)))
 
     def _outcome(self, request: Any) -> Any:
@@ -283,7 +283,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         changes: list[Any] = []
         if address is not None:
             member = Member(node_id, bytes([node_id]) * 16, address, client_address)
-            changes += [] if member == self.member(node_id) else [AddLearner(member)]
+            changes += [] if member == self._member(node_id) else [AddLearner(member)]
         if node_id not in self.voter_ids:
             changes.append(ChangeVoters(self.voter_ids | {node_id}))
         return self._change(forward, *changes)
@@ -310,7 +310,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     def replace_member(
         self, node_id: int, peer_address: str = "", *, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[Membership]:
-        known = self.member(node_id)
+        known = self._member(node_id)
         if known is None:
             return fail(MembershipRefused("unknown_member", f"node {node_id} is not a member"))
         return self._change(forward, ReplaceMember(node_id, replace(known, node_id=node_id + 1000)))
@@ -326,7 +326,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         forward: bool | None = None,
     ) -> Deferred[Membership]:
         self.calls.append(("change_address", node_id, force))
-        known = self.member(node_id)
+        known = self._member(node_id)
         clients = client_address or (known.client_address if known else "")
         return self._change(forward, ChangeAddress(node_id, peer_address, clients, planned=force))
 

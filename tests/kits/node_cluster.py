@@ -360,8 +360,8 @@ class NodeTestCase(SynchronousTestCase):
 
 def parts(node: ConsensusNode) -> Parts:
     """Return a node's internal components."""
-    assert node._parts is not None
-    return node._parts
+    assert node._runtime.parts is not None
+    return node._runtime.parts
 
 
 def envelope_from(sender: ConsensusNode, target: ConsensusNode) -> Envelope:

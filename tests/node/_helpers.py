@@ -51,7 +51,7 @@ class UpgradeTestCase(SynchronousTestCase):
         old: Any = next(node for node in reversed(self.cluster.dead) if node.node_id == node_id)
         self.install(application)
         log = self.cluster.logs[node_id].reopened()
-        node = self.cluster.make(node_id, log, old._store.reopened(application.make_machine()), **settings)
+        node = self.cluster.make(node_id, log, old._runtime.store.reopened(application.make_machine()), **settings)
         self.cluster.leader()
         return node
 
@@ -66,4 +66,4 @@ class UpgradeTestCase(SynchronousTestCase):
         return cause
 
     def versions(self) -> set[int]:
-        return {node.membership.levels.application for node in self.cluster.nodes.values()}
+        return {node.serving.membership.levels.application for node in self.cluster.nodes.values()}

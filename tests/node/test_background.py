@@ -23,7 +23,7 @@ class BackgroundTaskTests(NodeTestCase):
         self.assertEqual(failing_tasks(node), {"counting": "KeyError: 'defect'"})
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         self.cluster.run(1.0)
-        status, _ = self.cluster.result(self.cluster.leader().ask_status(node.node_id))
+        status, _ = self.cluster.result(self.cluster.leader().serving.ask_status(node.node_id))
         self.assertEqual([each.text for each in status.problems], ["fails at counting: the file is empty"])
         self.assertTrue(node.metrics().ready)
         self.cluster.until(lambda: not outcomes)

@@ -267,7 +267,7 @@ class ElectionTests(NodeTestCase):
             self.assertEqual(node.voter_ids, {1, 2, 3})
             self.assertEqual(node.learner_ids, frozenset())
             self.assertEqual(node.leader_id, self.leader.node_id)
-            leader = node.leader_member()
+            leader = node.serving.leader_member()
             assert leader is not None
             self.assertEqual(leader.peer_address, self.leader.address)
         self.assertEqual(self.leader.metrics().replication.keys(), {1, 2, 3} - {self.leader.node_id})
@@ -280,7 +280,7 @@ class ServiceTests(SynchronousTestCase):
         cluster = NodeCluster(self)
         node = cluster.make(1)
         self.assertTrue(verifyObject(IService, node))
-        self.assertTrue(verifyObject(IRaftService, node))
+        self.assertTrue(verifyObject(IRaftService, node.raft_service))
         parent = MultiService()
         node.setServiceParent(parent)
         parent.startService()

@@ -166,7 +166,7 @@ class DamageTests(SynchronousTestCase):
         term = leader.metrics().term
         last = leader.metrics().last
         vote = VoteRequest(term + 1, LogId(last.term, last.index), 1, False, True)
-        self.failureResultOf(damaged.handle(envelope_from(leader, damaged), vote), NodeStopped)
+        self.failureResultOf(damaged.raft_service.handle(envelope_from(leader, damaged), vote), NodeStopped)
         cluster.run(10.0)
         cluster.propose(numbered(41, 50))
         self.assertEqual((cluster.leader(), leader.metrics().term), (leader, term))
@@ -388,7 +388,7 @@ class RestartTests(SynchronousTestCase):
         """
         node = self.cluster.bootstrap(1)
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(20)]))
-        membership = node.membership
+        membership = node.serving.membership
         self.cluster.result(node.trigger("snapshot"))
         self.cluster.stop(1)
         machine = self.cluster.state_machine(1)

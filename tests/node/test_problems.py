@@ -26,7 +26,7 @@ class ProblemRegistryTests(NodeTestCase):
         self.cluster.run(5.0)
         self.lines = log_lines(self)
         self.found: list[Found] = []
-        self.leader.add_check(self.check)
+        self.leader.serving.add_check(self.check)
         self.node = f"node {self.leader.node_id}"
 
     def check(self, _status: Status) -> Iterator[Found]:

@@ -88,7 +88,7 @@ def shut_down(node: ConsensusNode) -> None:
 
 
 def break_the_disk(node: ConsensusNode) -> None:
-    log = node._log_store
+    log = node._runtime.log_store
     assert isinstance(log, HeldLogStore)
     held, log.held = log.held, None
     log.broken = BROKEN
@@ -217,7 +217,7 @@ class InterruptedOperationTests(SynchronousTestCase):
         seen: list[Any] = []
 
         def step(now: float) -> None:
-            _ = node.handle(envelope, chunk).addBoth(seen.append)
+            _ = node.raft_service.handle(envelope, chunk).addBoth(seen.append)
             fail(node)
 
         parts(node).driver._input(step)

@@ -14,12 +14,11 @@ from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 
 from tests.kits.node_cluster import NodeTestCase
-from zlayer_consensus import ConsensusNode
 from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
-LOOKUPS = {"member", "leader_member"}
+LOOKUPS = {"leader_member"}
 """Like the properties, these methods only return an immutable value, so any thread may call them."""
-ARGUMENTS = {"what": "snapshot", "requests": [1], "voters": [1]}
+ARGUMENTS = {"what": "snapshot", "commands": [1], "voters": [1]}
 IN_BACKGROUND = """
 import threading
 from twisted.internet import reactor
@@ -38,6 +37,12 @@ blockingCallFromThread(reactor, service.stopService)
 """
 
 
+def required_arguments(method: Callable[..., object]) -> list[object]:
+    _, *parameters = inspect.signature(method).parameters.values()
+    required = [each for each in parameters if each.kind is not each.VAR_KEYWORD and each.default is each.empty]
+    return [ARGUMENTS.get(each.name, 1) for each in required]
+
+
 class WrongThreadTests(NodeTestCase):
     def assert_refused(self, call: Callable[..., object], *args: object, **options: object) -> None:
         with ThreadPoolExecutor(1) as pool:
@@ -48,12 +53,10 @@ class WrongThreadTests(NodeTestCase):
     def test_every_method_raises_in_wrong_thread_and_has_no_effect(self) -> None:
         node: Any = self.leader
         before = node.metrics().last
-        for name, function in vars(ConsensusNode).items():
-            if inspect.isfunction(function) and not name.startswith("_") and name not in LOOKUPS:
-                _, *parameters = inspect.signature(function).parameters.values()
-                parameters = [each for each in parameters if each.kind is not each.VAR_KEYWORD]
-                required = {each.name: ARGUMENTS.get(each.name, 1) for each in parameters if each.default is each.empty}
-                self.assert_refused(getattr(node, name), **required)
+        for each in (node, node.serving, node.raft_service):
+            for name, function in inspect.getmembers(type(each), inspect.isfunction):
+                if function.__module__.startswith("zlayer_consensus") and name[0] != "_" and name not in LOOKUPS:
+                    self.assert_refused(getattr(each, name), *required_arguments(function))
         self.assert_refused(node.read_state, len, stale=True)
         self.assert_refused(node.wait.ready)
         self.cluster.run(1)

@@ -13,8 +13,8 @@ class WritePathTests(NodeTestCase):
         self.cluster.settle()
         self.done: list[tuple[int, str]] = []
         for node in self.cluster.nodes.values():
-            self.watch(node, node._network, "call")
-            self.watch(node, node._log_store, "write")
+            self.watch(node, node._runtime.network, "call")
+            self.watch(node, node._runtime.log_store, "write")
 
     def watch(self, node: ConsensusNode, part: Any, name: str) -> None:
         method = getattr(part, name)

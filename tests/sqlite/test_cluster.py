@@ -62,7 +62,7 @@ def release(**later: Any) -> Any:
 
 
 def machine_of(node: Any) -> Any:
-    return node._store.machine
+    return node.machine
 
 
 class ClusterTests(SynchronousTestCase):

@@ -20,7 +20,6 @@ from ..daemon import NodeService, node_service
 from ..errors import MemberUnfit, NodeNotStarted, NodeStopped
 from ..network import ITransport
 from ..node import Application, Change, ConsensusNode, InitialMember, Leadership, SnapshotRestored
-from ..raft import Membership
 from ..storage import IEvaluatingMachine, ILogStore, IPlainState, IStateMachineStore
 from .methods import Attribute, bind
 from .reactor import PrivateReactor, private_reactor
@@ -44,8 +43,6 @@ class BaseNode(Generic[Request, Response, State]):
     """Whether this node leads, as far as it knows."""
     leader_id = Attribute[int | None]()
     """The id of the leader that this node knows, or None."""
-    membership = Attribute[Membership]()
-    """The newest configuration in this node's log, even if it is not committed yet."""
 
     def __init__(
         self,

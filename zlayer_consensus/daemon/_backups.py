@@ -110,7 +110,7 @@ class ScheduledBackups:
 
     def start(self) -> None:
         """Start checking periodically whether a backup is due."""
-        self._node.add_check(self._problems)
+        self._node.serving.add_check(self._problems)
         self._ended = self._checks.start(_CHECK_SECONDS)
 
     def _problems(self, _status: Status) -> Iterator[Found]:

@@ -255,7 +255,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             backups=self._backups,
         )
         self._host = client_host(config, application, self.node, components, reactor, budget)
-        self.node.add_check(partial(find_problems, self._host.listener.components))
+        self.node.serving.add_check(partial(find_problems, self._host.listener.components))
 
         self._bound: dict[str, IAddress | None] = {}
         self._tasks: list[Deferred[None]] = []
@@ -319,7 +319,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         if self._bound or self._stopping:
             return
         try:
-            self._bound["peer"] = self._transport.listen(self.node)
+            self._bound["peer"] = self._transport.listen(self.node.raft_service)
             if self._listener is not None:
                 self._bound["client"] = self._listener.listen()
         except AddressInUse:
@@ -343,7 +343,7 @@ class NodeService(Service, Generic[Request, Response, State]):
 
         The Deferred fires when that is done, and never fails. Repeated calls are harmless.
         """
-        self.node.check_thread()
+        self.node.serving.check_thread()
         self._used = True
         if not self._stopping:
             _log.info("node {id} is stopping", id=self.node.node_id)

@@ -122,7 +122,7 @@ class KeyValueService:
         if not isinstance(command, Put | Delete) or command.prev_kv:
             applied = self.execute(client, command, session=session, sequence=sequence, timeout=timeout)
             return applied.addCallback(lambda each: Applied(each.index, dump_result(each.result)))
-        return self._propose(self._node.propose_encoded, client, command, session, sequence, timeout, None)
+        return self._propose(self._node.serving.propose_encoded, client, command, session, sequence, timeout, None)
 
     def _propose(
         self,
@@ -154,7 +154,7 @@ class KeyValueService:
             )
 
         if session and client is not ANYBODY:
-            checked = self._node.check_session(session, client.name, timeout or self._timeout, forward=forward)
+            checked = self._node.serving.check_session(session, client.name, timeout or self._timeout, forward=forward)
             return checked.addCallback(propose)
         return propose(timeout)
 
@@ -249,7 +249,7 @@ class KeyValueService:
 
         :raises NotLeader, DeadlineExceeded: as a linearizable read does.
         """
-        if self._has_caught_up or self._node.has_passed_barrier:
+        if self._has_caught_up or self._node.serving.has_passed_barrier:
             return succeed(None)
         return self._node.ensure_linearizable(timeout=timeout).addCallback(self._caught_up)
 

@@ -17,6 +17,8 @@ from ._http._stream_network import StreamNetwork as StreamNetwork
 from ._interfaces import Envelope as Envelope
 from ._interfaces import INetwork as INetwork
 from ._interfaces import IRaftService as IRaftService
+from ._interfaces import HasRaftService as HasRaftService
+from ._interfaces import raft_service_of as raft_service_of
 from ._interfaces import ITransport as ITransport
 from ._interfaces import Progress as Progress
 from ._interfaces import RpcReply as RpcReply

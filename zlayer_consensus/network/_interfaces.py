@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, Protocol, cast
 
 from twisted.internet.defer import Deferred
 from zope.interface import Interface
@@ -84,7 +84,7 @@ class Envelope:
 class IRaftService(Interface):
     """The server side of a node: a transport hands every request that arrives to it.
 
-    :class:`~zlayer_consensus.ConsensusNode` provides it.
+    A node's :attr:`~zlayer_consensus.node.ConsensusNode.raft_service` provides it.
     """
 
     def admit(envelope: Envelope, kind: type[RpcRequest]) -> None:
@@ -117,6 +117,17 @@ class IRaftService(Interface):
 
         :param envelope: that of any request from this caller.
         """
+
+
+class HasRaftService(Protocol):
+    """A node, as far as a transport knows it."""
+
+    raft_service: IRaftService
+
+
+def raft_service_of(node: HasRaftService | IRaftService) -> IRaftService:
+    """Return the service of a node. A service is returned as it is."""
+    return cast(IRaftService, getattr(node, "raft_service", node))
 
 
 class INetwork(Interface):

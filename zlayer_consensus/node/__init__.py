@@ -14,6 +14,7 @@ __all__ = [
     "InitialMember",
     "Leadership",
     "ProblemKind",
+    "Serving",
     "SnapshotRestored",
     "TimerFired",
     "Wait",

@@ -17,6 +17,7 @@ from ._problems import ProblemKind as ProblemKind
 from ._problems import TASK_FAILED as TASK_FAILED
 from ._replies import describe as describe
 from ._replies import call_failed as call_failed
+from ._serving import Serving as Serving
 from ._state._digests import digest_kind_of as digest_kind_of
 from ._state._recovery import recover as recover
 from ._state._sessions import decode_registration as decode_registration

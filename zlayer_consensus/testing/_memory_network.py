@@ -21,6 +21,7 @@ from ..network import (
     PROTOCOL_VERSION,
     ClientStream,
     Envelope,
+    HasRaftService,
     INetwork,
     IRaftService,
     MakeStream,
@@ -34,6 +35,7 @@ from ..network import (
     encode_error,
     encode_reply,
     encode_request,
+    raft_service_of,
     request_frame_limits,
     request_limits,
 )
@@ -162,13 +164,13 @@ class MemoryNetwork:
             endpoint = self._endpoints[address] = _Endpoint(self, address, clock or self.clock, enter)
         return endpoint
 
-    def attach(self, address: str, service: IRaftService, enter: Enter = _at_once) -> None:
-        """Send requests for ``address`` to this service. Replaces an earlier one.
+    def attach(self, address: str, service: HasRaftService | IRaftService, enter: Enter = _at_once) -> None:
+        """Send requests for ``address`` to this node or service. Replaces an earlier one.
 
         :param enter: delivers requests inside the service's process.
         """
         self.detach(address)
-        self._services[address] = service, enter
+        self._services[address] = raft_service_of(service), enter
 
     def serves(self, address: str) -> bool:
         """Return whether an address has a service."""

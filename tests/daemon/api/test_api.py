@@ -926,12 +926,13 @@ class ClusterTests(SynchronousTestCase):
 class FakeNodeTests(SynchronousTestCase):
     def test_fake_node_has_the_method_signatures_of_the_real_node(self) -> None:
         """The real node must accept every call that the API makes on the fake."""
-        from zlayer_consensus.node import ConsensusNode
+        from zlayer_consensus.node import ConsensusNode, Serving
 
         for name, fake in inspect.getmembers(FakeNode):
             if name.startswith("_") or name == "release":
                 continue
-            real = getattr(ConsensusNode, name.removesuffix("_with_index"))  # which passes its options to propose
+            owner = Serving if hasattr(Serving, name) else ConsensusNode
+            real = getattr(owner, name.removesuffix("_with_index"))  # which passes its options to propose
             self.assertEqual(isinstance(fake, property), isinstance(real, property), name)
             if callable(fake):
                 # The node may have additional parameters, if they are optional.

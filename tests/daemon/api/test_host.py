@@ -42,7 +42,7 @@ class HostTestCase(AccessTestCase):
     def serve(self, node_id: int, application: zc.Application, config: zc.ConsensusConfig) -> None:
         node = self.cluster.node(node_id)
         self.host = host_of(node, application, self.cluster.clock, config=config, clients=self.clients)
-        node.add_check(partial(find_problems, self.host.listener.components))
+        node.serving.add_check(partial(find_problems, self.host.listener.components))
         self.http: Any = StubTreq(client_resource(self.host))
 
     def start_with(self, setup: Callable[[zc.Host], None]) -> None:

@@ -85,7 +85,7 @@ class EmbeddedNodeTests(CertificateTestCase, TestCase):
                 still_open.put(len(port.connections))
 
         leader_id = follower.node.metrics().leader_id
-        self.patch(follower.node, "disconnected", disconnected)
+        self.patch(follower.node.raft_service, "disconnected", disconnected)
         site.abort_connections(site.connections)
         self.assertEqual(await still_open.get(), 0)
 

@@ -63,14 +63,14 @@ class ForwardSpy:
         self.node_id = node.node_id
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
-        self.node.admit(envelope, kind)
+        self.node.raft_service.admit(envelope, kind)
 
     def disconnected(self, envelope: Envelope) -> None:
         """Do nothing."""
 
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         if not isinstance(request, ProposeRequest):
-            return self.node.handle(envelope, request)
+            return self.node.raft_service.handle(envelope, request)
         self.sizes.append(len(request.proposals))
         self.bytes.append(sum(len(each.payload) for each in request.proposals))
         self.now += 1
@@ -80,7 +80,9 @@ class ForwardSpy:
             self.now -= 1
             return result
 
-        respond: Callable[[Any], Deferred[RpcReply]] = self.respond or (lambda each: self.node.handle(envelope, each))
+        respond: Callable[[Any], Deferred[RpcReply]] = self.respond or (
+            lambda each: self.node.raft_service.handle(envelope, each)
+        )
         return respond(request).addBoth(ended)
 
 
@@ -302,7 +304,7 @@ class ForwardingTests(NodeTestCase):
         envelope = envelope_from(self.follower, self.leader)
         proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),) * 2
         for term in (self.leader.metrics().term - 1, self.leader.metrics().term + 1):
-            waiting = self.leader.handle(envelope, ProposeRequest(term, 1, 1, proposals))
+            waiting = self.leader.raft_service.handle(envelope, ProposeRequest(term, 1, 1, proposals))
             reply: Any = self.cluster.result(waiting)
             self.assertEqual([each.error for each in reply.outcomes], ["not_leader"] * 2)
 
@@ -330,7 +332,7 @@ class ForwardingTests(NodeTestCase):
 
         def send(envelope: Envelope, oldest: int, number: int, payload: bytes = b"\xff") -> str:
             request = ProposeRequest(term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 1000, False),))
-            reply: Any = self.cluster.result(self.leader.handle(envelope, request))
+            reply: Any = self.cluster.result(self.leader.raft_service.handle(envelope, request))
             return str(reply.outcomes[0].error)
 
         command = self.leader._types.encode_request(["add", "n", 1])
@@ -396,7 +398,9 @@ class ForwardingTests(NodeTestCase):
         again = self.cluster.make(old.node_id)
         proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),)
         for asked, error in ((term, "outcome_unknown"), (term + 1, "not_leader")):
-            reply: Any = self.cluster.result(again.handle(envelope, ProposeRequest(asked, 1, 1, proposals)))
+            reply: Any = self.cluster.result(
+                again.raft_service.handle(envelope, ProposeRequest(asked, 1, 1, proposals))
+            )
             self.assertEqual([each.error for each in reply.outcomes], [error])
 
     def test_duplicate_request_has_unknown_outcome_after_leader_steps_down(self) -> None:
@@ -405,10 +409,10 @@ class ForwardingTests(NodeTestCase):
         envelope = envelope_from(self.follower, old)
         proposal = ForwardedProposal(old._types.encode_request(["add", "n", 1]), 1, 0, 0, 1000, False)
         request = ProposeRequest(old.metrics().term, 1, 1, (proposal,))
-        self.cluster.result(old.handle(envelope, request))
+        self.cluster.result(old.raft_service.handle(envelope, request))
         self.assertEqual(old.machine.state, {"n": 1})
         self.cluster.result(old.transfer_leadership())
-        reply: Any = self.cluster.result(old.handle(envelope, request))
+        reply: Any = self.cluster.result(old.raft_service.handle(envelope, request))
         self.assertEqual([each.error for each in reply.outcomes], ["outcome_unknown"])
 
     def test_follower_shutdown_fails_queued_proposals_and_gives_sent_ones_unknown_outcome(self) -> None:
@@ -509,13 +513,13 @@ class ForwardingTests(NodeTestCase):
         self.patch(parts(self.leader).admin, "execute", stuck)
         term = self.follower.metrics().term
         requests = [OperateRequest(term, 0, n, "remove_learner", b"\xa1gnode_id\x09", 1000) for n in range(66)]
-        waiting: list[Deferred[Any]] = [self.leader.handle(envelope, each) for each in requests[:65]]
+        waiting: list[Deferred[Any]] = [self.leader.raft_service.handle(envelope, each) for each in requests[:65]]
         self.failureResultOf(waiting[-1], Overloaded)
         for each in forever:
             each.callback(None)
         for each in waiting[:-1]:
             self.assertEqual(self.successResultOf(each).error, "")
-        again: Deferred[Any] = self.leader.handle(envelope, requests[65])
+        again: Deferred[Any] = self.leader.raft_service.handle(envelope, requests[65])
         forever[-1].callback(None)
         self.assertEqual(self.successResultOf(again).error, "")
 

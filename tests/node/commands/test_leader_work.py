@@ -237,7 +237,7 @@ class LeaderWorkFailureTests(LeaderWorkTestCase):
         self.cluster.until(lambda: bool(work.running))
         self.assertGreaterEqual(attempts[2] - attempts[0], 2.0)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
-        status, _ = self.cluster.result(self.follower.ask_status(self.leader.node_id))
+        status, _ = self.cluster.result(self.follower.serving.ask_status(self.leader.node_id))
         self.assertIn("faulty as the leader: KeyError: 'defect'", status.problems[0].text)
         self.cluster.run(61.0, step=0.1)
         self.assertEqual(failing_tasks(self.leader), {})

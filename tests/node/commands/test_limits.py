@@ -60,9 +60,12 @@ class ReadLimitTests(NodeTestCase):
         envelope = envelope_from(self.follower, self.leader)
         non_member = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_run_id=RunId(1, b"s" * 8))
         term = self.leader.metrics().term
-        reads = [self.leader.handle(non_member, ReadIndexRequest(term, number, lazy=True)) for number in range(5000)]
+        reads = [
+            self.leader.raft_service.handle(non_member, ReadIndexRequest(term, number, lazy=True))
+            for number in range(5000)
+        ]
         self.failureResultOf(reads.pop(), Overloaded)
-        read = self.leader.handle(envelope, ReadIndexRequest(term, 1))
+        read = self.leader.raft_service.handle(envelope, ReadIndexRequest(term, 1))
         self.assertIsInstance(self.cluster.result(read), ReadIndexReply)
         self.cluster.result(reads[0])
         for refused in reads:

@@ -137,7 +137,7 @@ class DeposedTests(NodeTestCase):
         """Have a follower ask for the leader's vote in a later term, as after a transfer."""
         node, metrics = self.follower, self.leader.metrics()
         vote = VoteRequest(metrics.term + 1, LogId(metrics.last.term, metrics.last.index), 1, False, True)
-        _ = self.leader.handle(envelope_from(node, self.leader), vote).addErrback(lambda _: None)
+        _ = self.leader.raft_service.handle(envelope_from(node, self.leader), vote).addErrback(lambda _: None)
         self.assertFalse(self.leader.is_leader)
 
     def test_proposal_not_appended_before_step_down_fails_definitely(self) -> None:
@@ -166,6 +166,6 @@ class DeposedTests(NodeTestCase):
         envelope = envelope_from(self.leader, node)
         self.depose()
         new = self.cluster.leader()
-        reply: Any = self.cluster.result(node.handle(envelope, HeartbeatRequest(metrics.term, 0, 1)))
+        reply: Any = self.cluster.result(node.raft_service.handle(envelope, HeartbeatRequest(metrics.term, 0, 1)))
         self.assertGreater(reply.term, metrics.term)
         self.assertEqual(self.cluster.leader(), new)

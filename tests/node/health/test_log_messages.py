@@ -140,7 +140,7 @@ class StartAndStopTests(LogTestCase):
     def test_new_node_does_not_log_its_leader_as_unresponsive(self) -> None:
         """A new learner that has heartbeats but no entries yet does not report that its leader is not responding."""
         node = self.cluster.make(4)
-        with mock.patch.object(node, "handle", self.without_entries(node.handle)):
+        with mock.patch.object(node.raft_service, "handle", self.without_entries(node.raft_service.handle)):
             self.cluster.result(self.leader.add_learner(4, node.address, blocking=False))
             self.cluster.run(15.0)
             self.assertEqual(node.leader_id, self.leader.node_id)

@@ -100,8 +100,10 @@ class ReadinessTests(NodeTestCase):
             node = self.cluster.make(node_id)
             adding = add(node_id, node.address)
             self.cluster.until(lambda node=node: node.metrics().ready)  # type: ignore[misc]
-            self.assertIn(node_id, self.leader.membership.voters)
-            self.assertFalse(self.leader.membership.joint and node_id in self.leader.membership.outgoing)
+            self.assertIn(node_id, self.leader.serving.membership.voters)
+            self.assertFalse(
+                self.leader.serving.membership.joint and node_id in self.leader.serving.membership.outgoing
+            )
             self.cluster.result(adding)
 
     def _add_learner_for_promotion(self, node_id: int, address: str) -> Any:

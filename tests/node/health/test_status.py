@@ -21,7 +21,7 @@ class StatusTests(NodeTestCase):
         cluster.settle()
         asking = cluster.followers()[0]
         for node_id, node in cluster.nodes.items():
-            (status, _), own = cluster.result(asking.ask_status(node_id)), node.metrics()
+            (status, _), own = cluster.result(asking.serving.ask_status(node_id)), node.metrics()
             self.assertEqual((status.role, status.last), (own.role, own.last), node_id)
             self.assertEqual(sorted(status.replication), sorted(own.replication))
             self.assertEqual(sum(status.writes.counts), 3 if node is leader else 0)
@@ -39,7 +39,7 @@ class StatusTests(NodeTestCase):
         """A member that runs a later version may send additional fields."""
         reply = StatusReply(zlib.compress(b'{"id": 2, "term": 7, "new": [1]}'), ())
         self.patch(parts(self.follower).status, "reply", lambda _: reply)
-        status, _ = self.cluster.result(self.leader.ask_status(self.follower.node_id))
+        status, _ = self.cluster.result(self.leader.serving.ask_status(self.follower.node_id))
         self.assertEqual((status.node_id, status.term), (2, 7))
 
     def test_invalid_status_is_refused(self) -> None:
@@ -47,15 +47,15 @@ class StatusTests(NodeTestCase):
         invalid = b"", b"\xff", b'{"id": "two"}', b'{"new": ' + b"[" * 100_000, too_long
         for data in (b"not compressed", *map(zlib.compress, invalid)):
             self.patch(parts(self.follower).status, "reply", lambda _, data=data: StatusReply(data, ()))
-            self.cluster.error(self.leader.ask_status(self.follower.node_id), InvalidMessage)
+            self.cluster.error(self.leader.serving.ask_status(self.follower.node_id), InvalidMessage)
 
     def test_ask_status_returns_only_events_after_given_time(self) -> None:
         cluster, leader = self.cluster, self.leader
-        _, before = cluster.result(leader.ask_status(leader.node_id))
+        _, before = cluster.result(leader.serving.ask_status(leader.node_id))
         led = f"node {leader.node_id} is leader in term {leader.metrics().term}"
         self.assertIn(led, [each.text for each in before])
         cluster.result(leader.transfer_leadership())
-        _, after = cluster.result(leader.ask_status(leader.node_id, before[-1].at_ms))
+        _, after = cluster.result(leader.serving.ask_status(leader.node_id, before[-1].at_ms))
         self.assertIn("no longer leads", after[0].text)
 
     def test_event_times_keep_increasing_when_clock_is_set_back(self) -> None:
@@ -69,7 +69,7 @@ class StatusTests(NodeTestCase):
         leader = self.leader
         silent = self.cluster.followers()[0]
         self.cluster.crash(silent.node_id)
-        self.cluster.error(leader.ask_status(silent.node_id), PeerUnreachable)
-        self.cluster.error(leader.ask_status(9), PeerUnreachable)
+        self.cluster.error(leader.serving.ask_status(silent.node_id), PeerUnreachable)
+        self.cluster.error(leader.serving.ask_status(9), PeerUnreachable)
         self.cluster.stop(leader.node_id)
-        self.cluster.error(leader.ask_status(leader.node_id), NodeStopped)
+        self.cluster.error(leader.serving.ask_status(leader.node_id), NodeStopped)

@@ -32,11 +32,11 @@ class AddressTests(NodeTestCase):
 
     def refused(self, node: ConsensusNode, reason: str, address: str, client_address: str = "") -> str:
         """Check that a change of address is refused and has no effect, and return the error's detail."""
-        before = self.leader.membership
+        before = self.leader.serving.membership
         changing = self.follower.change_address(node.node_id, address, client_address)
         error = self.cluster.error(changing, MembershipRefused)
         self.assertEqual(error.reason, reason)
-        self.assertEqual(self.leader.membership, before)
+        self.assertEqual(self.leader.serving.membership, before)
         return str(error.detail)
 
     def test_change_address_records_new_address_of_moved_member(self) -> None:
@@ -92,7 +92,7 @@ class AddressTests(NodeTestCase):
         newcomer = self.cluster.make(4)
         adding = self.leader.add_voter(4, newcomer.address, self.leader.client_address)
         self.assertEqual(self.cluster.error(adding, MembershipRefused).reason, "wrong_address")
-        self.assertNotIn(4, self.leader.membership.members)
+        self.assertNotIn(4, self.leader.serving.membership.members)
 
     def test_client_address_of_new_voter_is_filled_in_automatically(self) -> None:
         newcomer = self.cluster.make(4)

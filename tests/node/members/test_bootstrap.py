@@ -306,7 +306,7 @@ class EnvelopeTests(NodeTestCase):
         self.cluster.settle()
         metrics = self.node.metrics()
         leader = self.leader.metrics()
-        run_id = self.leader._log_store.run_id
+        run_id = self.leader._runtime.log_store.run_id
         self.envelope = Envelope(
             self.node.cluster_id,
             leader.node_id,
@@ -318,7 +318,7 @@ class EnvelopeTests(NodeTestCase):
 
     def deliver(self, node: ConsensusNode | None = None, request: Any = None, **changes: Any) -> Any:
         request = request or HeartbeatRequest(1_000_000, 0, 1)
-        return (node or self.node).handle(dataclasses.replace(self.envelope, **changes), request)
+        return (node or self.node).raft_service.handle(dataclasses.replace(self.envelope, **changes), request)
 
     def refused(self, kind: type[Exception], **changes: Any) -> Any:
         before = self.node.metrics()

@@ -25,7 +25,7 @@ class LeaderProbeTests(SynchronousTestCase):
 
     def reset_connections(self) -> None:
         for each in self.followers:
-            each.disconnected(self.envelopes[self.leader.node_id, each.node_id])
+            each.raft_service.disconnected(self.envelopes[self.leader.node_id, each.node_id])
 
     def assert_leader_kept(self) -> None:
         self.cluster.run(SOON)

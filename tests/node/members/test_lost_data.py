@@ -57,9 +57,9 @@ class LostDataTests(LostDataTestCase):
         other = next(each for each in self.cluster.followers() if each is not node)
         self.cluster.result(other.replace_member(victim))
         self.cluster.result(self.waiting)
-        self.cluster.until(lambda: node.node_id in self.leader.voter_ids and not self.leader.membership.joint)
+        self.cluster.until(lambda: node.node_id in self.leader.voter_ids and not self.leader.serving.membership.joint)
         self.assertEqual(node.node_id, victim + 1000)
-        membership = self.leader.membership
+        membership = self.leader.serving.membership
         self.assertEqual((membership.tombstones, len(membership.voters)), ({victim}, 3))
         self.assertEqual(membership.members[node.node_id].name, f"node-{victim}")
         self.cluster.until(lambda: node.metrics().ready)
@@ -82,7 +82,7 @@ class LostDataTests(LostDataTestCase):
         self.cluster.result(self.leader.replace_member(victim, "new:7000"))
         self.cluster.result(waiting)
         self.cluster.until(lambda: victim + 1000 in self.leader.voter_ids and victim not in self.leader.voter_ids)
-        self.assertEqual(self.leader.membership.members[victim + 1000].peer_address, "new:7000")
+        self.assertEqual(self.leader.serving.membership.members[victim + 1000].peer_address, "new:7000")
 
     def test_member_running_with_its_data_is_not_replaced(self) -> None:
         """``replace_member`` refuses to put a second machine in the place of a member that still runs with its data."""
@@ -144,7 +144,7 @@ class ReplaceLostTestCase(LostDataTestCase):
 
     def settled(self, *ids: int) -> bool:
         """Return whether these are the voters and no change is in progress."""
-        membership = self.cluster.leader().membership
+        membership = self.cluster.leader().serving.membership
         return membership.voters == set(ids) == set(membership.members)
 
 
@@ -159,17 +159,17 @@ class ReplaceLostTests(ReplaceLostTestCase):
             node = self.restart_empty(victim)
             self.bootstrap(node)
             if generation == 1:
-                self.cluster.until(lambda: victim + 1000 in self.leader.membership.members)
+                self.cluster.until(lambda: victim + 1000 in self.leader.serving.membership.members)
                 self.assertEqual(node.node_id, victim)
         self.cluster.until(lambda: self.settled(*rest, victim + 2000), 60.0)
-        self.assertEqual(self.leader.membership.tombstones, {victim, victim + 1000})
+        self.assertEqual(self.leader.serving.membership.tombstones, {victim, victim + 1000})
 
     def test_replacement_member_becomes_voter_although_it_restarts_before_learning_its_id(self) -> None:
         """The restarted node finds itself in the membership by the incarnation of its data directory."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
         self.bootstrap(self.restart_empty(victim))
-        self.cluster.until(lambda: victim + 1000 in self.leader.membership.members)
+        self.cluster.until(lambda: victim + 1000 in self.leader.serving.membership.members)
         self.cluster.crash(victim)
         self.bootstrap(self.cluster.make(victim))
         self.cluster.until(lambda: self.settled(*rest, victim + 1000))
@@ -232,7 +232,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
     def test_partitioned_member_is_not_replaced(self) -> None:
         self.cluster.isolate(self.follower)
         self.cluster.run(10.0)
-        self.assertEqual(self.leader.membership.tombstones, set())
+        self.assertEqual(self.leader.serving.membership.tombstones, set())
 
 
 class FiveMemberReplaceLostTests(ReplaceLostTestCase):
@@ -250,7 +250,7 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
         seen: list[tuple[int, int]] = []
 
         def done() -> bool:
-            membership = self.leader.membership
+            membership = self.leader.serving.membership
             seen.append((len(membership.auto_promote), len(membership.voters)))
             return self.settled(*rest, one + 1000, two + 1000)
 
@@ -274,7 +274,7 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
     def test_crashed_replacement_does_not_block_next_replacement(self) -> None:
         one, two = (node.node_id for node in self.cluster.followers()[:2])
         self.bootstrap(self.restart_empty(one))
-        self.cluster.until(lambda: one + 1000 in self.leader.membership.members)
+        self.cluster.until(lambda: one + 1000 in self.leader.serving.membership.members)
         self.cluster.crash(one)
         self.bootstrap(self.restart_empty(two))
         self.cluster.until(lambda: two + 1000 in self.leader.voter_ids, 20.0)
@@ -293,7 +293,7 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
     def test_next_leader_completes_interrupted_replacement(self) -> None:
         victim = self.follower.node_id
         self.bootstrap(self.restart_empty(victim))
-        self.cluster.until(lambda: victim + 1000 in self.leader.membership.members)
+        self.cluster.until(lambda: victim + 1000 in self.leader.serving.membership.members)
         self.cluster.isolate(self.leader)
         old = self.leader
         self.cluster.until(lambda: any(n.is_leader for n in self.cluster.nodes.values() if n is not old))

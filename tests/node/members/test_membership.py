@@ -206,7 +206,7 @@ class MembershipTests(NodeTestCase):
         self.cluster.result(removing)
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         self.cluster.dead.append(self.cluster.nodes.pop(node.node_id))
-        log, machine = self.cluster.logs[node.node_id].reopened(), node._store.reopened()  # type: ignore[attr-defined]
+        log, machine = self.cluster.logs[node.node_id].reopened(), node._runtime.store.reopened()  # type: ignore[attr-defined]
         with self.assertRaises(NodeRemoved):
             self.cluster.make(node.node_id, log=log, machine=machine)
         again = self.cluster.nodes.pop(node.node_id)
@@ -244,7 +244,7 @@ class MembershipTests(NodeTestCase):
         for number, (name, payload) in enumerate(cases):
             with self.subTest(name=name, payload=payload):
                 request = OperateRequest(self.leader.metrics().term, 0, number, name, payload, 1000)
-                self.cluster.error(self.leader.handle(envelope, request), InvalidMessage)
+                self.cluster.error(self.leader.raft_service.handle(envelope, request), InvalidMessage)
         last = self.leader.metrics().last
         wrong = (
             ForwardedProposal(b"\xff", 1, 0, 0, 1000, False),
@@ -254,7 +254,7 @@ class MembershipTests(NodeTestCase):
             ForwardedProposal(b"\x01", 1, 0, 0, 0, False),
         )
         reply: Any = self.cluster.result(
-            self.leader.handle(envelope, ProposeRequest(self.leader.metrics().term, 9, 9, wrong))
+            self.leader.raft_service.handle(envelope, ProposeRequest(self.leader.metrics().term, 9, 9, wrong))
         )
         self.assertEqual([each.error for each in reply.outcomes], ["conversion"] + ["invalid_message"] * 4)
         self.assertEqual(self.leader.metrics().last, last)
@@ -269,7 +269,7 @@ class QuorumTests(NodeTestCase):
         self.assertIn(self.leader.node_id, self.leader.voter_ids)
         error = self.cluster.error(self.leader.remove_voter(alive), MembershipRefused)
         self.assertEqual(error.reason, "quorum_at_risk")
-        self.assertFalse(self.leader.membership.joint)
+        self.assertFalse(self.leader.serving.membership.joint)
         self.assertEqual(self.cluster.result(self.leader.remove_voter(dead)).voters, {self.leader.node_id, alive})
         self.cluster.result(self.leader.propose(["set", "a", 1]))
 

@@ -56,7 +56,7 @@ class MoveTestCase(SynchronousTestCase):
 
     def logged(self, node_id: int) -> Member:
         """Return a member as the leader's log records it."""
-        return self.cluster.leader().membership.members[node_id]
+        return self.cluster.leader().serving.membership.members[node_id]
 
     def until_logged(self, **addresses: str) -> None:
         wanted = {int(key[1:]): address for key, address in addresses.items()}
@@ -123,7 +123,7 @@ class AllMovedTests(MoveTestCase):
         cluster.result(leader.bootstrap([cluster.member(1), cluster.member(4)]))
         node = cluster.make(4)
         cluster.result(node.join(["nowhere:1", "new1:7000"]))
-        cluster.until(lambda: leader.membership.members[1].peer_address == "new1:7000")
+        cluster.until(lambda: leader.serving.membership.members[1].peer_address == "new1:7000")
         cluster.settle()
         cluster.result(node.propose(["time"]))
 
@@ -260,7 +260,7 @@ class OneMovedTests(MoveTestCase):
 
     def plans(self, moving: int) -> list[bool]:
         """Return whether each node has the member's address as planned."""
-        return [node.membership.members[moving].planned for node in self.cluster.nodes.values()]
+        return [node.serving.membership.members[moving].planned for node in self.cluster.nodes.values()]
 
     def test_member_is_found_if_it_moves_to_another_address_than_the_planned_one(self) -> None:
         """An address from another member's configured list replaces the planned address in the log."""
@@ -357,7 +357,7 @@ class OneMovedTests(MoveTestCase):
         cluster.crash(1)
         cluster.addresses[1] = "new:7000"
         cluster.make(1)
-        cluster.until(lambda: cluster.leader().membership.members[1].peer_address == "new:7000")
+        cluster.until(lambda: cluster.leader().serving.membership.members[1].peer_address == "new:7000")
 
 
 class ReplacedMemberTests(MoveTestCase):
@@ -371,4 +371,4 @@ class ReplacedMemberTests(MoveTestCase):
         self.cluster.result(leader.change_membership({leader.node_id, 4, down}, force=True))
         back = self.start(down, self.listed(leader.node_id, down, 4))
         self.cluster.until(lambda: back.voter_ids == {leader.node_id, 4, down})
-        self.assertNotIn(gone, back.membership.members)
+        self.assertNotIn(gone, back.serving.membership.members)

@@ -115,10 +115,10 @@ class RunIdTests(NodeTestCase):
         self.cluster.isolate(behind)
         self.cluster.result(self.leader.add_learner(4, new.address))
         greeting = envelope_from(new, behind)
-        self.cluster.result(behind.handle(replace(greeting, sender_run_id=RunId(1, b"a copy's")), DIGEST))
+        self.cluster.result(behind.raft_service.handle(replace(greeting, sender_run_id=RunId(1, b"a copy's")), DIGEST))
         self.cluster.network.heal()
         self.cluster.settle()
-        self.cluster.result(behind.handle(greeting, DIGEST))
+        self.cluster.result(behind.raft_service.handle(greeting, DIGEST))
         self.assert_works(*self.cluster.nodes.values())
 
     def test_data_directory_detected_as_a_copy_is_refused_at_every_start(self) -> None:
@@ -174,7 +174,7 @@ class RunIdTests(NodeTestCase):
         self.stop()
         node = self.cluster.make(self.victim)
         self.cluster.network.detach(node.address)
-        refused = self.leader.handle(envelope_from(node, self.leader), DIGEST)
+        refused = self.leader.raft_service.handle(envelope_from(node, self.leader), DIGEST)
         self.cluster.error(refused, SenderUnconfirmed)
         self.cluster.run(1.0)
         self.cluster.network.attach(node.address, node)
@@ -185,26 +185,28 @@ class RunIdTests(NodeTestCase):
     def message(self, **changes: Any) -> Any:
         """Deliver a heartbeat from the follower to the leader, with these changes to the envelope."""
         envelope = envelope_from(self.cluster.nodes[self.victim], self.leader)
-        return self.leader.handle(replace(envelope, **changes), HeartbeatRequest(1, 0, 1))
+        return self.leader.raft_service.handle(replace(envelope, **changes), HeartbeatRequest(1, 0, 1))
 
     def test_certificate_of_one_member_cannot_be_used_for_another(self) -> None:
         """A known sender must use its own certificate. A sender that is not known yet may use any member's (A-02)."""
         envelope, leader = envelope_from(self.cluster.nodes[self.victim], self.leader), f"node-{self.leader.node_id}"
         for sender, certified in ((self.victim, leader), (self.victim, ""), (99, "")):
-            refused = self.leader.handle(replace(envelope, sender_id=sender, sender_name=certified), DIGEST)
+            refused = self.leader.raft_service.handle(
+                replace(envelope, sender_id=sender, sender_name=certified), DIGEST
+            )
             self.assertEqual(self.failureResultOf(refused, WrongCertificate).value.peer_status, 403)
         non_member = replace(envelope, sender_id=99, sender_incarnation=b"9" * 16, sender_name=leader)
         for message in (replace(envelope, sender_name=f"node-{self.victim}"), non_member):
-            self.cluster.result(self.leader.handle(message, DIGEST))
+            self.cluster.result(self.leader.raft_service.handle(message, DIGEST))
 
     def test_non_member_with_incarnation_of_a_member_is_refused(self) -> None:
         """A non-member that used a member's incarnation could announce a later run and stop that member for good."""
-        later = self.cluster.nodes[self.victim]._log_store.run_id.next(b"x" * 8)
+        later = self.cluster.nodes[self.victim]._runtime.log_store.run_id.next(b"x" * 8)
         self.failureResultOf(self.message(sender_id=99, sender_run_id=later), InvalidMessage)
         self.assert_works(*self.cluster.nodes.values())
 
     def test_late_message_from_earlier_run_is_refused_and_stops_no_node(self) -> None:
-        earlier = self.cluster.nodes[self.victim]._log_store.run_id
+        earlier = self.cluster.nodes[self.victim]._runtime.log_store.run_id
         self.stop()
         node = self.start()
         error = self.failureResultOf(self.message(sender_run_id=earlier), DirectoryOutdated).value
@@ -222,8 +224,8 @@ class RunIdTests(NodeTestCase):
 
     def test_non_member_cannot_stop_a_node_with_forged_run_ids(self) -> None:
         """A node does not save the run ids of non-members to disk, and keeps only a few of them in memory."""
-        later = self.leader._log_store.run_id.next(b"x" * 8)
-        self.patch(self.leader._log_store, "save_run_ids", self.fail)
+        later = self.leader._runtime.log_store.run_id.next(b"x" * 8)
+        self.patch(self.leader._runtime.log_store, "save_run_ids", self.fail)
         for n in range(1000):
             non_member = {"sender_id": 100 + n, "sender_incarnation": n.to_bytes(16, "big")}
             self.failureResultOf(self.message(**non_member, target_run_id=later), DirectoryOutdated)
@@ -233,7 +235,7 @@ class RunIdTests(NodeTestCase):
 
     def test_member_stops_when_a_peer_knows_a_newer_run_id_for_it(self) -> None:
         """A newer run id proves that the member's data directory is outdated, so it refuses this and later requests."""
-        mine = self.leader._log_store.run_id
+        mine = self.leader._runtime.log_store.run_id
         self.failureResultOf(self.message(target_run_id=mine.next(b"x" * 8)), DirectoryOutdated)
         self.failureResultOf(self.message(), NodeStopped)
         self.assertIsInstance(self.cause(self.leader), DirectoryOutdated)

@@ -8,7 +8,7 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.node._state import _snapshots
+from zlayer_consensus.node._snapshots import _builder
 from zlayer_consensus.storage import ApplyContext, MemStateMachine
 
 from ...kits.node_cluster import ChunkedMachine, NodeCluster
@@ -42,8 +42,8 @@ class Costly(ChunkedMachine):
 class SnapshotPolicyTests(SynchronousTestCase):
     def start(self, size: int, **settings: Any) -> None:
         """Start a node that has just taken a snapshot of about ``size`` bytes."""
-        self.patch(_snapshots, "_DEFAULT_ENTRIES", ENTRIES)
-        self.patch(_snapshots, "_LARGE_BYTES", LARGE)
+        self.patch(_builder, "_DEFAULT_ENTRIES", ENTRIES)
+        self.patch(_builder, "_LARGE_BYTES", LARGE)
         self.cluster = NodeCluster(self, digest_interval=0, **settings)
         self.machine = Costly(self.cluster.clock)
         self.cluster.make_machine = lambda: MemStateMachine(self.machine)

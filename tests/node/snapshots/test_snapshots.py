@@ -120,7 +120,7 @@ class SnapshotTests(NodeTestCase):
         self.cluster.isolate(node)
         self.fill()
         chunks: list[Deferred[bytes | None]] = []
-        store = node._store
+        store = node._runtime.store
         plain = store.reader
 
         def slow() -> ISnapshotReader:
@@ -155,7 +155,7 @@ class SnapshotTests(NodeTestCase):
         self.cluster.result(added)
         self.cluster.settle()
         self.assertEqual(node.machine.state, self.leader.machine.state)
-        self.assertEqual(node.membership.tombstones, {gone.node_id})
+        self.assertEqual(node.serving.membership.tombstones, {gone.node_id})
 
     @pytest.mark.slow
     def test_snapshot_transfer_to_permanently_busy_receiver_times_out(self) -> None:
@@ -261,7 +261,7 @@ class SnapshotTests(NodeTestCase):
         def full(point: SnapshotPoint) -> Any:
             raise StorageFull("create", "/snap", "No space left on device")
 
-        self.patch(leader._store, "writer", full)
+        self.patch(leader._runtime.store, "writer", full)
         cluster.error(leader.trigger("snapshot"), StorageFull)
         self.assertEqual(len(closed), 1)
         self.assertFalse(leader.metrics().stopped)
@@ -271,7 +271,7 @@ class SnapshotTests(NodeTestCase):
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1)
         cluster.result(leader.propose(["time"]))
-        store = leader._store
+        store = leader._runtime.store
         make, removed = store.writer, Deferred[None]()
         started: list[SnapshotPoint] = []
 
@@ -303,7 +303,7 @@ class SnapshotTests(NodeTestCase):
         cluster = NodeCluster(self, max_in_snapshot_log_to_keep=0)
         leader = cluster.bootstrap(1)
         cluster.result(leader.propose(["time"]))
-        make, disk = leader._store.writer, HeldExecutor()
+        make, disk = leader._runtime.store.writer, HeldExecutor()
 
         def slow(point: SnapshotPoint) -> Any:
             writer = make(point)
@@ -316,7 +316,7 @@ class SnapshotTests(NodeTestCase):
             self.patch(writer, "publish", held)
             return writer
 
-        slow_disk = self.patch(leader._store, "writer", slow)
+        slow_disk = self.patch(leader._runtime.store, "writer", slow)
         waiting = leader.trigger("snapshot")
         cluster.until(lambda: bool(disk.jobs))
         slow_disk.restore()
@@ -341,7 +341,7 @@ class ReceiverTests(NodeTestCase):
             self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
         self.state = dict(self.node.machine.state)
-        membership = self.leader.membership
+        membership = self.leader.serving.membership
         self.data = b"part"
         self.point = SnapshotPoint(LogId(self.leader.metrics().term, 1000), membership)
         self.announce(self.data * 4)
@@ -367,7 +367,7 @@ class ReceiverTests(NodeTestCase):
         return SnapshotChunk(**{**fields, **changes})
 
     def deliver(self, **changes: Any) -> tuple[str, int, int]:
-        reply: Any = self.cluster.result(self.node.handle(self.envelope, self.chunk(**changes)))
+        reply: Any = self.cluster.result(self.node.raft_service.handle(self.envelope, self.chunk(**changes)))
         return reply.status, reply.part, reply.offset
 
     def assert_node_unaffected(self) -> None:
@@ -400,11 +400,11 @@ class ReceiverTests(NodeTestCase):
     def test_snapshot_completed_during_shutdown_is_not_installed(self) -> None:
         """Installing the snapshot would write to stores that are about to close (H-66)."""
         executor, part = HeldExecutor(), frame(self.data)
-        self.patch(self.node._store, "_executor", executor)
+        self.patch(self.node._runtime.store, "_executor", executor)
         self.announce(part)
         self.deliver(manifest=self.manifest)
-        reply = self.node.handle(self.envelope, self.chunk(data=part))
-        log_store, closing = self.node._log_store, Deferred[None]()
+        reply = self.node.raft_service.handle(self.envelope, self.chunk(data=part))
+        log_store, closing = self.node._runtime.log_store, Deferred[None]()
         close = log_store.close
         self.patch(log_store, "close", lambda: closing.addCallback(lambda _: close()))
         stopped = self.node.shutdown()
@@ -420,10 +420,10 @@ class ReceiverTests(NodeTestCase):
     def test_new_snapshot_transfer_is_not_started_during_shutdown(self) -> None:
         """The node stops while it is still abandoning the previous transfer (H-64)."""
         executor = HeldExecutor()
-        self.patch(self.node._store, "_executor", executor)
+        self.patch(self.node._runtime.store, "_executor", executor)
         self.deliver(manifest=self.manifest)
         self.announce(bytes(100))
-        reply = self.node.handle(self.envelope, self.chunk(manifest=self.manifest))
+        reply = self.node.raft_service.handle(self.envelope, self.chunk(manifest=self.manifest))
         stopped = self.node.shutdown()
         executor.release_all()
         self.failureResultOf(reply, NodeStopped)
@@ -439,11 +439,11 @@ class ReceiverTests(NodeTestCase):
         for manifest in (b"\xff", b"\xa0", self.manifest + b"\0"):
             with self.subTest(manifest):
                 chunk = self.chunk(manifest=manifest, digest=sha256(manifest).digest())
-                self.cluster.error(self.node.handle(self.envelope, chunk), InvalidMessage)
+                self.cluster.error(self.node.raft_service.handle(self.envelope, chunk), InvalidMessage)
         chunk = self.chunk(manifest=self.manifest, digest=bytes(32))
-        self.cluster.error(self.node.handle(self.envelope, chunk), InvalidMessage)
+        self.cluster.error(self.node.raft_service.handle(self.envelope, chunk), InvalidMessage)
         chunk = self.chunk(manifest=self.manifest, last=LogId(self.leader.metrics().term, 999))
-        self.cluster.error(self.node.handle(self.envelope, chunk), InvalidMessage)
+        self.cluster.error(self.node.raft_service.handle(self.envelope, chunk), InvalidMessage)
 
     def test_chunk_with_old_term_or_known_position_is_ignored(self) -> None:
         """A replayed chunk gets a reply but changes nothing (A-25, H-61)."""

@@ -66,7 +66,7 @@ class TransferCase(SynchronousTestCase):
             self.confirmed = sum(size for size, _ in self.manifest(self.lead_id).parts[: message.part]) + message.offset
 
     def manifest(self, node_id: int) -> Any:
-        return self.cluster.nodes[node_id]._store.newest()
+        return self.cluster.nodes[node_id]._runtime.store.newest()
 
     def isolate(self) -> None:
         self.cluster.isolate(self.cluster.nodes[self.behind])

@@ -200,7 +200,7 @@ class AlarmTests(DigestCase):
         digest = digest_of(self.leader)
         self.assertIn(f"node-{wrong.node_id} differs from node-", digest.alarm)
         self.assertEqual(digest.alarms, 1)
-        [problem] = self.cluster.result(wrong.ask_status(self.leader.node_id))[0].problems
+        [problem] = self.cluster.result(wrong.serving.ask_status(self.leader.node_id))[0].problems
         self.assertEqual((problem.kind, problem.text), ("states_differ", f"finds that {digest.alarm}"))
         [line] = (line for line in self.lines if line.startswith("critical"))
         self.assertIn("version does not rise", line)

@@ -303,7 +303,7 @@ class ComparisonTests(DigestCase):
 
 class KeptDigestsTests(DigestCase):
     def kept(self, node: ConsensusNode) -> list[int]:
-        reply: Any = self.cluster.result(node.handle(envelope_from(self.leader, node), DigestRequest()))
+        reply: Any = self.cluster.result(node.raft_service.handle(envelope_from(self.leader, node), DigestRequest()))
         return [each.index for each in reply.digests]
 
     def test_diverged_member_keeps_running_if_a_snapshot_has_replaced_its_state(self) -> None:
@@ -425,10 +425,10 @@ class TwoNodesTests(DigestCase):
         self.cluster.crash(held.node_id)
         self.cluster.make(held.node_id)
         self.cluster.run(25.0)
-        self.assertEqual((self.leader.is_leader, self.leader.membership.levels.application), (True, 1))
+        self.assertEqual((self.leader.is_leader, self.leader.serving.membership.levels.application), (True, 1))
         self.cluster.crash(other)
         self.cluster.make(other)
-        self.cluster.until(lambda: self.cluster.leader().membership.levels.application == 2)
+        self.cluster.until(lambda: self.cluster.leader().serving.membership.levels.application == 2)
 
     def test_digest_of_learner_does_not_break_a_tie_between_voters(self) -> None:
         learner = self.cluster.make(3)

@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import SnapshotFailed
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.node._state import _snapshots
+from zlayer_consensus.node._snapshots import _builder
 from zlayer_consensus.status import LogPosition
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 
@@ -117,7 +117,7 @@ class PauseTests(SynchronousTestCase):
         self.cluster.result(snapshot)
 
     def test_expensive_snapshots_are_taken_less_often(self) -> None:
-        self.patch(_snapshots, "_DEFAULT_ENTRIES", 10)
+        self.patch(_builder, "_DEFAULT_ENTRIES", 10)
         leader = self.start_cluster(1)
         leader.machine.seconds = 0.5
         end = self.cluster.clock.seconds() + 35

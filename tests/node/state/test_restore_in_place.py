@@ -43,7 +43,7 @@ class RestoreInPlaceTests(NodeTestCase):
         self.cluster.isolate(self.node)
         self.cluster.result(self.leader.propose_many([["set", str(number), "x" * 50] for number in range(300)]))
         self.held: list[tuple[Any, Deferred[bytes | None]]] = []
-        store = self.node._store
+        store = self.node._runtime.store
         self.plain = store.reader
         self.patch(store, "reader", self.held_reader)
 
@@ -138,7 +138,7 @@ class RestoreInPlaceTests(NodeTestCase):
         self.start_restore()
         self.let_through(5)
         envelope = envelope_from(self.leader, self.node)
-        reply: Any = self.cluster.result(self.node.handle(envelope, DigestRequest()))
+        reply: Any = self.cluster.result(self.node.raft_service.handle(envelope, DigestRequest()))
         self.assertEqual(reply.digests, ())
         self.cluster.run(25.0)
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)

@@ -251,12 +251,12 @@ class SessionTests(NodeTestCase):
         asking, late = cluster.followers()
         cluster.network.clog(self.leader.address, late.address)
         session = cluster.result(asking.register_session(owner="shop"))
-        waiting = late.session_owner(session)
+        waiting = late.serving.session_owner(session)
         self.assertNoResult(waiting)
         cluster.network.unclog(self.leader.address, late.address)
         self.assertEqual(cluster.result(waiting), "shop")
-        self.assertEqual(self.successResultOf(late.session_owner(session)), "shop")
-        self.assertIsNone(cluster.result(late.session_owner(session + 1)))
+        self.assertEqual(self.successResultOf(late.serving.session_owner(session)), "shop")
+        self.assertIsNone(cluster.result(late.serving.session_owner(session + 1)))
 
     def test_session_owner_that_is_not_a_string_is_refused(self) -> None:
         self.failureResultOf(self.leader.register_session(owner=7), ValueError)  # type: ignore[arg-type]

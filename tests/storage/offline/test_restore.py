@@ -209,7 +209,7 @@ class NewClusterTests(SynchronousTestCase):
         self.put("new")
         states = [self.state(node) for node in nodes]
         self.assertEqual(states, [states[0]] * len(ids))
-        self.assertEqual(nodes[0].membership.voters, set(ids))
+        self.assertEqual(nodes[0].serving.membership.voters, set(ids))
         return set(states[0]) - {"new", "versions"}
 
     def test_restored_cluster_has_the_writes_of_the_most_up_to_date_backup(self) -> None:
@@ -258,7 +258,7 @@ class NewClusterTests(SynchronousTestCase):
         self.cluster.power_failure(1)
         self.cluster.version = 2
         node = self.cluster.make(1)
-        self.cluster.until(lambda: node.membership.levels.application == 2)
+        self.cluster.until(lambda: node.serving.membership.levels.application == 2)
         self.put("upgraded")
         restore_survivors(self.cluster, 1, time_ms=NOW_MS)
         self.assertEqual(self.state(self.cluster.make(1))["versions"], [1, 2])

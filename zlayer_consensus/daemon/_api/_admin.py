@@ -128,7 +128,7 @@ class AdminApi:
         metrics = self._node.metrics()
         if not metrics.members:  # clients then ask another node
             raise ApiError(503, "not_ready", metrics.not_ready, {b"retry-after": b"1"})
-        return _show_members(request, self._node.membership)
+        return _show_members(request, self._node.serving.membership)
 
     # --- administration
 

@@ -50,12 +50,12 @@ class ApplicationCalls:
 
         def propose(seconds: float) -> Deferred[Applied[Any]]:
             # The node encodes the command again. So no client chooses the bytes in the log, and all limits hold.
-            return self._node.propose_encoded(
+            return self._node.serving.propose_encoded(
                 command, session=session, sequence=sequence, timeout=seconds, forward=forward, frees_space=frees_space
             )
 
         if session and client is not ANYBODY:
-            return self._node.check_session(session, client.name, timeout, forward=forward).addCallback(propose)
+            return self._node.serving.check_session(session, client.name, timeout, forward=forward).addCallback(propose)
         return propose(timeout)
 
     def _check(self, client: Principal, command: Any) -> bool:
@@ -72,11 +72,11 @@ class ApplicationCalls:
 
     def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
-        return self._ask(client, data, lambda query: self._node.query_encoded(query, timeout))
+        return self._ask(client, data, lambda query: self._node.serving.query_encoded(query, timeout))
 
     def wait(self, client: Principal, data: bytes) -> Deferred[bytes]:
         """Wait until an encoded query is true in this node's state; fires with its encoded result."""
-        return self._ask(client, data, self._node.wait_encoded)
+        return self._ask(client, data, self._node.serving.wait_encoded)
 
     def _ask(self, client: Principal, data: bytes, ask: Callable[[Any], Deferred[bytes]]) -> Deferred[bytes]:
         def failed(failure: Failure) -> Failure:
@@ -97,7 +97,7 @@ class ApplicationCalls:
         except ConversionError as error:
             if (unknown := self._types.unknown_call(data, error)) is None:
                 raise
-            raise self._node.redirection() or unknown from None
+            raise self._node.serving.redirection() or unknown from None
         except Exception as error:  # the codecs are made for data that one of them has encoded
             raise ConversionError(what, "declared", describe(error)) from error
 

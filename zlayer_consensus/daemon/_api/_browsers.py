@@ -69,7 +69,7 @@ class BrowserRules:
 
     def _members(self) -> list[Any]:
         ids = self._node.voter_ids | self._node.learner_ids
-        return [member for member in map(self._node.member, ids) if member is not None]
+        return [member for member in map(self._node.serving.membership.members.get, ids) if member is not None]
 
     def _member_hosts(self) -> set[str]:
         addresses = [address for each in self._members() for address in (each.peer_address, each.client_address)]

@@ -66,7 +66,7 @@ class DataApi:
         need(principal_of(request), Right.READ, "list timers")
         self._method("_zconsensus_change_timer", "timers to list")
         await self._node.ensure_linearizable(**options.keywords)
-        now_ms = self._node.elapsed_ms, int(time.time() * 1000)
+        now_ms = self._node.serving.elapsed_ms, int(time.time() * 1000)
         groups = list_calls(self._node.machine.records, now_ms, method, only_failing, slice(offset, offset + limit))
         return reply_json(request, {"groups": list(groups)})
 

@@ -141,7 +141,7 @@ def _with_attributes(error: ApiError, attributes: Mapping[str, Any]) -> ApiError
 
 def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError:
     # The address comes from the configuration, never from another node's message.
-    leader = None if node is None else node.leader_member()
+    leader = None if node is None else node.serving.leader_member()
     if leader is None:
         message = "no leader is known at the moment; this request has done nothing"
         return ApiError(503, "no_leader", message, {b"retry-after": b"1"}, leader_id=None, leader_client_address="")

@@ -120,7 +120,7 @@ class EventsApi:
         Options(request.uri, ())
         members = {each: _MemberState(since_ms=NO_EVENTS) for each in self._member_ids()}
         asked = [
-            self._node.ask_status(node_id, known.since_ms).addBoth(known.note, self._clock)
+            self._node.serving.ask_status(node_id, known.since_ms).addBoth(known.note, self._clock)
             for node_id, known in members.items()
         ]
         await gatherResults(asked)
@@ -140,7 +140,7 @@ class EventsApi:
         self._waiting = set(self._members)  # without those that were removed meanwhile
         for node_id in asked:
             known = self._members[node_id]
-            waiting = self._node.ask_status(node_id, known.since_ms)
+            waiting = self._node.serving.ask_status(node_id, known.since_ms)
             _ = waiting.addBoth(self._replied, node_id, known)
 
     def _replied(self, reply: _Reply | Failure, node_id: int, known: _MemberState) -> None:
@@ -177,14 +177,16 @@ class EventsApi:
             cluster_id=node.cluster_id.hex(),
             node=node.node_id,
             seconds=round(now, 3),
-            quorums=tuple(tuple(sorted(ids)) for ids in (node.membership.outgoing, node.membership.voters) if ids),
+            quorums=tuple(
+                tuple(sorted(ids)) for ids in (node.serving.membership.outgoing, node.serving.membership.voters) if ids
+            ),
             members=tuple(self._member(node_id, known, now, may_read) for node_id, known in members.items()),
             application_status=application_status(self._components, node.metrics(), NOBODY),
         )
         return as_json(state)
 
     def _member(self, node_id: int, known: _MemberState, now: float, may_read: bool) -> MemberReport:
-        member = self._node.member(node_id)
+        member = self._node.serving.membership.members.get(node_id)
         return MemberReport(
             id=node_id,
             name=member.name if member else f"node-{node_id}",

@@ -28,7 +28,7 @@ def record_history(node: ConsensusNode, clock: Any) -> deque[dict[str, Any]]:
         if leader_id is None:
             add(None)
         else:  # a leader that does not respond is reported elsewhere
-            _ = node.ask_status(leader_id, NO_EVENTS).addCallbacks(add, lambda _: add(None))
+            _ = node.serving.ask_status(leader_id, NO_EVENTS).addCallbacks(add, lambda _: add(None))
 
     def add(reply: tuple[Status, tuple[Event, ...]] | None) -> None:
         measured = _measurements(reply[0]) if reply is not None and reply[0].role == "leader" else {}

@@ -87,7 +87,11 @@ class JsonCalls:
             raise ConversionError(what, "JSON", str(error)) from None
         if name not in known and (is_query or self._types.client_commands is not Any):
             release = self._node.metrics().release
-            if release is not None and release.number != release.leading and (redirect := self._node.redirection()):
+            if (
+                release is not None
+                and release.number != release.leading
+                and (redirect := self._node.serving.redirection())
+            ):
                 raise redirect
             lists = (("commands", self._commands), ("queries", self._queries))
             listed = "".join(

@@ -116,7 +116,7 @@ class NodeCollector:
         yield from _log(now)
         yield from _peers(now)
         if self._components.traffic is not None:
-            yield from _traffic(self._components.traffic, self._node.membership.members.keys() - {now.node_id})
+            yield from _traffic(self._components.traffic, self._node.serving.membership.members.keys() - {now.node_id})
         yield from _disk(now)
         yield from _sync_times(self._components.syncs)
         yield from _loop(now, self._components.collector_stats)

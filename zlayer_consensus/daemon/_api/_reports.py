@@ -87,7 +87,7 @@ class Reports:
             found[:] = function(state)  # a result would be copied, and the log level of a problem cannot be
 
         try:
-            self._node.read_now(read)
+            self._node.serving.read_now(read)
         except Exception as error:  # an operator needs the rest of the status most when something is wrong
             self._failures[task] = Found(TASK_FAILED, f"fails at {task}: {describe(error)}", task, failure=Failure())
             return []

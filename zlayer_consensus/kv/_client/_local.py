@@ -39,7 +39,7 @@ class LocalClient(BaseKeyValueClient):
         from .._service import KeyValueService  # only now, because it imports the node
 
         super().__init__(node.clock, timeout)
-        self._backend.check_thread = node.check_thread
+        self._backend.check_thread = node.serving.check_thread
         self._node = node
         self._service = KeyValueService(node)
         self._sessions = Sessions(ClockTiming(self.clock), self._register)

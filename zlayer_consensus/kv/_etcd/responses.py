@@ -271,7 +271,7 @@ class Responder:
             "cluster_id": Unsigned(int.from_bytes(node.cluster_id[:8]) or 1),
             "member_id": Unsigned(node.node_id),
             "revision": revision,
-            "raft_term": node.applied_term if stale else node.term,
+            "raft_term": node.serving.applied_term if stale else node.term,
         }
 
     def watch_created(self, watch_id: int, watcher: kv.Watcher) -> WatchResponse:
@@ -334,7 +334,7 @@ class Responder:
                 "clientURLs": self._urls("client", member.client_address),
                 "isLearner": node_id in self._node.learner_ids,
             }
-            for node_id, member in sorted(self._node.membership.members.items())
+            for node_id, member in sorted(self._node.serving.membership.members.items())
         ]
         if is_authenticated:
             return {"header": self.header(), "members": members}

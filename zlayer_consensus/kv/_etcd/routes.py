@@ -223,7 +223,7 @@ class EtcdApi:
     def members(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``cluster/member/list``."""
         json.decode(requests.EmptyRequest, request.body)
-        if not self._node.membership.members:
+        if not self._node.serving.membership.members:
             raise ApiError(503, "not_ready", self._node.metrics().not_ready, {b"retry-after": b"1"})
         is_authenticated = self._gate.identify(request.head) is not None
         return succeed(_response(self._responder.members(is_authenticated=is_authenticated)))

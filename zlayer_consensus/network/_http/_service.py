@@ -10,7 +10,7 @@ from twisted.web.resource import Resource
 
 from ..._http import LimitedSite, SiteLimits, limited_site
 from ..._util.admission import TimeBudget
-from .._interfaces import Envelope, IRaftService
+from .._interfaces import Envelope, HasRaftService, IRaftService, raft_service_of
 from .._stream._frames import Traffic
 from ._server import RpcServer
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def raft_service_resource(
-    service: IRaftService,
+    service: HasRaftService | IRaftService,
     *,
     clock: IReactorTime | None = None,
     budget: TimeBudget | None = None,
@@ -38,7 +38,7 @@ def raft_service_resource(
 
     This function installs the default reactor if there is none, because Klein does so.
 
-    :param service: the node.
+    :param service: the node, or its ``raft_service``.
     :param clock: limits the rate of log lines; the default is the reactor.
     :param budget: divides the time of the event loop among all streams; by default they have their own share.
     :param traffic: counts the bytes of requests and replies.
@@ -51,11 +51,11 @@ def raft_service_resource(
         from twisted.internet import reactor
 
         clock = IReactorTime(reactor)
-    return RpcResource(RpcServer(service, clock, budget or TimeBudget(clock), traffic, on_disconnect))
+    return RpcResource(RpcServer(raft_service_of(service), clock, budget or TimeBudget(clock), traffic, on_disconnect))
 
 
 def raft_site(
-    service: IRaftService,
+    service: HasRaftService | IRaftService,
     reactor: Any,
     *,
     connections: int = 1000,
@@ -65,7 +65,7 @@ def raft_site(
 ) -> LimitedSite:
     """Return a site that serves the peers' requests to a node and nothing else. It does not log requests.
 
-    :param service: the node.
+    :param service: the node, or its ``raft_service``.
     :param connections: the maximum number of connections that peers may open.
     :param traffic: counts the bytes of requests and replies.
     :param wan: whether replies are sent with BBR as TCP's congestion control, if the system allows it.

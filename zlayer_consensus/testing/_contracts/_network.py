@@ -546,7 +546,7 @@ class NetworkContract(Base):
             network=self.make_network(),
             clock=clock,
         )
-        service.handler = node.handle
+        service.handler = node.raft_service.handle
         self.addCleanup(node.shutdown)
         return node
 

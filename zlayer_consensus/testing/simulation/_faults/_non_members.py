@@ -134,7 +134,7 @@ class NonMemberFaults:
         return Envelope(mine.cluster_id, _NON_MEMBER_ID, random.randbytes(16), mine.node_id, mine.incarnation, run_id)
 
     def _send(self, process: Process, envelope: Envelope, request: RpcRequest) -> None:
-        _ = process.node.handle(envelope, request).addErrback(lambda failure: failure.trap(ConsensusError))
+        _ = process.node.raft_service.handle(envelope, request).addErrback(lambda failure: failure.trap(ConsensusError))
 
 
 def _state(core: RaftCore) -> tuple[object, ...]:

@@ -1,0 +1,256 @@
+"""What is behind a ``ConsensusNode``: its context, and its parts from the start to the stop."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Coroutine
+from random import Random
+from typing import Any, Protocol, TypeVar
+
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.interfaces import IReactorThreads, IReactorTime
+from twisted.logger import Logger
+
+from .._config.consensus import ConsensusConfig
+from .._util.admission import TimeBudget
+from .._util.clock import monotonic
+from .._util.version import VERSION
+from ..errors import (
+    NodeRemoved,
+    NodeStopped,
+)
+from ..network import INetwork
+from ..raft import Membership, RaftCore
+from ..status import Status
+from ..storage import ILogStore, IStateMachineStore, verify_machine
+from ._application import Application
+from ._commands._leader_work import LeaderWork
+from ._context import ChunkSizes, NodeContext
+from ._events import RecentEvents
+from ._health._loop_lag import LoopProbe
+from ._health._watchdog import Watchdog
+from ._lifecycle import Lifecycle
+from ._local_member import LocalMember
+from ._members._run_ids import RunIds
+from ._observers import Observers
+from ._parts import Parts
+from ._slow_functions import SlowFunctions
+from ._state._applied import AppliedState, load_newest_snapshot
+from ._state._digests import digest_kind_of
+from ._state._recorded_digests import newest_recorded_digest
+from ._state._recovery import check_no_exceptions, recover
+from ._upgrades import ApplicationVersion
+from ._workers import Worker, workers_for
+
+T = TypeVar("T")
+
+
+class RandomSource(Protocol):
+    """The source of election timeouts."""
+
+    def random(self) -> float:
+        """Return a number in [0, 1)."""
+
+
+class Runtime:
+    """Opens the stores and builds the parts when the node starts, and closes them when it stops.
+
+    The node's interfaces for applications, peers and servers share it. The parameters are those of ``ConsensusNode``.
+    """
+
+    def __init__(
+        self,
+        me: LocalMember,
+        application: Application[Any, Any, Any],
+        config: ConsensusConfig,
+        *,
+        log_store: ILogStore,
+        state_machine: IStateMachineStore,
+        network: INetwork,
+        clock: IReactorTime,
+        budget: TimeBudget | None,
+        wall_clock: Callable[[], float],
+        random: RandomSource | None,
+        chunk_sizes: ChunkSizes | None,
+        make_worker: Callable[[str], Worker] | None,
+    ) -> None:
+        self.me = me
+        self.types = application.types
+        self.machine = verify_machine(state_machine.machine)
+        self._digest_kind = digest_kind_of(self.machine)
+        release = ApplicationVersion(application, self.machine)
+        release.check_config(config)
+        # With the clock of a test or a simulation, the results must not depend on real processor time.
+        loop_work = time.thread_time if IReactorThreads.providedBy(clock) else None
+        make_worker = make_worker or workers_for(clock)
+        reactor, clock = clock, monotonic(clock)
+        self.clock: IReactorTime = clock
+        """Monotonic time. Unlike those of the context's clock, its timers outlive the node."""
+        events = RecentEvents()
+        log = Logger(namespace="zlayer_consensus.node", observer=events)
+        self.lifecycle = Lifecycle(
+            self.me, clock, log, start=self._start, leave=self._leave, halt=self._halt, close=self._close
+        )
+        self.node = NodeContext(
+            me=self.me,
+            lifecycle=self.lifecycle,
+            config=config,
+            clock=self.lifecycle.clock,
+            budget=budget or TimeBudget(clock),
+            wall_clock=wall_clock,
+            log=log,
+            events=events,
+            chunk_sizes=chunk_sizes or ChunkSizes(),
+            check_command=application.check_command,
+            release=release,
+            make_worker=make_worker,
+            slow_functions=SlowFunctions(self.lifecycle, config),
+        )
+        self.log_store = log_store
+        self.store = state_machine
+        self.network = network
+        self._random = (random if random is not None else Random()).random
+        self.parts: Parts | None = None
+        """The parts of the node; None until its stores are open."""
+        self._opened = False
+        """Whether the stores have to be closed."""
+        self.observers = Observers(self.node, self.metrics)
+        self.leader_work: list[LeaderWork] = []
+        self._probe = LoopProbe(self.node.clock, loop_work, config.loop_probe_interval_ms / 1000)
+        self._watchdog = Watchdog(self.node, reactor, self._probe)
+
+    async def _start(self) -> None:
+        node, me, log_store, store = self.node, self.me, self.log_store, self.store
+        self._opened = True
+        self._probe.start()
+        self._watchdog.start()
+        configured = me.node_id
+        recovered = await recover(configured, log_store, store, me.given_name)
+        me.update(log_store.identity)
+        if me.node_id != configured:
+            node.log.warn(
+                "this is node {node}, called {name}, according to its data directory, and not node {configured}",
+                node=me.node_id,
+                name=me.name,
+                configured=configured,
+            )
+        run_ids = RunIds(node, log_store)
+        run_ids.load()
+        applied = AppliedState(self.machine)
+        if recovered.snapshot is not None:
+            await load_newest_snapshot(node, store, applied)
+        if recovered.configs:  # before the core compares the versions, which means nothing between two applications
+            node.release.check_name(Membership.decode(recovered.configs[0].payload))
+        for entry in recovered.configs:  # those that it would replay
+            if applied.index < entry.index <= recovered.hard_state.commit:
+                node.release.check_cluster(Membership.decode(entry.payload))
+        if self.machine.evaluating is None:
+            await check_no_exceptions(log_store, applied.index, recovered.last.index)
+        if node.config.digest_interval and (kind := self._digest_kind):
+            applied.unchecked = await newest_recorded_digest(log_store, kind, applied.index, recovered.last.index)
+        if applied.unchecked is not None and applied.unchecked.entry > recovered.hard_state.commit:
+            # The record proves that the entry is committed, so the check does not have to wait for a leader.
+            hard_state = recovered.hard_state._replace(commit=applied.unchecked.entry)
+            recovered = dataclasses.replace(recovered, hard_state=hard_state)
+        core = RaftCore(
+            node_id=me.node_id,
+            config=node.config,
+            start=recovered,
+            random=self._random,
+            now=node.clock.seconds(),
+            levels=node.release.levels,
+            schema=node.release.schema,
+            initial_state=node.release.initial_state,
+        )
+        node.release.check_cluster(core.settled_membership)
+        if me.node_id in core.committed_membership.tombstones:
+            raise NodeRemoved(me.node_id)  # no other node would notify it again (H-47)
+        self.parts = Parts(
+            node,
+            core,
+            log_store=log_store,
+            store=store,
+            network=self.network,
+            types=self.types,
+            recovered=recovered,
+            run_ids=run_ids,
+            applied=applied,
+            observers=self.observers,
+            leader_work=self.leader_work,
+        )
+        self.observers.start(core.role)
+        self.lifecycle.started()
+        ends = "Its log ends at entry {last}, and it has applied the entries up to {applied}"
+        node.log.info(
+            "node {node} started in term {term}. " + (ends if core.last.index else "Its log is empty"),
+            node=me.node_id,
+            term=core.term,
+            last=core.last.index,
+            applied=applied.index,
+        )
+        self.parts.start()
+
+    async def _leave(self) -> None:
+        await self.running().leave()
+
+    def _halt(self) -> None:
+        if self.parts is not None:
+            self.parts.halt()
+
+    async def _close(self) -> None:
+        self._watchdog.stop()
+        if self.parts is not None:
+            self.parts.stop()
+        self.observers.stop()
+        self.lifecycle.cancel_tasks()
+        config = self.node.config
+        await self.lifecycle.close_in_time("the network", self.network.stop, config.bulk_timeout)
+        if self._opened:
+            await self.lifecycle.close_in_time("the log store", self.log_store.close, config.bulk_timeout)
+            # Deleting a working copy of gigabytes takes long on a sound disk, too.
+            deleting = config.effective_snapshot_timeout if self.machine.has_working_directory else 0
+            limit = config.bulk_timeout + deleting
+            await self.lifecycle.close_in_time("the state machine's store", self.store.close, limit)
+
+    def task(self, start: Callable[[Parts], Coroutine[Any, Any, T]]) -> Deferred[T]:
+        """Run a coroutine that ends with the node."""
+        try:
+            return self.lifecycle.task(start(self.running()))
+        except NodeStopped as error:
+            return fail(error)
+
+    def running(self) -> Parts:
+        """Return the parts.
+
+        :raises NodeStopped: if the node does not run.
+        """
+        self.lifecycle.check_thread()
+        if self.lifecycle.state != "running":
+            self.lifecycle.check_running()
+        assert self.parts is not None
+        return self.parts
+
+    @property
+    def membership(self) -> Membership:
+        """The effective configuration; empty until the node has loaded its data."""
+        return Membership() if self.parts is None else self.parts.core.membership
+
+    def metrics(self) -> Status:
+        """Return the node's status at this moment, with its problems."""
+        self.lifecycle.check_thread()
+        rest: dict[str, Any] = {
+            "node_id": self.me.node_id,
+            "name": self.me.name,
+            "version": VERSION,
+            "application": self.node.release.name,
+            "library": "" if self.machine.library is None else self.machine.library.library,
+            "stopped": self.lifecycle.over,
+            "term_jumps": self.observers.term_jumps,
+            "loop": self._probe.metrics(),
+        }
+        if self.parts is None:
+            return Status(not_ready=self.lifecycle.why_not_running, **rest)
+        status = self.parts.metrics(**rest)
+        return replace(status, problems=tuple(each.problem() for each in self.lifecycle.problems.find(status)))

@@ -1,0 +1,182 @@
+"""A node's interface for code that serves clients on its behalf."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol, TypeVar, Unpack
+
+from twisted.internet.defer import Deferred, fail, maybeDeferred
+
+from .._encoding.raft_types import Query
+from ..errors import (
+    ConsensusError,
+    DeadlineExceeded,
+    NodeStopped,
+    NotLeader,
+    SessionExpired,
+)
+from ..network import Event
+from ..raft import Member, Membership
+from ..status import Status
+from ._commands._proposal import Applied, Proposal, ProposeOptions
+from ._problems import Check
+from ._reading import Reading
+from ._runtime import Runtime
+
+T = TypeVar("T")
+
+
+class _Node(Protocol):
+    @property
+    def propose_with_index(self) -> Callable[..., Deferred[Applied[Any]]]:
+        """See :meth:`ConsensusNode.propose_with_index`."""
+
+
+class Serving:
+    """``node.serving``: what a server needs that offers the node to clients, in a protocol of its own.
+
+    The node's HTTP interface and the key-value store use it. An application that only makes calls does not need it.
+    """
+
+    def __init__(self, node: _Node, runtime: Runtime, reading: Reading) -> None:
+        self._runtime = runtime
+        self._reading = reading
+        self._node = node
+
+    def propose_encoded(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Deferred[Applied[bytes]]:
+        """Like :meth:`ConsensusNode.propose_with_index`, but the result stays encoded, as it is sent to a client."""
+        waiting: Deferred[Any] = self._node.propose_with_index(command, **options)
+        if isinstance(waiting, Proposal):
+            waiting.codec = None
+        return waiting
+
+    def session_owner(
+        self, session: int, *, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[str | None]:
+        """Fires with the owner of a session, or with None if the session has expired or was never registered.
+
+        An owner never changes, so this node looks it up locally once it has applied the registration. Before, this is
+        a linearizable read, with the parameters and errors of :meth:`ConsensusNode.read_state`.
+        """
+        try:
+            applied = self._runtime.running().applied
+        except ConsensusError as error:
+            return fail(error)
+        behind = applied.index < session  # the id is the index of the registration
+        reading = (
+            self._reading.read(None, timeout, forward)
+            if behind
+            else maybeDeferred(self._reading.read_here, None, timeout)
+        )
+        return reading.addCallback(lambda _: applied.sessions.owner_of(session))
+
+    def check_session(
+        self, session: int, owner: str, timeout: float, *, forward: bool | None = None
+    ) -> Deferred[float]:
+        """Check with :meth:`session_owner` that a session belongs to a client; fires with what is left of the timeout.
+
+        :raises SessionExpired: if it does not.
+        """
+        started, waited = self._runtime.clock.seconds(), False
+
+        def check(found: str | None) -> float:
+            if found != owner:
+                raise SessionExpired(session)
+            left = started + timeout - self._runtime.clock.seconds() if waited else timeout
+            if left <= 0:
+                raise DeadlineExceeded("the check of the session", timeout)
+            return left
+
+        checking = self.session_owner(session, timeout=timeout, forward=forward)
+        waited = not checking.called
+        return checking.addCallback(check)
+
+    def check_thread(self) -> None:
+        """Raise ``RuntimeError`` if the node has started, and the caller is not in the reactor's thread."""
+        self._runtime.lifecycle.check_thread()
+
+    @property
+    def has_passed_barrier(self) -> bool:
+        """Whether this node runs, and has completed one of its regular barriers (see ``Status.ready``).
+
+        If so, its state includes every write that was acknowledged before it started, even if it is cut off now.
+        """
+        return self._runtime.lifecycle.running and self._runtime.running().readiness.has_passed_barrier()
+
+    @property
+    def applied_term(self) -> int:
+        """The term of the last entry that this node has applied; 0 if there is none."""
+        return 0 if self._runtime.parts is None else self._runtime.parts.applied.term
+
+    @property
+    def membership(self) -> Membership:
+        """The effective configuration: the newest in this node's log, even if it is not committed yet."""
+        return self._runtime.membership
+
+    def leader_member(self) -> Member | None:
+        """Return the leader with its addresses, if it is known."""
+        return None if self._runtime.parts is None else self._runtime.parts.book.leader()
+
+    # For the daemon alone.
+
+    def query_encoded(self, query: Query[Any], timeout: float) -> Deferred[bytes]:
+        """Like :meth:`ConsensusNode.query` on this node's own state, but the result stays encoded.
+
+        :meta private:
+        """
+        return self._reading.ask(query, timeout, stale=True, forward=None, encoded=True)
+
+    def wait_encoded(self, query: Query[Any]) -> Deferred[bytes]:
+        """Like :meth:`ConsensusNode.wait_until` on this node's own state, but the result stays encoded.
+
+        :meta private:
+        """
+        return self._reading.wait_encoded(query)
+
+    def read_now(self, read: Callable[[Any], T]) -> T:
+        """Return ``read(state)`` for this node's present state, for the application's status fields and metrics.
+
+        :raises ConsensusError: if the state cannot be read now.
+
+        :meta private:
+        """
+        return self._runtime.running().reads.read_now(read)
+
+    @property
+    def elapsed_ms(self) -> int:
+        """The cluster time. At a follower, it is that of the last entry.
+
+        :meta private:
+        """
+        return self._runtime.running().core.advance_time(self._runtime.clock.seconds())
+
+    def redirection(self) -> NotLeader | None:
+        """Return the error that sends a client to the leader, unless this node leads and runs the commands of a class.
+
+        :meta private:
+        """
+        parts = self._runtime.running()
+        is_final = parts.releases is None or (parts.core.leads and parts.releases.is_leading)
+        return None if is_final else parts.book.not_leader()
+
+    def add_check(self, check: Check) -> None:
+        """Include the problems that a function finds in the node's status and log. The daemon adds its own so.
+
+        :meta private:
+        """
+        self._runtime.lifecycle.check_thread()
+        self._runtime.lifecycle.problems.add_check(check)
+
+    def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[tuple[Status, tuple[Event, ...]]]:
+        """Ask a member for its own status and its latest log lines. Other members leave out ``members`` and ``calls``.
+
+        :param node_id: the member, which may be this node.
+        :param since_ms: ask only for log lines after this time, in milliseconds since 1970.
+        :raises ConsensusError: if it does not respond within 2 s, or refuses.
+
+        :meta private:
+        """
+        try:
+            return self._runtime.running().status.ask(node_id, since_ms)
+        except NodeStopped as error:
+            return fail(error)
