@@ -1,6 +1,6 @@
 """Every error declares how it is treated, and the documentation lists all errors and exit codes.
 
-``python -m tests.test_errors`` writes the table of errors into ``docs/errors.rst``.
+``python -m tests.test_errors`` writes the tables of errors into ``docs/errors.rst``.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import importlib
 import inspect
+import json
 import multiprocessing
 import pickle
 import pkgutil
@@ -18,11 +19,17 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus
+from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.errors import (
+    FAMILIES,
+    CallFailed,
     ConsensusError,
     DomainError,
     ExitCode,
+    IndeterminateError,
+    NotLeader,
     PeerRefused,
+    RequestRefused,
     SessionExpired,
     SessionSequenceReused,
     SessionSequenceStale,
@@ -35,15 +42,15 @@ PAGE = DOCS / "errors.rst"
 _HEAD = """\
 .. list-table::
    :header-rows: 1
-   :widths: 20 6 6 8 20 40
+   :widths: 22 20 6 6 46
 
-   * - Code
+   * - Class
+     - Code
      - HTTP
      - Exit code
-     - May have happened
-     - Attributes
      - Meaning
 """
+_TITLES = ("Try again", "Correct the call", "Find out what happened", "Call an operator")
 
 
 def attributes_of(kind: type[ConsensusError]) -> list[str]:
@@ -51,16 +58,24 @@ def attributes_of(kind: type[ConsensusError]) -> list[str]:
     return [] if kind.__init__ is Exception.__init__ else list(inspect.signature(kind).parameters)
 
 
-def table() -> str:
-    """Returns the table of all errors."""
-    rows = []
-    for kind in error_classes():
-        meaning = " ".join((inspect.getdoc(kind) or "").partition("\n\n")[0].split())
-        attributes = ", ".join(f"``{name}``" for name in attributes_of(kind))
-        happened = "yes" if kind.may_have_happened else "no"
-        cells = [f"``{kind.code}``", str(kind.http_status), str(int(kind.exit_code)), happened, attributes, meaning]
-        rows.append("   * - " + "\n     - ".join(cells))
-    return _HEAD + "".join(f"{line.rstrip()}\n" for row in rows for line in row.split("\n"))
+def row(kind: type[ConsensusError]) -> str:
+    """Returns the row of an error in the table of its family."""
+    meaning = " ".join((inspect.getdoc(kind) or "").partition("\n\n")[0].split())
+    code = "its ``reason``" if issubclass(kind, DomainError | RequestRefused) else f"``{kind.code}``"
+    status = str(kind.http_status)
+    if kind is NotLeader:
+        code, status = f"{code}, or ``no_leader``", f"{status}, or 503"
+    cells = [f":exc:`{kind.__name__}`", code, status, str(int(kind.exit_code)), meaning]
+    return "   * - " + "\n     - ".join(cells) + "\n"
+
+
+def tables() -> str:
+    """Returns a section for each family."""
+    return "\n".join(
+        f"{title}\n{'-' * len(title)}\n\nThese derive from :exc:`{family.__name__}`.\n\n{_HEAD}"
+        + "".join(row(kind) for kind in error_classes() if issubclass(kind, family))
+        for title, family in zip(_TITLES, FAMILIES, strict=True)
+    )
 
 
 def subclasses(kind: type[ConsensusError]) -> Iterator[type[ConsensusError]]:
@@ -110,8 +125,18 @@ class ErrorTests(SynchronousTestCase):
         error = self.assertRaises(TypeError, define)
         self.assertIn("Incomplete does not declare may_have_happened, travels, exit_code", str(error))
 
+    def test_every_error_is_in_exactly_one_family(self) -> None:
+        for kind in error_classes():
+            self.assertEqual(sum(issubclass(kind, family) for family in FAMILIES), 1, kind)
+
+    def test_call_that_may_have_taken_effect_is_indeterminate_unless_the_error_is_its_result(self) -> None:
+        others = [
+            each for each in error_classes() if each.may_have_happened and not issubclass(each, IndeterminateError)
+        ]
+        self.assertEqual(others, [DomainError])
+
     def test_error_codes_are_unique(self) -> None:
-        codes = [kind.code for kind in error_classes()]
+        codes = [kind.code for kind in (*FAMILIES, *error_classes())]
         self.assertEqual(sorted(set(codes)), sorted(codes))
 
     def test_all_error_codes_are_defined_in_the_errors_module(self) -> None:
@@ -119,7 +144,7 @@ class ErrorTests(SynchronousTestCase):
         for module in pkgutil.walk_packages(zlayer_consensus.__path__, "zlayer_consensus."):
             if not module.name.endswith("__main__"):
                 importlib.import_module(module.name)
-        known = {kind.code for kind in error_classes()}
+        known = {kind.code for kind in (*FAMILIES, *error_classes())}
         for kind in subclasses(ConsensusError):
             if kind.__module__.startswith("zlayer_consensus."):
                 self.assertIn(kind.code, known, f"{kind} belongs in zlayer_consensus/errors.py")
@@ -159,7 +184,17 @@ class ErrorTests(SynchronousTestCase):
 class DocumentationTests(SynchronousTestCase):
     def test_table_of_errors_is_up_to_date(self) -> None:
         text = PAGE.read_text(encoding="utf-8")
-        self.assertTrue(text.endswith(table()), "docs/errors.rst is out of date: run python -m tests.test_errors")
+        self.assertTrue(text.endswith(tables()), "docs/errors.rst is out of date: run python -m tests.test_errors")
+
+    def test_page_gives_each_error_the_code_and_the_status_of_its_http_response(self) -> None:
+        rows = re.findall(r":exc:`(\w+)`\n +- (.*)\n +- (.*)\n", PAGE.read_text(encoding="utf-8"))
+        listed = {name: (codes, statuses) for name, codes, statuses in rows}
+        kept = DomainError(CallFailed.code, "", {"exception": "KeyError", "text": ""})  # the result of a command
+        for error, kind in (*((each, type(each)) for each in one_of_each()), (kept, CallFailed)):
+            response = ErrorResponses(None).response(error, None)  # this node knows no leader
+            codes, statuses = (each.rpartition(", or ")[2] for each in listed[kind.__name__])
+            code = getattr(error, "reason", "") if codes == "its ``reason``" else codes.strip("`")
+            self.assertEqual((json.loads(response.body)["code"], response.status), (code, int(statuses)), kind)
 
     def test_http_api_page_gives_each_error_the_status_that_its_class_declares(self) -> None:
         text = (DOCS / "http-api.rst").read_text(encoding="utf-8")
@@ -179,4 +214,4 @@ class DocumentationTests(SynchronousTestCase):
 
 if __name__ == "__main__":
     page = PAGE.read_text(encoding="utf-8")
-    PAGE.write_text(page[: page.index(".. list-table::")] + table(), encoding="utf-8")
+    PAGE.write_text(page[: page.index(f"{_TITLES[0]}\n-")] + tables(), encoding="utf-8")

@@ -71,6 +71,12 @@ from .replicated import query as query
 from .replicated import task as task
 from .replicated import Replicated as Replicated
 from .errors import CallFailed as CallFailed
+from .errors import TemporaryError as TemporaryError
+from .errors import RejectedError as RejectedError
+from .errors import IndeterminateError as IndeterminateError
+from .errors import OperationalError as OperationalError
+from .errors import RequestRefused as RequestRefused
+from .errors import ClusterUnreachable as ClusterUnreachable
 from .errors import MemberUnfit as MemberUnfit
 from .errors import UnknownCall as UnknownCall
 from .errors import WrongApplication as WrongApplication

@@ -21,6 +21,8 @@ from ..errors import (
     ConsensusError,
     DeadlineExceeded,
     DomainError,
+    NodeRemoved,
+    NodeStopped,
     NotLeader,
     OutcomeUnknown,
     PeerUnreachable,
@@ -353,8 +355,8 @@ class _Attempts:
             self.foreign.add(url)
             self._reasons[url] = str(error)
             return error
-        if isinstance(error, RequestRefused) and response.status == 503:
-            self._reasons[url] = error.message  # the node has just started, for example
+        if isinstance(error, RequestRefused | NodeStopped | NodeRemoved) and response.status == 503:
+            self._reasons[url] = str(error)  # a member that starts or stops is as good as one that is down
         else:
             self._last = error
         self.wait = response.retry_after if response.status == 429 else 0.0

@@ -150,10 +150,10 @@ def test_session_can_be_used_only_by_its_owner(board: Board) -> None:
     assert [board.propose(ANNA, BY_ANNA, session) for _ in range(2)] == [1, 1]
 
 
-def test_exception_in_a_query_is_reported_as_a_refusal(board: Board) -> None:
-    with pytest.raises(RequestRefused, match="the call has failed with IndexError") as raised:
+def test_exception_in_a_query_fails_the_call(board: Board) -> None:
+    with pytest.raises(zc.CallFailed) as raised:
         board.query(READER, FIRST)
-    assert raised.value.reason == "query_failed"
+    assert raised.value.exception == "IndexError"
 
 
 def nested(depth: int) -> Any:

@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 
 from ..._util.admission import RefusalLog
 from ..._util.rights import ANYBODY, Principal, Right
-from ...errors import CallFailed, CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused
+from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused
 from ...node import Application, Applied, ConsensusNode, describe
 
 
@@ -79,14 +79,9 @@ class ApplicationCalls:
         return self._ask(client, data, self._node.serving.wait_encoded)
 
     def _ask(self, client: Principal, data: bytes, ask: Callable[[Any], Deferred[bytes]]) -> Deferred[bytes]:
-        def failed(failure: Failure) -> Failure:
-            if not isinstance(error := failure.value, CallFailed):
-                return failure
-            raise RequestRefused("query_failed", str(error), error.attributes())  # as clients of 0.1.0 know it
-
         try:
             need(client, Right.READ, "send queries")
-            return ask(self._decode(self._types.client_query_codec.decode, data, "query")).addErrback(failed)
+            return ask(self._decode(self._types.client_query_codec.decode, data, "query"))
         except ConsensusError as error:
             return fail(error)
 

@@ -71,6 +71,8 @@ class ErrorResponses:
             target = b"a request" if head is None else head.method + b" " + head.raw_path
             _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
             error = errors.InternalError()
+        elif isinstance(error, errors.DomainError):
+            error = errors.for_python(error)
         self.counts[error.code] += 1
         if error.code == "overloaded" and self._node is not None:
             reason = error.message if isinstance(error, ApiError) else str(error)
