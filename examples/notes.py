@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from prometheus_client.core import GaugeMetricFamily
 
 import zlayer_consensus as zc
+from zlayer_consensus.daemon import HttpResponse, Policy, Right
+from zlayer_consensus.errors import QuotaExceeded
 
 MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
 
@@ -28,18 +30,18 @@ class Notes(zc.Replicated):
 
 def check_quota(notes, command, quota_bytes):
     if notes.size >= quota_bytes:
-        raise zc.QuotaExceeded(notes.size, quota_bytes)
+        raise QuotaExceeded(notes.size, quota_bytes)
 
 
 def setup(host):
     async def append(request):
-        return zc.HttpResponse.of_json({"number": await host.node.propose(Notes.add(request.body))})
+        return HttpResponse.of_json({"number": await host.node.propose(Notes.add(request.body))})
 
     async def last(request):
-        return zc.HttpResponse.of(await host.node.query(Notes.last()), "text/plain")
+        return HttpResponse.of(await host.node.query(Notes.last()), "text/plain")
 
-    host.add_route("PUT", "/v1/notes", zc.Policy(zc.Right.WRITE, body=1000), append)
-    host.add_route("GET", "/v1/notes", zc.Policy(zc.Right.READ), last)
+    host.add_route("PUT", "/v1/notes", Policy(Right.WRITE, body=1000), append)
+    host.add_route("GET", "/v1/notes", Policy(Right.READ), last)
     host.add_status_field("notes", lambda notes, principal: len(notes.texts))
     host.add_metrics(lambda notes: [GaugeMetricFamily("notes_bytes", "The size of all notes.", notes.size)])
 

@@ -8,7 +8,8 @@ from twisted.logger import Logger
 from twisted.protocols.basic import NetstringReceiver
 from zope.interface import implementer
 
-from zlayer_consensus import ConsensusError, PeerUnreachable
+from zlayer_consensus import ConsensusError
+from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import (
     MAX_BODY_BYTES,
     ITransport,

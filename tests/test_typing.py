@@ -9,7 +9,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.baskets import TYPES, Add, Basket, Clear, change
 from zlayer_consensus import (
     Application,
-    Applied,
     ApplyContext,
     Change,
     CommandApplied,
@@ -18,6 +17,7 @@ from zlayer_consensus import (
     RaftTypes,
     node_service,
 )
+from zlayer_consensus.node import Applied
 from zlayer_consensus.storage import FunctionStateMachine
 
 

@@ -25,6 +25,14 @@ from tests.kits.functions import function_application
 from zlayer_consensus import aio, blocking, errors, kv
 from zlayer_consensus._bridge import node as bridge
 from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.errors import (
+    AddressInUse,
+    ApplyFailed,
+    NodeNotStarted,
+    NodeRemoved,
+    StorageLocked,
+    WrongApplication,
+)
 
 TIMEOUT = 60.0
 CONFIG = zc.ConsensusConfig(election_timeout_min_ms=500, election_timeout_max_ms=1000, heartbeat_interval_ms=50)
@@ -81,7 +89,7 @@ def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path
     cluster = members()
     for count in (1, 2):
         node = blocking.Node(1, cluster, tmp_path, ITEMS, config=CONFIG)
-        with pytest.raises(zc.NodeNotStarted):
+        with pytest.raises(NodeNotStarted):
             node.propose("a")
         with node:
             assert (node.propose("a"), node.query(Length())) == (["a"] * count, count)
@@ -110,9 +118,9 @@ def test_shutdown_while_the_node_records_its_cluster_is_no_failure(tmp_path: Pat
 def test_start_raises_if_the_address_or_the_data_directory_is_in_use(tmp_path: Path) -> None:
     cluster = members()
     with blocking.Node(1, cluster, tmp_path, ITEMS):
-        with pytest.raises(zc.AddressInUse):
+        with pytest.raises(AddressInUse):
             blocking.Node(1, cluster, tmp_path / "other", ITEMS).start()
-        with pytest.raises(zc.StorageLocked):
+        with pytest.raises(StorageLocked):
             blocking.Node(1, members(), tmp_path, ITEMS).start()
 
 
@@ -169,11 +177,11 @@ def test_discarded_change_iterator_is_unsubscribed(node: blocking.Node, monkeypa
 
 
 def test_failed_node_reports_the_cause_in_every_later_call(tmp_path: Path) -> None:
-    with pytest.raises(zc.ApplyFailed), blocking.Node(1, members(), tmp_path, ITEMS) as node:
+    with pytest.raises(ApplyFailed), blocking.Node(1, members(), tmp_path, ITEMS) as node:
         changes = node.changes()
         with pytest.raises(zc.OutcomeUnknown):
             node.propose("crash")
-        assert isinstance(node.when_stopped(), zc.ApplyFailed)
+        assert isinstance(node.when_stopped(), ApplyFailed)
         for call in (lambda: next(changes), lambda: node.query(Length())):
             with pytest.raises(zc.NodeStopped, match="KeyError"):
                 call()
@@ -221,7 +229,7 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
             node: blocking.Node = blocking.Node(
                 n, known, tmp_path / str(n), ITEMS, config=CONFIG, join=join, wait=False
             )
-            stack.enter_context(suppress(zc.NodeRemoved))
+            stack.enter_context(suppress(NodeRemoved))
             stack.callback(node.shutdown)
             return node.start()
 
@@ -237,7 +245,7 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
         nodes[1].remove_voter(4, timeout=TIMEOUT)
         assert nodes[1].change_membership(first.keys(), timeout=TIMEOUT).all_voters == set(first)
         assert nodes[2].propose("c", timeout=TIMEOUT) == ["a", "b", "c"]  # through the election that follows
-        assert all(isinstance(nodes[n].when_stopped(), zc.NodeRemoved) for n in (4, 5))
+        assert all(isinstance(nodes[n].when_stopped(), NodeRemoved) for n in (4, 5))
 
 
 def test_node_without_an_application_elects_a_leader_and_refuses_commands(tmp_path: Path) -> None:
@@ -254,7 +262,7 @@ def test_node_without_an_application_elects_a_leader_and_refuses_commands(tmp_pa
 def test_cluster_without_an_application_cannot_get_one_later(tmp_path: Path) -> None:
     cluster = members()
     blocking.Node(1, cluster, tmp_path).start().shutdown()
-    with pytest.raises(zc.WrongApplication, match="new data directories"):
+    with pytest.raises(WrongApplication, match="new data directories"):
         blocking.Node(1, cluster, tmp_path, ITEMS).start()
 
 

@@ -15,7 +15,7 @@ from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus._util.rights import ANYBODY
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.daemon._api._application import ApplicationCalls
-from zlayer_consensus.errors import RequestRefused
+from zlayer_consensus.errors import CommandTooNew, RequestRefused
 from zlayer_consensus.testing import Cluster
 
 
@@ -86,5 +86,5 @@ def test_upgraded_node_serves_a_new_query_at_once_but_refuses_a_new_command() ->
         calls = ApplicationCalls(cluster.node(1), NEW.application)
         assert cluster.wait(calls.query(ANYBODY, NEW.types.client_query_codec.encode(NEW.Get(new=True)), timeout=5))
         command = NEW.types.client_command_codec.encode(NEW.Add(new=True))
-        with pytest.raises(zc.CommandTooNew):
+        with pytest.raises(CommandTooNew):
             cluster.wait(calls.propose(ANYBODY, command, session=0, sequence=0, timeout=5))

@@ -18,7 +18,7 @@ from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._http import SiteLimits, limited_site
 from zlayer_consensus._util.admission import RequestKind
 from zlayer_consensus.client import ApplicationClient
-from zlayer_consensus.daemon import Components, Listener, client_resource, make_host
+from zlayer_consensus.daemon import Components, Listener, Principal, Right, TimeBudget, client_resource, make_host
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, RequestRefused
 
 
@@ -32,7 +32,7 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         self.limits = SiteLimits()
 
     def make_site(self, node: zc.ConsensusNode) -> Any:
-        clock, budget = self.clock, zc.TimeBudget(self.clock)
+        clock, budget = self.clock, TimeBudget(self.clock)
         site = limited_site(Resource(), limits=self.limits, reactor=clock, budget=budget)
         listener = Listener(node, zc.ConsensusConfig(), Components(site=site), self.clients, (), clock)
         client_resource(make_host(zc.Application(Queue), node, budget, listener)).serve_at(site)
@@ -56,11 +56,11 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
     def put(self, *jobs: str) -> None:
         self.cluster.result(self.cluster.leader().propose(Queue.put(list(jobs))))
 
-    def token(self, name: str, *rights: zc.Right) -> Path:
+    def token(self, name: str, *rights: Right) -> Path:
         path = Path(self.enterContext(tempfile.TemporaryDirectory()), name)
         path.touch(0o600)
         path.write_text(name * 4)
-        self.clients.add(zc.Principal(name, dict.fromkeys(rights, (b"",))), str(path))
+        self.clients.add(Principal(name, dict.fromkeys(rights, (b"",))), str(path))
         return path
 
     def test_wait_outlasts_the_timeout_of_the_client_with_one_evaluation_and_one_connection(self) -> None:
@@ -152,7 +152,7 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         self.cluster.until(lambda: self.waiters() == 0, 0.2)
 
     def test_wait_needs_the_right_to_read_and_ends_when_its_token_is_revoked(self) -> None:
-        path, _ = self.token("reader", zc.Right.READ), self.token("writer", zc.Right.WRITE)
+        path, _ = self.token("reader", Right.READ), self.token("writer", Right.WRITE)
         self.assertEqual(
             self.cluster.error(self.wait(self.make(token="writer" * 4)), RequestRefused).reason, "forbidden"
         )

@@ -20,6 +20,7 @@ from tests.kits.functions import function_application
 from tests.kits.rewriting_log_store import RewritingLogStore
 from zlayer_consensus import blocking
 from zlayer_consensus.cli._demo._local_cluster import free_ports
+from zlayer_consensus.errors import AddressInUse
 from zlayer_consensus.storage import InlineExecutor, RealFileSystem
 
 TcpNetwork = runpy.run_path(str(ROOT / "examples" / "transport.py"))["TcpNetwork"]
@@ -101,7 +102,7 @@ def test_node_with_our_log_store_in_another_directory_keeps_waiting_for_its_peer
 )
 def test_node_stops_before_it_writes_if_its_transport_cannot_listen(tmp_path: Path, listen: Any, text: str) -> None:
     broken, config = type("Broken", (TcpNetwork,), {"listen": listen}), zc.ConsensusConfig(rpc_timeout=0.05)
-    with pytest.raises(zc.AddressInUse, match=text):
+    with pytest.raises(AddressInUse, match=text):
         blocking.Node(1, members(1), tmp_path / "data", NOTES, config=config, transport=broken).start()
     assert not (tmp_path / "data").exists()
 

@@ -12,6 +12,7 @@ from tests.daemon.api.test_host import HostTestCase
 from tests.kits.served_node import served
 from zlayer_consensus import blocking
 from zlayer_consensus.cli._demo._local_cluster import free_ports, wait_for
+from zlayer_consensus.errors import MemberUnfit
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
 
@@ -41,7 +42,7 @@ def test_service_keeps_running_and_does_not_start_main() -> None:
 def test_start_of_an_embedded_node_raises_and_releases_its_directory(tmp_path: Path) -> None:
     members = {1: f"127.0.0.1:{free_ports(1)[0]}"}
     for _ in range(2):
-        with pytest.raises(zc.MemberUnfit, match="no such table: missing"):
+        with pytest.raises(MemberUnfit, match="no such table: missing"):
             blocking.Node(1, members, tmp_path, Broken).start()
 
 
@@ -49,7 +50,7 @@ class ReportTests(HostTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.start(zc.Application(Empty))
-        self.assertRaises(zc.MemberUnfit, self.cluster.restart, 1, Broken)
+        self.assertRaises(MemberUnfit, self.cluster.restart, 1, Broken)
         self.serve(1, zc.Application(Broken), zc.ConsensusConfig())
         self.cluster.advance(5)
 

@@ -8,8 +8,9 @@ from typing import Any
 from twisted.web.resource import IResource
 
 from tests.kits.functions import function_application
-from zlayer_consensus import Application, ConsensusConfig, ConsensusNode, Host, TimeBudget
+from zlayer_consensus import Application, ConsensusConfig, ConsensusNode, Host
 from zlayer_consensus._config.clients import Clients
+from zlayer_consensus.daemon import TimeBudget
 from zlayer_consensus.daemon._api import _resource
 from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._host import Listener, make_host

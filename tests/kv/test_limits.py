@@ -21,9 +21,10 @@ from tests.kits.etcd_wire import EtcdCase, Wire, b64
 from tests.kits.grpc import GrpcClient, framed
 from tests.kits.node_cluster import log_lines
 from tests.kits.turns import turn
-from zlayer_consensus import ANYBODY, Principal, Right, Status, kv
+from zlayer_consensus import Status, kv
 from zlayer_consensus._encoding.calls import MAX_CALLS, CallKind
 from zlayer_consensus._util.admission import Admission, RequestKind
+from zlayer_consensus.daemon import ANYBODY, Principal, Right
 from zlayer_consensus.daemon._api import _access
 from zlayer_consensus.daemon._api._status import find_problems
 

@@ -9,8 +9,8 @@ from zope.interface import implementer
 
 from tests.kits.disasters import back_up, restore, restore_survivors
 from tests.kits.node_cluster import ChunkedMachine, DiskCluster
-from zlayer_consensus import ApplyContext, ApplyFailed, ConsensusNode, MemStateMachine, SnapshotRestored
-from zlayer_consensus.errors import VersionTooOld
+from zlayer_consensus import ApplyContext, ConsensusNode, MemStateMachine, SnapshotRestored
+from zlayer_consensus.errors import ApplyFailed, VersionTooOld
 from zlayer_consensus.node import _upgrades
 from zlayer_consensus.storage import INewCluster
 

@@ -20,12 +20,13 @@ import msgspec
 
 from tests.kits.cli import CliTestCase
 from tests.kits.served_node import served
-from zlayer_consensus import ClusterTooOld, InitialMember, blocking, node_service
+from zlayer_consensus import InitialMember, blocking, node_service
 from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus._encoding.calls import RESULT, decode_error, take_frames
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.daemon import check_state
+from zlayer_consensus.errors import ClusterTooOld
 from zlayer_consensus.network._codec import decode_reply, decode_request, encode_reply, encode_request
 from zlayer_consensus.network._endpoints import request_limits
 from zlayer_consensus.network._stream import _frames as frames

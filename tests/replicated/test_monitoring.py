@@ -15,10 +15,11 @@ from tests.kits.examples import example
 from tests.kits.hosts import client_resource
 from tests.kits.mailer import Mailer
 from zlayer_consensus._config.clients import Clients
+from zlayer_consensus.daemon import Principal, Right, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.replicated._records import SCHEDULE, StoredCall
 
-READ, WRITE, ADMINISTER = ({each: (b"",)} for each in (zc.Right.READ, zc.Right.WRITE, zc.Right.ADMINISTER))
+READ, WRITE, ADMINISTER = ({each: (b"",)} for each in (Right.READ, Right.WRITE, Right.ADMINISTER))
 RIGHTS = {
     "nobody": {},
     "reader": READ,
@@ -37,9 +38,9 @@ class ServedTestCase(ClassTestCase):
         for name, rights in RIGHTS.items():
             file = self.enterContext(tempfile.NamedTemporaryFile(buffering=0))
             file.write(name.encode() * 8)
-            self.clients.add(zc.Principal(name, rights), file.name)
+            self.clients.add(Principal(name, rights), file.name)
         clock = self.cluster.clock
-        self.site = client_site(parse(BOOTSTRAP), clock, 100, zc.TimeBudget(clock))
+        self.site = client_site(parse(BOOTSTRAP), clock, 100, TimeBudget(clock))
         client_resource(self.node, self.node.machine, clock, clients=self.clients).serve_at(self.site)
 
     def get(self, path: str, client: str, body: str = "") -> bytes:

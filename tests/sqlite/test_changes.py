@@ -13,6 +13,7 @@ from typing import Any
 
 import zlayer_consensus as zc
 from zlayer_consensus._util.threads import Interrupted
+from zlayer_consensus.errors import StorageFull
 from zlayer_consensus.replicated._records import split_changes
 from zlayer_consensus.sqlite import Database, describe_changes
 from zlayer_consensus.storage import ChangesDiffer, ChangesTooLarge, Evaluation
@@ -256,7 +257,7 @@ class ApplyTests(BatchTestCase):
         writer.run("PRAGMA max_page_count = 1")
         self.patch(writer, "begin", lambda: writer.run("BEGIN"))
         writer._vfs.is_disk_full = True
-        self.failureResultOf(apply(self.follower, evaluation), zc.StorageFull)
+        self.failureResultOf(apply(self.follower, evaluation), StorageFull)
 
     def test_changes_are_applied_in_a_thread_and_a_read_sees_none_or_all_of_them(self) -> None:
         evaluation = evaluate(self.machine, self.draft, statements("INSERT INTO t (id) VALUES (1), (2)"))

@@ -17,6 +17,7 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 import zlayer_consensus as zc
+from zlayer_consensus.errors import StorageFailed, StorageFull
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.sqlite import Database
 from zlayer_consensus.testing import Cluster, MemoryNetwork
@@ -191,7 +192,7 @@ class ClusterTests(SynchronousTestCase):
         cluster = self.start(release(), 1)
         failed = self.assertRaises(zc.CallFailed, cluster.propose, Jobs.run("nonsense"))
         self.assertEqual(failed.exception, "OperationalError")
-        self.assertRaises(zc.StorageFull, cluster.propose, Jobs.change(numbered(fill)))
+        self.assertRaises(StorageFull, cluster.propose, Jobs.change(numbered(fill)))
         self.flushLoggedErrors()
 
     def test_member_whose_working_copy_is_damaged_stops_instead_of_saving_it(self) -> None:
@@ -201,7 +202,7 @@ class ClusterTests(SynchronousTestCase):
         machine._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
         damage_index(machine._writer.path, b"needle", b"noodle")
         node = cluster.node()
-        with self.assertRaisesRegex(zc.StorageFailed, "the database is damaged"):
+        with self.assertRaisesRegex(StorageFailed, "the database is damaged"):
             cluster.wait(node.trigger("snapshot"))
             cluster.advance(1)
         self.assertEqual((node.metrics().stopped, node.metrics().snapshot), (True, None))
@@ -327,7 +328,7 @@ class ThreadTests(TestCase):
         node = await self.start(mount(self, 128 << 20) + "/node", release())
         insert = f"INSERT INTO jobs (token) VALUES {', '.join(['(zeroblob(60000000))'] * 3)}"
         await self.assertFailure(node.propose(Jobs.run(insert), timeout=60), zc.ConsensusError)
-        self.assertIsInstance(await node.when_stopped(), zc.StorageFull)
+        self.assertIsInstance(await node.when_stopped(), StorageFull)
         self.flushLoggedErrors()
 
     async def test_timeout_frees_the_thread_of_a_query_with_few_but_slow_instructions(self) -> None:

@@ -15,14 +15,8 @@ from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, execute, succeed
 
-from zlayer_consensus import (
-    ConfigError,
-    DomainError,
-    Overloaded,
-    StorageFailed,
-    StorageFull,
-)
-from zlayer_consensus.errors import RequestRefused
+from zlayer_consensus import ConfigError, DomainError, Overloaded
+from zlayer_consensus.errors import RequestRefused, StorageFailed, StorageFull
 from zlayer_consensus.sqlite import Database, _contents, _jobs
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import zlayer_consensus as zc
+from zlayer_consensus.errors import StorageFull
 from zlayer_consensus.node import without_sessions
 from zlayer_consensus.sqlite import Database, ReplicatedDatabase, ordinary_file
 from zlayer_consensus.storage import BackupFile
@@ -114,7 +115,7 @@ class MigrationTests(MachineTestCase):
             db.execute("INSERT INTO t VALUES (1, zeroblob(100000))")
 
         self.deploy(fill=fill)
-        self.assertRaises(zc.StorageFull, migration_of, self.machine)
+        self.assertRaises(StorageFull, migration_of, self.machine)
 
     def test_edited_migration_makes_a_member_unfit_and_a_reformatted_one_does_not(self) -> None:
         self.deploy(note="ALTER TABLE t ADD note DEFAULT 'a b'")

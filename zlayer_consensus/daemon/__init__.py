@@ -8,5 +8,19 @@ from lazy_loader import attach_stub
 
 __getattr__, _, _ = attach_stub(__name__, __file__)
 
-__all__ = ["Host", "NodeService", "node_service", "run", "run_from_environment"]
+__all__ = [
+    "ANYBODY",
+    "Host",
+    "HttpRequest",
+    "HttpResponse",
+    "NodeService",
+    "Policy",
+    "Principal",
+    "RequestKind",
+    "Right",
+    "TimeBudget",
+    "node_service",
+    "run",
+    "run_from_environment",
+]
 __dir__ = __all__.copy

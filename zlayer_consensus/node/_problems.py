@@ -27,10 +27,10 @@ _REPEAT_WARNINGS: Final = 86_400.0
 class ProblemKind:
     """A condition that an operator should know about.
 
-    :param name: the ``kind`` of a :class:`~zlayer_consensus.Problem`.
+    :param name: the ``kind`` of a :class:`~zlayer_consensus.status.Problem`.
     :param exit_code: an :class:`~zlayer_consensus.errors.ExitCode`: ``HARMLESS`` for a warning, any other for an error.
     :param level: the ``twisted.logger.LogLevel`` of its log lines.
-    :param consequence, remedy: as in a :class:`~zlayer_consensus.Problem`.
+    :param consequence, remedy: as in a :class:`~zlayer_consensus.status.Problem`.
     :param delay: seconds for which it has to last before it is logged. The status shows it at once.
     :param ended: the rest of the log line when it is over, which may contain ``{subject}``. By default the line says
         only that it is no longer reported, which also holds if the node has merely ceased to lead.
@@ -46,7 +46,7 @@ class ProblemKind:
 
 
 class Found(NamedTuple):
-    """An occurrence of a problem. See :class:`~zlayer_consensus.Problem` for ``text`` and ``subject``.
+    """An occurrence of a problem. See :class:`~zlayer_consensus.status.Problem` for ``text`` and ``subject``.
 
     :param remedy: replaces that of the kind, if it depends on the circumstances.
     :param failure: the exception behind it. The first of a series is logged with its traceback, as critical.

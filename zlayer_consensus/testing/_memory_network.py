@@ -44,7 +44,7 @@ from ._connections import Enter, Handshake, Medium, Socket
 
 _FRAME_LIMITS = request_frame_limits(request_limits())
 _IDLE_TIMEOUT = 50.0
-"""The default of :class:`~zlayer_consensus.StreamNetwork`."""
+"""The default of :class:`~zlayer_consensus.network.StreamNetwork`."""
 
 _log = Logger()
 
@@ -106,9 +106,9 @@ class MemoryNetwork:
 
     :param clock: drives all deliveries and timeouts.
     :param random: draws delays, losses and duplicates.
-    :param streams: whether calls use the streams of :class:`~zlayer_consensus.StreamNetwork`, over simulated
+    :param streams: whether calls use the streams of :class:`~zlayer_consensus.network.StreamNetwork`, over simulated
         connections. Otherwise, and until a stream is open, each call is a single request.
-    :param connect_timeout: as for :class:`~zlayer_consensus.StreamNetwork`.
+    :param connect_timeout: as for :class:`~zlayer_consensus.network.StreamNetwork`.
     """
 
     def __init__(

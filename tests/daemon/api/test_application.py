@@ -14,7 +14,7 @@ import zlayer_consensus as zc
 from tests.kits.functions import function_application
 from zlayer_consensus._util.rights import ANYBODY, Principal, Right
 from zlayer_consensus.daemon._api._application import ApplicationCalls
-from zlayer_consensus.errors import RequestRefused
+from zlayer_consensus.errors import RequestRefused, SessionExpired
 from zlayer_consensus.testing import Cluster
 
 READER = Principal("reader", {Right.READ: (b"",), Right.WRITE: (b"some/",)})
@@ -145,7 +145,7 @@ def test_result_of_the_frees_space_function_is_passed_to_propose(board: Board) -
 
 def test_session_can_be_used_only_by_its_owner(board: Board) -> None:
     session = board.cluster.wait(board.cluster.node().register_session(owner="anna"))
-    with pytest.raises(zc.SessionExpired):
+    with pytest.raises(SessionExpired):
         board.propose(BERT, {"Write": {"author": "bert"}}, session)
     assert [board.propose(ANNA, BY_ANNA, session) for _ in range(2)] == [1, 1]
 

@@ -16,6 +16,7 @@ from tests.daemon.api._helpers import ALL, JSON, AccessTestCase
 from tests.kits.examples import example
 from tests.kits.hosts import host_of
 from zlayer_consensus import kv
+from zlayer_consensus.daemon import HttpRequest, HttpResponse, Policy, RequestKind, Right
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.daemon._api._status import find_problems
 from zlayer_consensus.errors import ExitCode
@@ -23,11 +24,11 @@ from zlayer_consensus.node import Found, ProblemKind
 from zlayer_consensus.testing import Cluster
 
 NOTES, Notes = example("notes").notes, example("notes").Notes
-OPEN = zc.Policy(None)
+OPEN = Policy(None)
 
 
-def hello(request: zc.HttpRequest) -> zc.HttpResponse:
-    return zc.HttpResponse.of_json([request.principal.name, request.method, request.segments[-1].decode()])
+def hello(request: HttpRequest) -> HttpResponse:
+    return HttpResponse.of_json([request.principal.name, request.method, request.segments[-1].decode()])
 
 
 class HostTestCase(AccessTestCase):
@@ -129,7 +130,7 @@ class RouteTests(HostTestCase):
         self.assertEqual(self.send("GET", "/a/b/c")[0], 404)
 
     def test_refusal_gets_the_status_that_the_application_has_chosen(self) -> None:
-        def refuse(request: zc.HttpRequest) -> zc.HttpResponse:
+        def refuse(request: HttpRequest) -> HttpResponse:
             raise zc.DomainError(request.query.decode(), "no")
 
         def setup(host: zc.Host) -> None:
@@ -158,12 +159,12 @@ class RouteTests(HostTestCase):
         self.assertRaises(RuntimeError, self.host.add_route, "GET", "/late", OPEN, hello)
 
     def test_public_route_cannot_declare_a_right_that_would_not_be_checked(self) -> None:
-        self.assertRaises(ValueError, zc.Policy, zc.Right.READ, zc.RequestKind.PUBLIC, public=True)
+        self.assertRaises(ValueError, Policy, Right.READ, RequestKind.PUBLIC, public=True)
 
 
 class ReportTests(HostTestCase):
     def test_status_field_gets_the_caller_but_no_rights_for_the_cluster_status(self) -> None:
-        self.start_with(lambda host: host.add_status_field("reads", lambda _, client: client.may(zc.Right.READ)))
+        self.start_with(lambda host: host.add_status_field("reads", lambda _, client: client.may(Right.READ)))
         asked = (("/v1/status", "writer"), ("/v1/status", "monitor"), ("/v1/cluster", "writer"))
         self.assertEqual(
             [self.json("GET", *each)["application_status"]["reads"] for each in asked], [True, False, False]
@@ -242,7 +243,7 @@ class UnusedArgumentTests(HostTestCase):
     def test_policy_refuses_arguments_of_other_types(self) -> None:
         wrong: list[Any] = [("read",), (None, 1000)]
         for arguments in wrong:
-            self.assertRaises(TypeError, zc.Policy, *arguments)
+            self.assertRaises(TypeError, Policy, *arguments)
 
     def test_check_of_clients_is_refused_for_the_store_which_would_never_call_it(self) -> None:
         def deny(client: str, command: object) -> None:

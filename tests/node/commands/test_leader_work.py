@@ -15,8 +15,8 @@ from zlayer_consensus import (
     NodeStopped,
     NotLeader,
     OutcomeUnknown,
-    TransferInProgress,
 )
+from zlayer_consensus.errors import TransferInProgress
 
 from ...kits.node_cluster import NodeCluster, NodeTestCase, failing_tasks, log_lines, parts
 

@@ -11,7 +11,8 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer_only
 
-from zlayer_consensus import ApplyFailed, ConsensusNode, DomainError, IStateMachine, MemStateMachine, TimerFired
+from zlayer_consensus import ConsensusNode, DomainError, IStateMachine, MemStateMachine, TimerFired
+from zlayer_consensus.errors import ApplyFailed
 from zlayer_consensus.node._commands import _timers
 from zlayer_consensus.raft import EntryKind
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine

@@ -53,7 +53,7 @@ class Host(Generic[Request, Response, State]):
 
     :ivar node: the :class:`~zlayer_consensus.node.ConsensusNode`, which has not started yet.
     :ivar config: its :class:`~zlayer_consensus.ConsensusConfig`.
-    :ivar budget: the :class:`~zlayer_consensus.TimeBudget` that all work for clients shares.
+    :ivar budget: the :class:`~zlayer_consensus.daemon.TimeBudget` that all work for clients shares.
     """
 
     def __init__(self, node: ConsensusNode[Request, Response, State], budget: TimeBudget, listener: Listener) -> None:
@@ -135,7 +135,7 @@ class Host(Generic[Request, Response, State]):
 
         :param handler: has the ``name`` by which clients ask for the application, and two coroutine methods, which get
             and return encoded data. ``propose(principal, data, *, session, sequence, timeout)`` returns an
-            :class:`~zlayer_consensus.Applied`. ``query(principal, data, *, timeout, on_part)`` reads this node's
+            :class:`~zlayer_consensus.node.Applied`. ``query(principal, data, *, timeout, on_part)`` reads this node's
             state, and may await ``on_part(data)`` to send a part of its result in advance. Both have to check rights,
             and the first also the session, with :meth:`~zlayer_consensus.node.Serving.check_session`. A client
             without any right is refused before.

@@ -33,8 +33,8 @@ def raft_service_resource(
     ``http://host:port/inner`` it is the child ``raft`` of the child ``inner``.
 
     In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it.
-    :func:`~zlayer_consensus.raft_site` also accepts streams, and does not read bodies that are too large or come from a
-    caller that the node refuses.
+    :func:`~zlayer_consensus.network.raft_site` also accepts streams, and does not read bodies that are too large or
+    come from a caller that the node refuses.
 
     This function installs the default reactor if there is none, because Klein does so.
 

@@ -32,9 +32,10 @@ _LANES: Final = ("control", "append", "forward")
 class QuicNetwork(StreamNetwork):
     """Calls peers over QUIC, and over TCP whenever that is not possible. See :doc:`/regions`.
 
-    A peer is first called as by a :class:`~zlayer_consensus.StreamNetwork`. Once it has replied, a QUIC connection for
-    that kind of traffic is opened to its :class:`QuicListener`, at the same IP address and port number. Calls never
-    wait for that. A failed attempt is repeated at increasing intervals of up to a minute. Snapshots stay on TCP.
+    A peer is first called as by a :class:`~zlayer_consensus.network.StreamNetwork`. Once it has replied, a QUIC
+    connection for that kind of traffic is opened to its :class:`QuicListener`, at the same IP address and port number.
+    Calls never wait for that. A failed attempt is repeated at increasing intervals of up to a minute. Snapshots stay on
+    TCP.
 
     One TCP connection to the peer stays open, because only its end shows at once that a process has died.
 

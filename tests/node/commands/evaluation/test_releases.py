@@ -10,7 +10,7 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, spend
 from tests.kits.node_cluster import parts, problems_of
-from zlayer_consensus.errors import DeadlineExceeded, TransferFailed
+from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, TransferFailed
 from zlayer_consensus.node import ChunkSizes
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
@@ -149,7 +149,7 @@ class ReleaseTestCase(ClassTestCase):
         return sorted(each.node_id for each in self.cluster.followers())
 
     def assert_unfit(self, node: zc.ConsensusNode, text: str) -> None:
-        self.assertIn(text, self.cluster.error(node.wait.ready(), zc.MemberUnfit).reason)
+        self.assertIn(text, self.cluster.error(node.wait.ready(), MemberUnfit).reason)
         self.assertIn(text, problems_of(node, "unfit")[""])
         self.assertEqual((node.metrics().ready, node.metrics().stopped), (False, False))
 
@@ -239,7 +239,7 @@ class DeployTests(ReleaseTestCase):
     def test_failing_migration_changes_nothing_halts_the_rollout_and_is_not_tried_again(self) -> None:
         broken = self.restart(self.one, Broken)
         self.assert_unfit(broken, "hodls")
-        self.cluster.error(broken.query(Renamed.count(), stale=True), zc.MemberUnfit)
+        self.cluster.error(broken.query(Renamed.count(), stale=True), MemberUnfit)
         self.cluster.run(20, step=0.05)
         self.assertEqual((broken.is_leader, MIGRATED), (False, ["buyer"]))
         self.assertEqual((self.propose(First.hold("A2")), self.query(First.count())), (60, 2))
@@ -259,7 +259,7 @@ class DeployTests(ReleaseTestCase):
         core = parts(self.cluster.leader()).core
         before = core.advance_time(self.cluster.clock.seconds())
         for node in nodes:
-            self.assertIn("hodls", self.cluster.error(node.propose(Renamed.buyers()), zc.MemberUnfit, 0.1).reason)
+            self.assertIn("hodls", self.cluster.error(node.propose(Renamed.buyers()), MemberUnfit, 0.1).reason)
         self.cluster.run(5)
         self.assertEqual(core.advance_time(self.cluster.clock.seconds()), before)
 
@@ -350,5 +350,5 @@ def test_cluster_for_tests_takes_calls_of_both_classes_through_a_deploy_and_its_
         cluster.restart(1, First)
         with pytest.raises(zc.UnknownCall):
             cluster.propose(Second.buy("A2"))
-        with pytest.raises(zc.MemberUnfit, match="hodls"):
+        with pytest.raises(MemberUnfit, match="hodls"):
             cluster.restart(2, Broken)
