@@ -55,6 +55,8 @@ if sys.platform == "linux":
             if _name in getattr(_module, "__all__", ()):
                 _module.__all__.remove(_name)
     vars(selectors).update(DefaultSelector=selectors.SelectSelector)  # it has chosen epoll already
+    if hasattr(os, "process_cpu_count"):
+        vars(os).update(process_cpu_count=os.cpu_count)  # it has chosen sched_getaffinity already
     vars(fcntl).update(F_FULLFSYNC=_F_FULLFSYNC, fcntl=_fcntl_of_macos)
     vars(os).update(fsync=_fsync_of_macos)
     sys.addaudithook(_audit)
