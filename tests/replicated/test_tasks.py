@@ -255,6 +255,16 @@ def test_cluster_for_tests_lists_tasks_and_runs_them_only_when_asked(kind: Any) 
         assert (cluster.query(kind.labels()), cluster.pending_tasks()) == (["a", "b 2", "mail 1"], [])
 
 
+def test_cluster_runs_an_asynchronous_task_in_an_asynchronous_test() -> None:
+    async def main() -> list[str]:
+        with Cluster(Shop) as cluster:
+            cluster.propose(Shop.pay([], "mail"))
+            cluster.run_tasks()
+            return cluster.query(Shop.labels())
+
+    assert asyncio.run(main()) == ["mail 1"]
+
+
 def test_current_task_outside_a_task_raises() -> None:
     with pytest.raises(RuntimeError, match="only in a task"):
         zc.current_task()

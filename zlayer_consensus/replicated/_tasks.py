@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
 from functools import partial
 from threading import Thread
 from typing import Any, Final
@@ -40,6 +41,18 @@ class _DaemonThreads(ThreadPoolExecutor):
 
         Thread(target=run, daemon=True).start()
         return future
+
+
+def _run_in_new_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:  # an asynchronous test has called the test cluster
+        return _DaemonThreads().submit(copy_context().run, _run_in_new_loop, coroutine).result()
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # a factory leaves the thread's own loop set
+        runner.get_loop().set_default_executor(_DaemonThreads())
+        return runner.run(coroutine)
 
 
 @implementer(ITask)
@@ -80,9 +93,7 @@ class DueTask:
         CURRENT_TASK.set(TaskInfo(self.id, self._stored.failures + 1))
         result = (self._function or call.method.function)(**call.passed)
         if inspect.iscoroutine(result):
-            with asyncio.Runner() as runner:
-                runner.get_loop().set_default_executor(_DaemonThreads())
-                result = runner.run(result)
+            result = _run_in_new_loop(result)
         if result is None:
             return b""
         if not isinstance(result, Call):
