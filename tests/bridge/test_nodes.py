@@ -321,6 +321,7 @@ def test_local_clients_use_keys_watches_and_locks_of_the_store_without_a_listene
         with client.watch("key") as watch:
             with client.lock("report") as lock:
                 assert client.txn([lock.guard], [kv.Put("key", "first")]).succeeded
+                assert client.leases() == [lock.lease.id]
             asyncio.run(main(node))
             assert [next(watch).kv.value for _ in range(2)] == [b"first", b"second"]
         with pytest.raises(errors.DomainError, match="lease"):

@@ -125,6 +125,10 @@ class LocalClient(BaseLocalClient, _Methods):
     async def _in_reactor(self, function: Callable[[], Any]) -> Any:
         return await self._reactor.acall(function)
 
+    async def leases(self, *, timeout: float | None = None) -> list[int]:
+        """Return the ids of all leases, in ascending order. The read is linearizable."""
+        return await self._reactor.acall(lambda: self._client.leases(timeout=timeout))
+
     async def close(self) -> None:
         """End all calls, watches, leases and locks; see :meth:`zlayer_consensus.kv.KeyValueClient.close`."""
         await self._reactor.acall(self._client.close)

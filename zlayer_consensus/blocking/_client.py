@@ -126,6 +126,10 @@ class LocalClient(BaseLocalClient, _Methods):
     async def _in_reactor(self, function: Callable[[], Any]) -> Any:
         return self._reactor.call(function)
 
+    def leases(self, *, timeout: float | None = None) -> list[int]:
+        """Return the ids of all leases, in ascending order. The read is linearizable."""
+        return self._reactor.call(lambda: self._client.leases(timeout=timeout))
+
     def close(self) -> None:
         """End all calls, watches, leases and locks; see :meth:`zlayer_consensus.kv.KeyValueClient.close`."""
         self._reactor.call(self._client.close)

@@ -106,6 +106,8 @@ class KeyTests(StoreTestCase):
         last = self.result(self.client.execute(Range(b"k", b"l", limit=1, descending=True, keys_only=True)))
         self.assertEqual(last, RangeResult(4, (KeyValue(b"k0002", b"", 4, 4, 1),), True, 3))
         self.assertEqual(self.result(self.client.execute(kv.Grant(30, 77))), kv.LeaseResult(4, 77, 30, 30))
+        client: Any = self.client  # the base class lacks this method
+        self.assertEqual(self.result(client.leases()), [77])
         self.result(self.client.execute(Put(b"k0000", lease=77, ignore_value=True)))
         self.assertEqual(self.result(self.client.execute(kv.TimeToLive(77, True))).keys, (b"k0000",))
         self.assertEqual(self.result(self.client.execute(kv.Revoke(77))), DeleteResult(6, 1))
@@ -130,6 +132,11 @@ class KeyTests(StoreTestCase):
         mutable: Any = bytearray(b"a")
         self.error(TypeError, self.client.put(mutable, b""))
         self.error(TypeError, self.client.range(mutable))
+
+    def test_lock_and_watch_refuse_an_invalid_timeout(self) -> None:
+        for timeout in (-1, float("inf"), float("nan")):
+            self.assertRaises(ValueError, self.client.lock, b"a", timeout=timeout)
+            self.error(ValueError, self.client.watch(b"a").read(timeout=timeout))
 
     def test_string_keys_and_values_are_encoded_as_utf_8(self) -> None:
         self.result(self.client.put("é/1", "ü"))

@@ -22,6 +22,7 @@ from twisted.protocols.basic import LineOnlyReceiver
 from twisted.python.failure import Failure
 
 from ..._util.retries import is_temporary
+from ..._util.timeouts import MAX_TIMEOUT
 from ...errors import ConsensusError, DeadlineExceeded, ExitCode, LockLost
 from ...kv import MAX_TTL, MIN_TTL, KeyValueClient, Lock
 from .._exit import CommandFailed
@@ -232,7 +233,7 @@ def lock_command(
     """
     if not name:
         raise click.BadParameter("it is empty", param_hint="NAME")
-    if timeout is not None and not 0 <= timeout <= MAX_TTL:  # which is false for nan, too
-        raise click.BadParameter(f"{timeout:g} is not from 0 to {MAX_TTL}", param_hint="--timeout")
+    if timeout is not None and not 0 <= timeout <= MAX_TIMEOUT:  # which is false for nan, too
+        raise click.BadParameter(f"{timeout:g} is not from 0 to {MAX_TIMEOUT}", param_hint="--timeout")
     with _handlers_restored(), warnings_shown(out):
         ctx.exit(remote.ask_with_reactor(_LockedCommand(name, command, ttl, timeout, out).run))

@@ -47,6 +47,17 @@ class LocalClient(BaseKeyValueClient):
         self._stopped = node.when_stopped()
         _ = self._stopped.addCallbacks(self._node_stopped, lambda _: None)
 
+    def leases(self, *, timeout: float | None = None) -> Deferred[list[int]]:
+        """Return the ids of all leases, in ascending order. The read is linearizable."""
+
+        async def run() -> list[int]:
+            self._backend.check_thread()
+            seconds = self._backend.seconds(timeout)
+            _, ids = await self._retry(lambda limit: self._service.leases(timeout=limit), seconds)
+            return sorted(ids)
+
+        return Deferred.fromCoroutine(run())
+
     def _node_stopped(self, _cause: object) -> None:
         _ = self.close()
 

@@ -15,6 +15,7 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
+from ..._util.timeouts import check_timeout
 from ...client import Ending
 from ...errors import ConsensusError, DeadlineExceeded, DomainError, LeaseLost, LockLost
 from .._model import (
@@ -96,8 +97,7 @@ class Lock:
     """
 
     def __init__(self, backend: Backend, name: bytes, value: bytes, ttl: int, timeout: float | None) -> None:
-        if timeout is not None and not timeout >= 0:
-            raise ValueError(f"timeout must be None, or seconds from 0 on, not {timeout!r}")
+        check_timeout(timeout, is_wait=True)
         self.name = name
         """The name of the lock."""
         self.lease = Lease(backend, ttl, lambda: not self._is_acquired)

@@ -10,6 +10,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
+from ..._util.timeouts import check_timeout
 from ...client import Ending
 from ...errors import DeadlineExceeded, DomainError, RequestRefused
 from .._model import Event, Range, Watch
@@ -76,7 +77,7 @@ class WatchStream:
 
         Cancelling the Deferred loses no event, and the watch can be read again.
 
-        :param timeout: seconds; by default there is no limit.
+        :param timeout: seconds; by default there is no limit. With 0, only events that have arrived are returned.
         :raises DeadlineExceeded: if there was no event in time. The watch can be read again.
         :raises RuntimeError: if another read is in progress.
         """
@@ -91,9 +92,13 @@ class WatchStream:
                 raise DeadlineExceeded("the wait for an event", seconds)
             return result
 
-        waiting = Deferred.fromCoroutine(self._wait())
+        async def wait() -> None:
+            check_timeout(timeout, is_wait=True)
+            await self._wait()
+
+        waiting = Deferred.fromCoroutine(wait())
         if timeout is not None and not waiting.called:
-            _ = waiting.addTimeout(max(0.0, timeout), self._backend.clock, timed_out)
+            _ = waiting.addTimeout(timeout, self._backend.clock, timed_out)
         return waiting.addCallback(take)
 
     def close(self) -> None:
