@@ -5,6 +5,7 @@ import importlib
 import re
 import subprocess
 import sys
+import zipfile
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -205,6 +206,25 @@ class ConventionTests(SynchronousTestCase):
             else:
                 wrong += [f"{name}.{each} is missing" for each in exported if not hasattr(package, each)]
         self.assertEqual(wrong, [])
+
+
+class ZipFileTests(SynchronousTestCase):
+    """Programs that are shipped as one file import the package from an archive."""
+
+    def run_from_zip(self, program: str, *suffixes: str) -> str:
+        path = Path(self.mktemp()).absolute()
+        with zipfile.ZipFile(path, "w") as archive:
+            for file in (each for each in PACKAGE.rglob("*") if each.suffix in suffixes):
+                archive.write(file, file.relative_to(ROOT))
+        return run_python(f"sys.path.insert(0, {str(path)!r})\n{program}").replace(str(path), "ZIP")
+
+    def test_names_are_loaded_from_a_zip_file(self) -> None:
+        program = "import zlayer_consensus as zc; print(zc.__file__, zc.DomainError.code)"
+        self.assertEqual(self.run_from_zip(program, ".py", ".pyi"), "ZIP/zlayer_consensus/__init__.py domain\n")
+
+    def test_archive_without_the_data_files_says_what_to_include(self) -> None:
+        with self.assertRaisesRegex(AssertionError, "ImportError: .* --collect-all zlayer_consensus"):
+            self.run_from_zip("import zlayer_consensus", ".py")
 
 
 class PackageBoundaryTests(SynchronousTestCase):

@@ -3,6 +3,6 @@
 ``__init__.pyi`` lists the public names. Each is loaded when it is first used.
 """
 
-from lazy_loader import attach_stub
+from ._util.exports import lazy_exports
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = lazy_exports(__name__)

@@ -24,6 +24,6 @@ A route either gets the head and the body of a request directly, or passes the r
     a treq client without the parts that nodes and their clients do not need.
 """
 
-from lazy_loader import attach_stub
+from .._util.exports import lazy_exports
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = lazy_exports(__name__)

@@ -26,9 +26,9 @@ The drivers:
     for threads and for asyncio. They share ``_sockets`` and ``_names``.
 """
 
-from lazy_loader import attach_stub
+from .._util.exports import lazy_exports
 
-__getattr__, _, _ = attach_stub(__name__, __file__)
+__getattr__, _, _ = lazy_exports(__name__)
 
 __all__ = ["ApplicationClient", "ClusterClient"]
 __dir__ = __all__.copy

@@ -4,9 +4,9 @@
 service into a process of its own, and only they change that process.
 """
 
-from lazy_loader import attach_stub
+from .._util.exports import lazy_exports
 
-__getattr__, _, _ = attach_stub(__name__, __file__)
+__getattr__, _, _ = lazy_exports(__name__)
 
 __all__ = [
     "ANYBODY",

@@ -4,9 +4,9 @@ An embedding application can use it as well: run :data:`APPLICATION`, and use a 
 uses the store through one service, which checks rights, proposes commands, and serves reads and watches.
 """
 
-from lazy_loader import attach_stub
+from .._util.exports import lazy_exports
 
-__getattr__, _, _ = attach_stub(__name__, __file__)
+__getattr__, _, _ = lazy_exports(__name__)
 
 __all__ = [
     "APPLICATION",

@@ -12,9 +12,9 @@
 To add a transport, add a package next to ``http``. ``docs/transports.rst`` shows how to write one.
 """
 
-from lazy_loader import attach_stub
+from .._util.exports import lazy_exports
 
-__getattr__, _, _ = attach_stub(__name__, __file__)
+__getattr__, _, _ = lazy_exports(__name__)
 
 __all__ = [
     "MAX_BODY_BYTES",

@@ -29,9 +29,9 @@ campaigns. A leader keeps a ``Progress`` for each peer, in one of three states::
 ``tests/raft/transcripts`` has examples.
 """
 
-from lazy_loader import attach_stub
+from .._util.exports import lazy_exports
 
-__getattr__, _, _ = attach_stub(__name__, __file__)
+__getattr__, _, _ = lazy_exports(__name__)
 
 __all__ = [
     "NEW_CLUSTER",

@@ -1,8 +1,8 @@
 """An application's state in SQLite."""
 
-from lazy_loader import attach_stub
+from .._util.exports import lazy_exports
 
-__getattr__, _, _ = attach_stub(__name__, __file__)
+__getattr__, _, _ = lazy_exports(__name__)
 
 __all__ = ["Database", "ReplicatedDatabase", "Rows"]
 __dir__ = __all__.copy

@@ -20,9 +20,9 @@
     creates a certificate authority (CA) and certificates, for trials and small clusters.
 """
 
-from lazy_loader import attach_stub
+from .._util.exports import lazy_exports
 
-__getattr__, _, _ = attach_stub(__name__, __file__)
+__getattr__, _, _ = lazy_exports(__name__)
 
 __all__ = ["ClientTls", "PeerTls", "certified_name"]
 __dir__ = __all__.copy
