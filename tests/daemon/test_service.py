@@ -37,7 +37,7 @@ from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.daemon._application import application_named, application_resource
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.daemon._config._parser import load_config
-from zlayer_consensus.daemon._process._exit import explain
+from zlayer_consensus.daemon._process._failure import explain
 from zlayer_consensus.daemon._process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from zlayer_consensus.daemon.service import Options
 from zlayer_consensus.node._application import Application

@@ -65,7 +65,7 @@ from ._config._effective import effective_config
 from ._config._model import NodeConfig
 from ._environment import config_from_environment
 from ._process._descriptors import connection_limits, descriptor_limit
-from ._process._exit import exit_now
+from ._process._failure import exit_now
 from ._process._gc import CollectorStats
 from ._process._listen import SiteListener
 from ._threads import in_thread

@@ -15,7 +15,8 @@ from ._assembly import Replacements
 from ._config._model import NodeConfig
 from ._node_service import NodeService, OwnedProcess
 from ._process._descriptors import raise_descriptor_limit
-from ._process._exit import ProcessExit, explain, print_error
+from ._process._exit import ProcessExit
+from ._process._failure import explain, print_error
 from ._process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from ._process._log import observer_for, shows_on_stderr
 

@@ -121,7 +121,8 @@ class Options(usage.Options):
         """Print what a start would do, and exit."""
         from ._application import check_application, load_application
         from ._config._effective import effective_config
-        from ._process._exit import exit_on_error, print_error
+        from ._process._exit import exit_on_error
+        from ._process._failure import print_error
 
         application = load_application(self.settings)
         with exit_on_error():
@@ -174,7 +175,7 @@ def makeService(options: Options) -> IService:
 
 def _refuse(line: str) -> NoReturn:
     """Write one line to standard error, and exit with the code for a wrong configuration."""
-    from ._process._exit import print_error
+    from ._process._failure import print_error
 
     print_error(line)
     raise SystemExit(int(ExitCode.CONFIGURATION))
