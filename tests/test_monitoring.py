@@ -34,6 +34,15 @@ _LABELS = 'instance="a", job="zconsensus"'
 CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusNoQuorum": ({"zconsensus_ready": "1x8 0x40"}, 2, 3),
     "ZconsensusMemberDown": ({"up": "1x8 0x40"}, 3, 4),
+    "ZconsensusNoSpareVoter": (
+        {"zconsensus_spare_voters": "2x8 0x40", 'zconsensus_members{role="voter"}': "5x99"}, 6, 8,
+    ),
+    "ZconsensusUpgradeHeldBack": (
+        {
+            'zconsensus_problem{kind="upgrade_held_back"}': "1x99",
+            'zconsensus_peer_last_contact_seconds{To="4"}': "0x8 90x90",
+        }, 16, 18,
+    ),
     "ZconsensusNoLeader": ({"etcd_server_has_leader": "1x8 0x40"}, 3, 4),
     "ZconsensusManyLeaderChanges": ({"etcd_server_leader_changes_seen_total": "0+0.25x99"}, 3, 8),
     "ZconsensusMemberLags": ({"zconsensus_peer_lag_entries": "0x8 9000+100x99"}, 7, 12),

@@ -159,7 +159,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
 
     def test_installation_and_deployment_commands_print_the_documented_output(self) -> None:
-        self.follow("install", "deploy", "security", before=INIT)
+        self.follow("install", "deploy", "security", before=f"{INIT}PAGE_BOOTSTRAPS=yes")
 
     def test_backup_and_maintenance_commands_print_the_documented_output(self) -> None:
         status = """

@@ -295,7 +295,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param version: the version of zlayer-consensus that it runs.
     :param cluster_id: in hexadecimal; empty while the node belongs to no cluster.
     :param incarnation: the id of its data directory, in hexadecimal; empty until that is open.
-    :param ready: whether the node is up to date, so that another member may be stopped safely. A ready node has
+    :param ready: whether the node is up to date, whether or not other members are missing. A ready node has
         completed a linearizable barrier that started within the last two longest election timeouts, and its log is
         trusted. A node that is being made a voter is ready once it votes.
     :param not_ready: a human-readable reason why the node is not ready; empty if it is ready.

@@ -19,6 +19,25 @@ groups:
           summary: "{{ $labels.instance }} does not respond"
           runbook: "Exit codes (docs/troubleshooting.rst)"
 
+      # Unlike the rule above, these two also see a member that Prometheus no longer looks for, as after scaling down.
+      - alert: ZconsensusNoSpareVoter
+        expr: zconsensus_spare_voters == 0 and on (job, instance) zconsensus_members{role="voter"} > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster {{ $labels.job }} stops if it loses another voter; start the missing ones, or remove them"
+          runbook: "Replace a machine (docs/running.rst)"
+
+      - alert: ZconsensusUpgradeHeldBack
+        expr: >-
+          zconsensus_problem{kind="upgrade_held_back"} == 1
+          and on (job, instance) zconsensus_peer_last_contact_seconds > 60
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "An absent member holds back the upgrade of {{ $labels.job }}; start it, or remove it"
+          runbook: "Replace a machine (docs/running.rst)"
+
       - alert: ZconsensusNoLeader
         expr: etcd_server_has_leader{job=~"zconsensus.*"} == 0
         for: 1m

@@ -1,5 +1,7 @@
 # Three nodes on this machine, with the files of:
 #   zconsensus init cluster --compose node-1 node-2 node-3
+# They have existing = true, so after the first start the nodes wait for:
+#   docker compose exec node-1 zconsensus bootstrap --config /etc/zconsensus/node.toml
 x-node: &node
   image: zconsensus
   restart: on-failure

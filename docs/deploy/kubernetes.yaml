@@ -35,6 +35,7 @@ data:
     replace_lost = true # a pod that comes back with an empty volume
 
     [cluster]
+    existing = true # pods without data wait; only zconsensus bootstrap creates an empty cluster
     members = [
         { id = 1, name = "zconsensus-0", peer = "zconsensus-0.members:7001", client = "zconsensus-0.members:8001" },
         { id = 2, name = "zconsensus-1", peer = "zconsensus-1.members:7001", client = "zconsensus-1.members:8001" },

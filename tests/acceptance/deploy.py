@@ -52,13 +52,14 @@ def systemd(image: Image) -> None:
     machine = Machine(image, "node-1", 1)
     until(lambda: machine.run("systemctl", "is-active", "multi-user.target"))
     steps = [line for line in zconsensus("init", "cluster", "node-1=10.0.0.1").splitlines() if line.startswith("  ")]
-    commands = "\n".join(steps[:-1])
+    commands = "\n".join(steps[:-2])
     print(commands, flush=True)
     for _ in range(2):  # they can be repeated
         start, copy = commands.split("\n")
         copy = copy.replace("ssh root@10.0.0.1", shlex.join(machine.command_inside("sh", "-c")))
         subprocess.run(["bash", "-c", f"{start}\n{copy}"], check=True)
     config = ("--config", "cluster/node-1/node.toml")
+    zconsensus(*shlex.split(steps[-2])[1:])
     until(lambda: zconsensus("status", *config))
     zconsensus("put", "greeting", "hello", *config)
 
@@ -88,7 +89,7 @@ def compose(image: Image) -> None:
     """The services of Compose, each with the files that ``zconsensus init`` makes for it."""
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
     printed = zconsensus("init", "cluster", "--compose", *services, "--token", "shop")
-    chown, _, status = (shlex.split(line) for line in printed.splitlines() if line.startswith("  "))
+    chown, _, bootstrap, status = (shlex.split(line) for line in printed.splitlines() if line.startswith("  "))
     subprocess.run(chown[1:], check=True)
     machines = {}
     for number, (name, service) in enumerate(services.items(), 1):
@@ -100,6 +101,7 @@ def compose(image: Image) -> None:
                 shutil.copytree(image.root / path[1:], path_on_host)
                 shutil.chown(path_on_host, USER)
         machines[name] = Machine(image, name, number, services, image.command, mounts=mounts)
+    until(lambda: machines[bootstrap[3]].run(*bootstrap[4:]))
     for name, service in services.items():
         until(lambda name=name, test=service["healthcheck"]["test"]: machines[name].run(*test[1:]))  # type: ignore[misc]
     print(machines[status[3]].run(*status[4:]), flush=True)
@@ -119,6 +121,7 @@ def kubernetes(image: Image) -> None:
 
     names = [f"zconsensus-{ordinal}.members" for ordinal in range(4)]
     pods = [pod(image, objects, names, ordinal) for ordinal in range(3)]
+    until(lambda: pods[0].run("zconsensus", "bootstrap", *CONFIG))
     for each in pods:
         until(lambda each=each: probe(objects, each))  # type: ignore[misc]
     expect(
@@ -130,7 +133,7 @@ def kubernetes(image: Image) -> None:
     configuration = objects["ConfigMap"]["data"]
     last = configuration["node.toml"].splitlines()[-2]
     fourth = last.replace("id = 3", "id = 4").replace("zconsensus-2", "zconsensus-3")
-    configuration["node.toml"] = configuration["node.toml"].replace(last, f"{last}\n{fourth}") + "existing = true\n"
+    configuration["node.toml"] = configuration["node.toml"].replace(last, f"{last}\n{fourth}")
     certificates = certificates.replace("zconsensus-2;", "zconsensus-3;")
     subprocess.run(["bash", "-e", "-c", KUBECTL + certificates], check=True)
     pods.append(pod(image, objects, names, 3))

@@ -8,7 +8,7 @@ import pytest
 from zlayer_consensus import ConsensusNode, Leadership, aio, blocking, client, kv, node_service
 from zlayer_consensus.node import ProposeOptions
 
-ADMINISTRATION = {"at", "backup", "check_writes", "cluster", "snapshot"}
+ADMINISTRATION = {"at", "backup", "check_writes", "cluster", "create_cluster", "snapshot"}
 CLASSES: dict[str, tuple[type, set[str]]] = {
     "ApplicationClient": (client.ApplicationClient, ADMINISTRATION),
     "KeyValueClient": (kv.KeyValueClient, ADMINISTRATION),

@@ -51,6 +51,11 @@ class InitTests(CliTestCase):
         self.init("db3=10.0.0.3", "--join", "10.0.0.1:7001")
         self.assertEqual({self.config(name).application for name in ("db1", "db2", "db3")}, {"shop.seats:app"})
 
+    def test_nodes_wait_for_the_bootstrap_command_unless_they_are_on_this_machine(self) -> None:
+        for arguments, waits in ((["a=10.0.0.1"], True), (["b", "--compose"], True), (["c"], False)):
+            printed = self.init(*arguments)
+            self.assertEqual((self.config(arguments[0][0]).existing, " bootstrap --config" in printed), (waits, waits))
+
     def test_cluster_is_named_after_the_directory(self) -> None:
         self.run_program("init", f"{self.root}/orders/", "a")
         self.assertEqual(load_config(str(self.root / "orders/a/node.toml"), {}).consensus.cluster_name, "orders")

@@ -99,13 +99,12 @@ class ValidConfigurationTests(SynchronousTestCase):
         config = first_start(BOOTSTRAP, cluster__join=["d:1"])
         self.assertEqual((config.join, len(config.members)), (("d:1",), 3))
 
-    def test_node_joins_instead_of_bootstrapping_when_cluster_existing_is_true(self) -> None:
-        """With ``cluster.existing = true``, a node must not bootstrap, even if it is the only listed member."""
-        config = first_start(BOOTSTRAP, cluster__existing=True)
-        self.assertEqual((config.existing, config.join), (True, ("b:7001", "c:7001")))
-        single = [{"id": 1, "peer": "a:7001", "client": "a:8001"}]
-        config = first_start(BOOTSTRAP, cluster={"existing": True, "members": single})
-        self.assertEqual((config.existing, config.join), (True, ()))
+    def test_node_may_start_empty_unless_it_waits_joins_or_is_on_loopback(self) -> None:
+        self.assertTrue(first_start(BOOTSTRAP).may_start_empty)
+        self.assertFalse(first_start(BOOTSTRAP, cluster__existing=True).may_start_empty)
+        self.assertFalse(first_start(BOOTSTRAP, cluster__join=["d:1"]).may_start_empty)
+        single = [{"id": 1, "peer": "127.0.0.1:7001", "client": "127.0.0.1:8001"}]
+        self.assertFalse(first_start(BOOTSTRAP, cluster={"members": single}).may_start_empty)
 
     def test_errors_that_only_affect_a_first_start_are_recorded_instead_of_raised(self) -> None:
         """A node that already belongs to a cluster reads its id and the members from its data directory."""

@@ -33,6 +33,8 @@ __all__ = ["INIT", "MISSING", "Machines"]
 INIT = r"""
 start_nodes() {  # types the commands that "init" or "restore" has printed for other machines, and waits for the nodes
     . <(sed -nE 's/^ +(start=|load=|tar )/\1/p' printed) >/dev/null
+    [ -z "${PAGE_BOOTSTRAPS-}" ] || return 0
+    . <(sed -nE 's/^ +(zconsensus bootstrap)/command \1/p' printed) >/dev/null 2>&1
     command zconsensus status --wait --config $1/node-1/node.toml >/dev/null
 }
 zconsensus() {
@@ -42,7 +44,10 @@ zconsensus() {
     [[ $1 == restore ]] || start_nodes $2
 }
 """
-"""Shell functions that make ``zconsensus init`` and ``restore`` also start the nodes on their machines."""
+"""Shell functions that make ``zconsensus init`` and ``restore`` also start the nodes on their machines.
+
+They create the cluster, too, unless ``PAGE_BOOTSTRAPS`` is set.
+"""
 
 _CONTEXT = get_context("forkserver")
 _CONTEXT.set_forkserver_preload(["tests.kits.preloaded"])

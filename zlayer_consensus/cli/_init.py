@@ -376,6 +376,8 @@ class Setup:
         self.nodes = _nodes(
             nodes, first_id, peer_port or ports.get("peer", 7001), client_port or ports.get("client", 8001)
         )
+        self._existing = restored or not (join or is_loopback(self.nodes[0].peer))
+        """Whether the nodes wait if they have no data. Those that join do so anyway."""
         self._config = existing if join else os.path.join(self.folder(self.nodes[0]), "node.toml")
         """The configuration file of a member of the cluster that the nodes join or bootstrap."""
         self._known = _known_clients(directory)
@@ -418,7 +420,7 @@ class Setup:
         for node in self.nodes:
             if tables:
                 shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
-            files = {"node.toml": _configuration(node, self.nodes, settings, for_clients, self._join, self._restored)}
+            files = {"node.toml": _configuration(node, self.nodes, settings, for_clients, self._join, self._existing)}
             if not is_loopback(node.peer) and not self._compose:
                 files |= SYSTEMD_UNITS
             for name, text in files.items():
@@ -481,6 +483,9 @@ class Setup:
                 lines += [
                     f"  {tool} member add {node.node_id if ambiguous else node.name} {node.peer} --config {config}"
                 ]
+        elif self._existing and not self._restored:
+            lines.append("Then create the cluster, once, and check its status:")
+            lines += [f"  {tool} bootstrap --config {config}", f"  {tool} status --wait --config {config}"]
         else:
             lines += ["Then check their status:", f"  {tool} status --wait --config {config}"]
         return "\n".join(lines)
@@ -622,5 +627,8 @@ def _configuration(
     else:
         lines += ["", "[cluster]", members_table((each.node_id, each.name, each.peer, each.client) for each in nodes)]
     if existing:
-        lines += ["# Without its data, the node waits instead of bootstrapping an empty cluster.", "existing = true"]
+        lines += [
+            "# Without data, the node waits. Only zconsensus bootstrap creates an empty cluster.",
+            "existing = true",
+        ]
     return "\n".join([*lines, ""])

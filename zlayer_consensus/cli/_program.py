@@ -13,6 +13,7 @@ _COMMANDS: Final = {
     "dev": ("_dev", "Run a cluster on this machine, for development."),
     "init": ("_init", "Write the files of a new cluster."),
     "certs": ("_certs", "Create certificates for the nodes of a cluster."),
+    "bootstrap": ("_cluster._member", "Have the waiting nodes of a new cluster create it, once."),
     "status": ("_cluster._status", "Show all members: who leads, who lags, who is missing."),
     "doctor": ("_cluster._doctor", "Diagnose a cluster or a node, and suggest fixes."),
     "member": ("_cluster._member", "Show, add, promote, move, replace and remove members."),

@@ -91,5 +91,6 @@ class ClusterClient:
     remove_member = deferred_method(ClusterCalls.remove_member, "_cluster")
     transfer = deferred_method(ClusterCalls.transfer, "_cluster")
     snapshot = deferred_method(ClusterCalls.snapshot, "_cluster")
+    create_cluster = deferred_method(ClusterCalls.create_cluster, "_cluster")
     check_writes = deferred_method(ClusterCalls.check_writes, "_cluster")
     backup = deferred_method(ClusterCalls.backup, "_cluster")

@@ -149,6 +149,14 @@ class ClusterCalls:
         request = Request("POST", "/v1/snapshot", body, JSON, is_long=True)
         return await self.send(request, timeout, Retry.NEVER, json_field("snapshot", LogPosition))
 
+    async def create_cluster(self, *, timeout: float | None = None) -> str:
+        """Create the cluster for which the nodes wait, as ``zconsensus bootstrap`` does; return its id.
+
+        See :meth:`ConsensusNode.create_cluster <zlayer_consensus.node.ConsensusNode.create_cluster>`.
+        """
+        request = Request("POST", "/v1/bootstrap", b"{}", JSON, is_long=True, needs_cluster=False)
+        return await self.send(request, timeout, Retry.UNLESS_DONE, json_field("cluster_id", str))
+
     async def check_writes(self, *, timeout: float | None = None) -> int:
         """Verify that writes through one member work, by committing a no-op entry; return its index.
 

@@ -37,6 +37,7 @@ class Request(NamedTuple):
         node's URL. The request is then complete with the head of a successful response.
     :param call: the kind, the session and the sequence, if this is one call for a batch. The body is then its data.
     :param required_header: in lower case. No chunk of a response without this header is passed to the consumer.
+    :param needs_cluster: whether only a node that belongs to a cluster may get it.
     """
 
     method: str
@@ -49,6 +50,7 @@ class Request(NamedTuple):
     stream: Callable[[str], Any] | None = None
     call: tuple[CallKind, int, int] | None = None
     required_header: bytes = b""
+    needs_cluster: bool = True
 
     @property
     def is_wait(self) -> bool:

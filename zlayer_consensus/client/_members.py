@@ -198,7 +198,7 @@ class Members:
             status = await self._probe(url, silence, end - self._driver.seconds())
             if request is STATUS or status.status != 200:
                 return status
-            if not self.caller.cluster.id:
+            if request.needs_cluster and not self.caller.cluster.id:
                 raise PeerUnreachable(url, "the node belongs to no cluster yet", sent=False)
             silence = math.inf if request.is_long else max(silence, 2 * SILENCE_TIMEOUT)
         attempts.is_probing = False

@@ -100,6 +100,7 @@ def node_service(
     reactor: Any,
     config: ConsensusConfig | None = None,
     join: Sequence[str] = (),
+    existing: bool = False,
     listen: Mapping[str, Any] | None = None,
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
@@ -128,6 +129,8 @@ def node_service(
     :param reactor: the reactor on which the node runs.
     :param config: the settings of the node.
     :param join: peer addresses of running members, for a node that joins later.
+    :param existing: whether a node without data waits until ``zconsensus bootstrap`` creates the cluster. Set it on
+        real machines: otherwise members that have all lost their data start an empty one (:ref:`bootstrap`).
     :param listen: Twisted endpoints for ``peer`` and ``client``, by default the member's addresses, and
         ``allowed_hosts`` and ``allow_anonymous``, as in a configuration file (:doc:`/configuration`).
     :param tls: certificates for ``peer`` and ``client``, as in the tables ``[tls.peer]`` and ``[tls.client]`` of a
@@ -155,7 +158,16 @@ def node_service(
     replacements = Replacements.of(log_store, state_machine, transport)
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
     configure = partial(
-        config_from_arguments, node_id, members, directory, config, join, tables, embedded=True, transport=transport
+        config_from_arguments,
+        node_id,
+        members,
+        directory,
+        config,
+        join,
+        tables,
+        embedded=True,
+        existing=existing,
+        transport=transport,
     )
     return _embedded(configure, application, reactor, exit_on_failure, replacements)
 
@@ -253,6 +265,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             },
             traffic=self._transport.traffic,
             backups=self._backups,
+            may_start_empty=config.may_start_empty,
         )
         self._host = client_host(config, application, self.node, components, reactor, budget)
         self.node.serving.add_check(partial(find_problems, self._host.listener.components))
@@ -386,11 +399,10 @@ class NodeService(Service, Generic[Request, Response, State]):
         )
         if not self._has_own_log:
             self._tasks.append(Deferred.fromCoroutine(self._watch_for_volume()).addErrback(self._fail))
-        joins = bool(config.join) or config.existing
-        if node.cluster_id or not joins:
+        if node.cluster_id or not config.join:
             # A node that belongs to a cluster creates none; it only takes the members' addresses from the list.
-            await node.bootstrap(initial_members(config))
-        if joins:
+            await node.bootstrap(initial_members(config), existing=config.existing and not config.join)
+        if config.join:
             await node.join(list(config.join))
         if self._application.main is not None:
             # Unlike ``wait.ready``, this does not fail at an unfit member, which has to go on voting.

@@ -27,6 +27,7 @@ def run(
     *,
     config: ConsensusConfig | None = None,
     join: Sequence[str] = (),
+    existing: bool = False,
     listen: Mapping[str, Any] | None = None,
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
@@ -60,7 +61,16 @@ def run(
     log = {"format": log_format} | ({} if log_level is None else {"level": log_level})
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup, "log": log}
     configure = partial(
-        config_from_arguments, node_id, members, directory, config, join, tables, embedded=False, transport=transport
+        config_from_arguments,
+        node_id,
+        members,
+        directory,
+        config,
+        join,
+        tables,
+        embedded=False,
+        existing=existing,
+        transport=transport,
     )
     _run(configure, as_application(application), replacements, logs=log_level is not None)
 

@@ -146,6 +146,8 @@ class Options(usage.Options):
             does = f"it belongs to cluster {cluster_id.hex()}"
         elif config.join:
             does = f"on its first start it joins the cluster of {', '.join(config.join)}"
+        elif config.existing:
+            does = "without data it waits for its cluster, or for zconsensus bootstrap"
         else:
             does = f"on its first start it creates a cluster with {', '.join(each.name for each in config.members)}"
         print(f"{path}: node {config.node_id}, data in {config.data_dir}: the configuration is valid; {does}")

@@ -12,6 +12,9 @@ from ..raft import Membership, default_name
 
 _CLUSTER_ID_BYTES = 16
 
+BY_COMMAND = cbor.dumps("by command")
+"""Takes the place of the list in the ``IdentifyRequest`` of a node that an operator has told to bootstrap."""
+
 
 @dataclass(frozen=True, slots=True, order=True)
 class InitialMember:

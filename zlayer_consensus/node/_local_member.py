@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from ..raft import default_name
 from ..storage import Identity
 from ._initial_members import decode_members
+
+
+class Outside(NamedTuple):
+    """Why an operator has to make a node a member, and what they can do; both as text for people."""
+
+    reason: str
+    remedy: str
+    has_lost_data: bool = False
 
 
 class LocalMember:
@@ -26,10 +36,10 @@ class LocalMember:
         """The identity in the log store; :meth:`update` replaces it as a whole."""
         self.initial_members = b""
         """The encoded list of initial members while this node is bootstrapping a cluster; else empty."""
-        self.outside = ""
-        """A human-readable reason why an operator has to make this node a member; empty if there is none."""
-        self.remedy = ""
-        """What the operator can do about it."""
+        self.awaited_members = b""
+        """The encoded list of members if this node bootstraps a cluster only when an operator says so; else empty."""
+        self.outside: Outside | None = None
+        """Set while this node waits for an operator to make it a member."""
 
     @property
     def node_id(self) -> int:

@@ -268,7 +268,7 @@ UPGRADE_HELD_BACK: Final = ProblemKind(
     ExitCode.HARMLESS,
     LogLevel.warn,
     "Commands of the new version are refused.",
-    "install the leader's release there, or remove hold_feature_levels",
+    "install the leader's release there, or remove hold_feature_levels; remove a member that is gone for good",
     delay=60.0,
 )
 

@@ -67,7 +67,7 @@ class Wait:
         return self.metrics(lambda m: m.last_applied >= index, timeout=timeout, what=f"{index} to be applied")
 
     def ready(self, *, timeout: float | None = None) -> Deferred[Status]:
-        """Wait until this node is ready (see :attr:`Status.ready`), so that another one may be stopped.
+        """Wait until this node is ready (see :attr:`Status.ready`).
 
         :raises MemberUnfit: if it is unfit, for example because its migration has failed.
         """

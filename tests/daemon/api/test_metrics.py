@@ -174,6 +174,13 @@ class ClusterTests(SynchronousTestCase):
         peers = {value for _, labels in self.scrape().samples for name, value in labels if name in ("To", "From")}
         self.assertEqual(peers, {str(self.others[1])})
 
+    def test_silent_voter_uses_up_the_spare_one_although_the_leader_stays_ready(self) -> None:
+        self.assertEqual(self.scrape().value("zconsensus_spare_voters"), 1)
+        self.cluster.crash(self.others[0])
+        self.cluster.run(10.0, step=0.1)
+        scraped = self.scrape()
+        self.assertEqual((scraped.value("zconsensus_spare_voters"), scraped.value("zconsensus_ready")), (0, 1))
+
     def test_metrics_show_the_loss_of_quorum(self) -> None:
         before = self.scrape()
         for node_id in self.others:

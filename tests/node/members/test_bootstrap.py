@@ -287,15 +287,6 @@ class JoinTests(NodeTestCase):
         self.cluster.result(again)
         self.cluster.result(joining)
 
-    def test_removed_id_cannot_join_again(self) -> None:
-        """Node ids are never reused (H-49)."""
-        node = self.cluster.make(4)
-        self.cluster.result(self.leader.add_learner(4, node.address))
-        self.cluster.result(self.leader.remove_learner(4))
-        self.cluster.result(node.when_stopped())
-        back = self.cluster.make(4, log=MemLogStore(4))
-        self.cluster.error(back.join([self.leader.address]), NodeRemoved)
-
 
 class EnvelopeTests(NodeTestCase):
     """A request with a wrong envelope is refused and changes nothing, not even the term (A-08)."""

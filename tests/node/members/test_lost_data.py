@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 import pytest
+from twisted.internet.defer import Deferred
 
 from zlayer_consensus.errors import BootstrapMismatch, MembershipRefused, NodeRemoved
 from zlayer_consensus.node import ConsensusNode
@@ -23,6 +25,56 @@ class LostDataTestCase(NodeTestCase):
     def bootstrap(self, node: ConsensusNode) -> None:
         self.waiting = waiting = node.bootstrap([self.cluster.member(node_id) for node_id in self.ids])
         self.addCleanup(lambda: waiting.addErrback(lambda _: None))  # often still pending when the test ends
+
+
+class RemovedMemberTests(LostDataTestCase):
+    """A node without data, under the name and the id of a removed member (H-49)."""
+
+    def remove_and_restart_empty(self, configured_id: int, node_id: int) -> ConsensusNode:
+        self.cluster.result(self.leader.remove_voter(node_id))
+        self.assertIsInstance(self.cluster.result(self.cluster.nodes[configured_id].when_stopped()), NodeRemoved)
+        return self.restart_empty(configured_id)
+
+    def test_it_waits_and_gets_a_new_id_each_time_that_it_is_added_by_name(self) -> None:
+        members = [self.cluster.member(node_id) for node_id in self.ids]
+        starts: list[Callable[[ConsensusNode], Deferred[None]]] = [
+            lambda node: node.bootstrap(members),
+            lambda node: node.bootstrap(members, existing=True),
+            lambda node: node.join([members[self.leader.node_id - 1].peer_address]),
+        ]
+        victim = node_id = self.follower.node_id
+        name, address = f"node-{victim}", self.cluster.address(victim)
+        for start in starts:
+            node = self.remove_and_restart_empty(victim, node_id)
+            waiting = start(node)
+            self.cluster.run(5.0)
+            self.assertNoResult(waiting)
+            self.assertEqual((node.cluster_id, node.metrics().term), (b"", 0))
+            remedies = {each.kind: each.remedy for each in node.metrics().problems}
+            self.assertEqual(remedies, {"not_member": f"zconsensus member add {name} {address}"})
+            self.assertEqual(self.cluster.error(self.leader.add_voter(victim, address)).reason, "tombstoned")
+            self.cluster.result(self.leader.add_voter(name, address))
+            self.cluster.result(waiting)
+            node_id += 1000
+            self.assertEqual((node.node_id, self.leader.voter_ids), (node_id, {*self.ids, node_id} - {victim}))
+
+    def test_repeated_addition_gives_no_second_id_before_the_node_knows_the_first(self) -> None:
+        victim = self.follower.node_id
+        self.remove_and_restart_empty(victim, victim)
+        for _ in range(2):
+            self.cluster.result(self.leader.add_learner(f"node-{victim}", self.cluster.address(victim), blocking=False))
+        self.assertEqual(self.leader.learner_ids, {victim + 1000})
+
+    def test_old_data_directory_is_refused_also_after_the_name_was_added_again(self) -> None:
+        victim = self.follower.node_id
+        name, address, old = f"node-{victim}", self.cluster.address(victim), self.cluster.logs[victim]
+        self.cluster.crash(victim)  # so that it does not learn of its removal
+        self.cluster.result(self.leader.remove_voter(victim))
+        self.bootstrap(self.restart_empty(victim))
+        self.cluster.result(self.leader.add_voter(name, address))
+        self.cluster.crash(victim)
+        back = self.cluster.make(victim, log=old.reopened())
+        self.assertIsInstance(self.cluster.result(back.when_stopped()), NodeRemoved)
 
 
 class LostDataTests(LostDataTestCase):

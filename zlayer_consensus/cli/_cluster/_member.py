@@ -1,4 +1,4 @@
-"""``zconsensus member``, ``transfer`` and ``snapshot``: administration of a running cluster."""
+"""``zconsensus bootstrap``, ``member``, ``transfer`` and ``snapshot``: administration of running nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall, deferLater
 
 from ..._util.addresses import address_rule, name_rule
-from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused
+from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused, RequestRefused
 from ...kv import KeyValueClient
 from ...status import MembershipStatus, MemberStatus
 from .._exit import CommandFailed
@@ -148,8 +148,8 @@ async def _with_progress(
 
 
 async def _once_it_responds(
-    client: KeyValueClient, change: Callable[[], Awaitable[MembershipStatus]], remote: Remote, out: Output
-) -> MembershipStatus:
+    client: KeyValueClient, change: Callable[[], Awaitable[_T]], remote: Remote, out: Output
+) -> _T:
     """Change the membership, and retry for a while if the node does not respond yet.
 
     :param change: makes an attempt.
@@ -167,6 +167,32 @@ async def _once_it_responds(
                 out.note(f"{error.detail}; waiting up to {wait:g} s for it to start")
             noted = True
         await deferLater(client.clock, _RETRY_DELAY)
+
+
+@click.command("bootstrap")
+@cluster_command
+def bootstrap_command(remote: Remote, out: Output) -> None:
+    """Have the nodes of a new cluster create it. With existing = true under [cluster], they wait for this.
+
+    It is enough to reach one of them. Nothing happens unless all members in its list respond, have no data, and have
+    the same list and release. They get half a minute to start. After an interruption, repeat the command.
+
+    Run it once, by hand, and not from a script that starts the nodes: that would replace lost data with an empty
+    cluster. The exit code is 14 if the cluster exists already.
+    """
+
+    async def create(client: KeyValueClient) -> str:
+        timeout = min(_STARTUP_TIMEOUT, remote.long_timeout)
+        try:
+            return await _once_it_responds(client, lambda: client.create_cluster(timeout=timeout), remote, out)
+        except RequestRefused as error:
+            if error.reason != "not_found":
+                raise
+            problem = "the node does not know this command; it needs a version after 0.2.0"
+            raise CommandFailed(problem, ExitCode.CONFIGURATION) from error
+
+    cluster_id = remote.ask(create)
+    out.put("bootstrap", {"cluster_id": cluster_id}, f"cluster {cluster_id} {out.good('is created')}")
 
 
 @click.group("member")
@@ -193,7 +219,8 @@ def add_command(
     """Add a node as a member, and wait until it has caught up and votes.
 
     NODE is its name or its id. It must already be running, with the addresses of members in cluster.join. PEER is its
-    address for the other members, and CLIENT its address for clients, both as host:port.
+    address for the other members, and CLIENT its address for clients, both as host:port. A node without data
+    that has the id of a removed member must be given by its name, and gets a new id.
 
     \b
       zconsensus member add node-4 10.0.0.4:7001

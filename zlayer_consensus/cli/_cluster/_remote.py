@@ -234,8 +234,9 @@ _ADVICE = {
     "not_ready": "try again in a moment",
     "recovering": "wait until it has read its data; its log shows when",
     "not_caught_up": "it is a learner now, and zconsensus member promote gives it a vote later",
-    "tombstoned": "start the node with an empty data directory and an id that no member has ever had",
-    "unreachable": "start the node first, with the addresses of members in cluster.join",
+    "tombstoned": "start the node with an empty data directory, and add it by its name, which gives it a new id",
+    "exists": "nothing has changed; zconsensus status shows the cluster, and what a member without data needs",
+    "unreachable": "start the node first, with the addresses of members in cluster.join or cluster.members",
     "quorum_at_risk": "bring another member back first; --force does it anyway",
     "unknown_member": "zconsensus status shows all members",
 }

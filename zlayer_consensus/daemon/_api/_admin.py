@@ -107,7 +107,7 @@ class AdminApi:
 
     @route("GET OPTIONS", "/ready", HEALTH)
     def ready(self, request: IRequest) -> bytes:
-        """Serve ``GET /ready``: 200 if this node has caught up, so that another may be stopped."""
+        """Serve ``GET /ready``: 200 if this node has caught up. It says nothing about the other members."""
         Options(request.uri, ())
         metrics = self._node.metrics()
         if not metrics.ready:
@@ -131,6 +131,14 @@ class AdminApi:
         return _show_members(request, self._node.serving.membership)
 
     # --- administration
+
+    @route("POST", "/v1/bootstrap", ADMINISTER)
+    async def create_cluster(self, request: IRequest) -> bytes:
+        """Serve ``POST /v1/bootstrap``."""
+        Options(request.uri, ())
+        read_json(request, _NoFields)
+        await self._node.create_cluster()
+        return reply_json(request, {"cluster_id": self._node.cluster_id.hex()})
 
     @route("POST", "/v1/members", ADMINISTER)
     async def add_member(self, request: IRequest) -> bytes:

@@ -30,6 +30,7 @@ class Components:
     :param syncs: the durations of syncs, by ``log`` and ``snapshots``.
     :param traffic: the bytes to and from each peer.
     :param backups: takes backups on a schedule.
+    :param may_start_empty: whether the node is configured to bootstrap a cluster unasked, beyond loopback.
     :param reports: what the application adds to the status and the metrics.
     :param history: the samples for the plots of the web page, oldest first.
     """
@@ -41,5 +42,6 @@ class Components:
     syncs: Mapping[str, Histogram] = attrs.field(factory=dict)
     traffic: Traffic | None = None
     backups: ScheduledBackups | None = None
+    may_start_empty: bool = False
     reports: Reports | None = None
     history: Sequence[Mapping[str, Any]] = ()

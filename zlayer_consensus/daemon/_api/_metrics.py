@@ -32,6 +32,8 @@ from .._threads import in_thread
 from ._components import Components
 from ._routes import route
 
+_ABSENT: Final = 10.0
+"""Seconds of silence after which a voter counts as lost."""
 _TEXT: Final = b"text/plain; version=0.0.4; charset=utf-8"
 _FRESH_SECONDS: Final = 1.0
 """How long a response is cached, because any client may request it."""
@@ -291,6 +293,14 @@ def _peers(m: Status) -> Iterator[Metric]:
         "At the leader: the time since a peer last replied; infinite if it never did.",
         to,
         {peer: inf if each.last_contact is None else each.last_contact for peer, each in peers.items()},
+    )
+    counted = {peer for peer, each in m.replication.items() if each.responded_within(_ABSENT) and not each.alarmed}
+    present = m.voter_ids & {m.node_id, *counted}
+    yield _gauges(
+        "zconsensus_spare_voters",
+        "At the leader: how many more voters the cluster can lose. One that is silent for 10 seconds counts as lost.",
+        (),
+        {(): len(present) - (len(m.voter_ids) // 2 + 1)} if m.role == Role.LEADER.value else {},
     )
 
 

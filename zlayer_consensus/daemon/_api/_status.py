@@ -42,6 +42,13 @@ MANY_CONNECTIONS: Final = ProblemKind(
     "raise the limit of open files: LimitNOFILE=65536 in its unit",
     delay=10.0,
 )
+MAY_START_EMPTY: Final = ProblemKind(
+    "may_start_empty",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Clients would get responses from it as if nothing had happened.",
+    "set existing = true under [cluster], or pass existing=True, at every member, and restart one after the other",
+)
 OVERLOADED: Final = ProblemKind(
     "overloaded",
     ExitCode.HARMLESS,
@@ -99,6 +106,8 @@ def find_problems(components: Components, status: Status) -> Iterator[Found]:
     """Yield the problems of the components. This is a check for the node's registry."""
     if components.reports is not None:
         yield from components.reports.problems(status)
+    if components.may_start_empty:
+        yield Found(MAY_START_EMPTY, "would bootstrap a new, empty cluster if the listed members lost their data")
     for listener, tls in components.certificates.items():
         if warning := tls.warning:
             kind = CERTIFICATE_EXPIRES if tls.valid else CERTIFICATE_INVALID

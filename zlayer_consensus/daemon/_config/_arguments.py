@@ -27,6 +27,7 @@ def config_from_arguments(
     tables: Mapping[str, Mapping[str, Any] | None],
     *,
     embedded: bool,
+    existing: bool = False,
     transport: object = "stream",
 ) -> NodeConfig:
     """Return the configuration for the arguments of ``node_service`` or ``run``.
@@ -67,6 +68,7 @@ def config_from_arguments(
     document["advertise"] = addresses
     document["node"] = {"id": node_id, "data_dir": os.fspath(directory), "transport": transport}
     document["cluster"] = {"members": [{"id": each.node_id, "name": each.name} | _addresses(each) for each in members]}
+    document["cluster"]["existing"] = existing
     if join:
         document["cluster"]["join"] = list(join)
         document["node"]["name"] = own.name

@@ -10,6 +10,7 @@ from ..._config.clients import Clients
 from ..._config.consensus import ConsensusConfig
 from ..._config.file import ConfigFileError, Sources
 from ..._config.tables import BackupConfig, ConfiguredMember, LogConfig, StorageConfig
+from ..._util.addresses import is_loopback
 from ._advertised import is_for_this_machine
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ class NodeConfig:
     :param allowed_hosts: other DNS names at which clients reach this node.
     :param members: the initial members. Later their addresses help to find members that have moved.
     :param join: peer addresses of running members, or empty if the node bootstraps the cluster.
-    :param existing: whether the cluster already exists, so that a node without data never bootstraps a new one.
+    :param existing: whether a node without data waits for its cluster, or for ``zconsensus bootstrap``.
     :param first_start_errors: errors that prevent a node's first start with this file. They do not matter once the data
         directory has the node's identity.
     :param consensus: the settings of the Raft member.
@@ -77,6 +78,11 @@ class NodeConfig:
         """The TLS of each listener that uses it, by ``peer`` and ``client``."""
         found = {"peer": self.peer_tls, "client": self.client_tls}
         return {name: tls for name, tls in found.items() if tls is not None}
+
+    @property
+    def may_start_empty(self) -> bool:
+        """Whether the node would bootstrap a cluster unasked, although it is no trial on loopback."""
+        return not (self.existing or self.join or is_loopback(self.peer_address))
 
     @property
     def exposure(self) -> str:

@@ -92,9 +92,6 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
     own = next((each for each in members if each.name == who[1]), None)
     own = own or next((each for each in members if each.node_id == who[0] != 0), None)
     peer, client = _advertised(file.advertise, own, owner)
-    join = file.cluster.join
-    if file.cluster.existing and not join:
-        join = tuple(each.peer_address for each in members if each is not own)
     config = NodeConfig(
         sources=sources,
         node_id=node.id or (own.node_id if own else 0),
@@ -109,7 +106,7 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
         allow_anonymous=listen.allow_anonymous,
         allowed_hosts=listen.allowed_hosts,
         members=members,
-        join=join,
+        join=file.cluster.join,
         existing=file.cluster.existing,
         consensus=_consensus(file),
         storage=file.storage,
@@ -139,6 +136,8 @@ def _first_start_errors(config: NodeConfig, own: ConfiguredMember | None) -> Ite
             yield sources.error("cluster.join", list(join), rule)
         yield from _duplicates(sources, [(f"cluster.join[{at}]", address) for at, address in enumerate(join, 1)])
         return
+    if config.existing:
+        return  # the list may only serve to find the cluster; a bootstrap checks it
     addresses: list[tuple[str, str]] = []
     for at, member in enumerate(members):
         key, others = f"cluster.members[{at + 1}]", members[:at]

@@ -83,7 +83,7 @@ members = [
 ]
 # For the first start of a node that joins later: peer addresses of running members.
 # join = ["127.0.0.1:7001"]
-# Set this to true once the cluster exists: a node that has lost its data then never bootstraps a new one.
+# Set this to true on real machines: nodes without data then wait, and only zconsensus bootstrap creates a cluster.
 # existing = false
 
 # [backup]

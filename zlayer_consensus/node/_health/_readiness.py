@@ -1,4 +1,4 @@
-"""Decides whether this node is ready: so up to date that another member can be stopped safely."""
+"""Decides whether this node is ready: it has everything that the cluster has committed."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class Readiness(Part):
         if lag and (arriving := self._receiver.under_way()):
             return arriving
         if me not in core.membership.members:
-            return self._me.outside or "the node is not a member of a cluster yet"
+            return self._me.outside.reason if self._me.outside else "the node is not a member of a cluster yet"
         if core.distrusted:
             return "its log lacks entries that it had acknowledged, so it does not count towards a quorum"
         if self._state.replacing:

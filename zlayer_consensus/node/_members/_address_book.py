@@ -161,7 +161,7 @@ class AddressBook(Part):
         :raises MembershipRefused: if nobody responds there (``unreachable``), or somebody else does (``wrong_node``).
         """
         reply = await self._who_is_at(node_id, address, name, timeout)
-        if reply.node_id != node_id:
+        if reply.node_id != node_id and not (self._needs_new_id(reply) and _follows(node_id, reply.node_id)):
             raise _wrong_node(f"node {reply.node_id}", node_id, address)
         if incarnation and reply.incarnation != incarnation:
             raise _wrong_node(f"a node {node_id} with another data directory", node_id, address)
@@ -172,13 +172,29 @@ class AddressBook(Part):
     async def id_at(self, address: str, name: str, timeout: float) -> int:
         """Return the id of the node at an address, which must have a certain name.
 
+        If it has no data, and its own id was removed, this is the new id that it is given, or has just been given.
+
         :raises MembershipRefused: as for :meth:`verify`.
         """
         # Ask for any name: with TLS, another name would fail the handshake, which hides who is there.
         reply = await self._who_is_at(name, address, "", timeout)
         if reply.name != name:
             raise _wrong_node(f"node {reply.node_id} ({reply.name})", name, address)
-        return reply.node_id
+        if not self._needs_new_id(reply):
+            return reply.node_id
+        ids = {member.incarnation: member.node_id for member in self._core.membership.members.values()}
+        return ids.get(reply.incarnation) or self.successor_id(reply.node_id)
+
+    def successor_id(self, node_id: int) -> int:
+        """Return an id that no member has ever had, for the node that takes the place of this one."""
+        membership = self._core.membership
+        while node_id in membership.members or node_id in membership.tombstones:
+            node_id += GENERATION
+        return node_id
+
+    def _needs_new_id(self, reply: IdentifyReply) -> bool:
+        """Return whether a node has no data, and is configured with the id of a former member."""
+        return not reply.cluster_id and reply.node_id in self._core.membership.tombstones
 
     async def find(self, member: Member) -> IdentifyReply:
         """Return the identity of a member, from where it responds: at its address, or wherever else it may be.
@@ -233,7 +249,7 @@ class AddressBook(Part):
         if reply.name != member.name:
             return f"is not called {member.name}"
         # The configuration of a successor may still have the id of one of its predecessors.
-        if reply.node_id > member.node_id or (member.node_id - reply.node_id) % GENERATION:
+        if not _follows(member.node_id, reply.node_id):
             return "has another id"
         # The configured name counts, too: after a restore, the cluster may have been given another one.
         if reply.cluster_name_digest not in map(name_digest, (self._me.cluster_name, self._config.cluster_name)):
@@ -373,6 +389,11 @@ class AddressBook(Part):
                 address=found,
             )
         return found
+
+
+def _follows(node_id: int, configured: int) -> bool:
+    """Return whether an id is a configured one, or that of one of its successors."""
+    return node_id >= configured and (node_id - configured) % GENERATION == 0
 
 
 def _wrong_node(who: str, node_id: int | str, address: str) -> MembershipRefused:

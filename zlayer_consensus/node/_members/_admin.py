@@ -33,7 +33,7 @@ from .._log_limit import LogLimit
 from .._observers import Observers
 from .._upgrades import application_of
 from . import _operations as ops
-from ._address_book import GENERATION, AddressBook
+from ._address_book import AddressBook
 
 
 class _Budget:
@@ -210,11 +210,8 @@ class Admin(Part):
         if address != self._book.address(member):
             self._check_reachable(node_id, address)
         _check_release(node_id, found, membership)
-        new_id = node_id
-        while new_id in membership.members or new_id in membership.tombstones:
-            new_id += GENERATION
         clients = found.client_address or member.client_address
-        successor = Member(new_id, found.incarnation, address, clients, member.name)
+        successor = Member(self._book.successor_id(node_id), found.incarnation, address, clients, member.name)
         await self._change(ReplaceMember(node_id, successor), budget)
 
     def lost_data(self, node_id: int) -> None:

@@ -3,6 +3,10 @@
 A node writes the initial configuration only after every listed member has replied with its incarnation, the same list,
 and either the same configuration, or an empty log and the same release. The cluster id is derived from that
 configuration. So all members compute the same id, and a member whose disk was replaced computes another.
+
+With ``existing``, a node without data asks nobody to bootstrap, and shows its list only to a node that an operator has
+told to. That one node decides: it writes the configuration, with the incarnations that it has just seen. The others
+find it there, as they find any cluster. So no permission is left over that could create a cluster later.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredLock, succeed
 from twisted.python.failure import Failure
 
 from ..._util.backoff import backoff
@@ -31,7 +35,8 @@ from ...raft import NO_LOG, AddLearner, Member, Membership, RaftCore, default_na
 from ...storage import ILogStore
 from .._context import NodeContext, Part
 from .._driver import Driver
-from .._initial_members import InitialMember, cluster_id_of, decode_members, encode_members
+from .._initial_members import BY_COMMAND, InitialMember, cluster_id_of, decode_members, encode_members
+from .._local_member import Outside
 from .._log_limit import LogLimit
 from .._observers import Observers
 from .._problems import RELEASE_DIFFERS, Found
@@ -39,30 +44,27 @@ from .._upgrades import ApplicationVersion
 from ._address_book import AddressBook
 
 
-class _DataLost(Exception):
-    """This node's data directory is empty, but its cluster knows it with another one (H-29, J-11).
+class _NeedsNewId(Exception):
+    """This node's data directory is empty, but its id has been used with another one (H-29, J-11).
 
-    :param member: the node's entry in the cluster's configuration.
-    :param others: the peer addresses of all other members.
-    :param address: the node's own peer address.
-    :param place: where its log is.
+    :param outside: why it is no member, and what the operator can do.
+    :param others: the peer addresses of the cluster's members.
     """
 
-    def __init__(self, cluster_id: bytes, member: Member, others: list[str], address: str, place: str) -> None:
-        super().__init__(cluster_id, member, others, address, place)
-        self.member = member
+    def __init__(self, outside: Outside, others: list[str]) -> None:
+        super().__init__(outside.reason)
+        self.outside = outside
         self.others = others
-        self.text = (
-            f"its data directory is empty, but cluster {cluster_id.hex()} knows it as node {member.node_id} "
-            f"({member.name}), with data"
-        )
-        moved = "" if address == member.peer_address else f" {address}"
-        self.remedy = (
-            f"correct data_dir if {place} is not its data directory, or mount its volume, and restart it; only if the "
-            f"data is lost: zconsensus member replace {member.node_id}{moved}"
-        )
 
 
+_NO_CLUSTER = Outside(
+    "it has no data, and finds no cluster",
+    "if the cluster is new: zconsensus bootstrap; otherwise start the other members, mount the volumes, or restore a "
+    "backup",
+)
+_NOT_WAITING = (
+    "does not wait for this command: it is still starting, or needs existing = true, no join, and a version after 0.2.0"
+)
 _RETRY_FROM = 0.1
 _RETRY_TO = 1.0
 _FIRST_LOG_AFTER = 3.0
@@ -87,13 +89,21 @@ class Bootstrap(Part):
         self._log_store = log_store
         self._book = book
         self._observers = observers
+        self._adopting = DeferredLock()
 
     def adopt(self, cluster_id: bytes, origin: bytes, name: str, node_id: int = 0) -> Deferred[None]:
         """Record durably that this node belongs to a cluster, under this name. A failure stops the node.
 
+        Only the first call has an effect: a leader's message may arrive just as this node finds the cluster itself.
+
         :param origin: the encoded list of the cluster's initial members; empty if this node joins.
         :param node_id: the id that the cluster has given to this node, if it is another one.
         """
+        return self._adopting.run(self._adopt, cluster_id, origin, name, node_id)
+
+    def _adopt(self, cluster_id: bytes, origin: bytes, name: str, node_id: int) -> Deferred[None]:
+        if self._me.identity.cluster_id:
+            return succeed(None)
         mine = replace(
             self._me.identity, node_id=node_id or self._me.node_id, cluster_id=cluster_id, origin=origin, name=name
         )
@@ -112,13 +122,17 @@ class Bootstrap(Part):
         _ = self._log_store.adopt(mine).addCallbacks(adopted, failed).chainDeferred(done)
         return done
 
-    async def bootstrap(self, members: Sequence[InitialMember] | None) -> None:
+    async def bootstrap(self, members: Sequence[InitialMember] | None, existing: bool) -> None:
         """See :meth:`ConsensusNode.bootstrap <zlayer_consensus.node.ConsensusNode.bootstrap>`."""
         self._lifecycle.check_running()
         hints = {member.name: member.peer_address for member in members or ()}
+        alone = InitialMember(self._me.node_id, self._me.address, self._me.client_address, self._me.name)
+        chosen = [alone] if members is None else list(members)
+        if existing:
+            self._book.take_hints(hints)
+            await self._wait_for_cluster(chosen)
+            return
         if not self._me.identity.cluster_id:
-            alone = InitialMember(self._me.node_id, self._me.address, self._me.client_address, self._me.name)
-            chosen = [alone] if members is None else list(members)
             name = self._check_list(chosen)
             listed = encode_members(self._config.cluster_name, chosen)
             while self._me.initial_members == listed:  # another call has asked for the same
@@ -128,13 +142,70 @@ class Bootstrap(Part):
             if not self._me.identity.cluster_id:
                 try:
                     await self._start_with(chosen, listed, name)
-                except _DataLost as lost:
+                except _NeedsNewId as lost:
                     self._me.given_name = name
                     await self._come_back(lost, hints.values())
                 self._book.take_hints(hints)  # the cluster may be old, and its members may have moved
                 return
         self._book.take_hints(hints)
         await self._finish_interrupted()
+
+    async def _wait_for_cluster(self, members: list[InitialMember]) -> None:
+        """Join the cluster of these members, which :meth:`create_cluster` may have yet to create."""
+        me = self._me
+        me.given_name = me.given_name or next((each.name for each in members if each.node_id == me.node_id), "")
+        me.awaited_members = encode_members(self._config.cluster_name, members)
+        await self.join([each.peer_address for each in members if each.peer_address != me.address])
+
+    async def create_cluster(self) -> None:
+        """See :meth:`ConsensusNode.create_cluster <zlayer_consensus.node.ConsensusNode.create_cluster>`."""
+        self._lifecycle.check_running()
+        _check_blank(self._me.node_id, self._me.identity.cluster_id)
+        if not self._me.awaited_members:
+            raise MembershipRefused("invalid", f"node {self._me.node_id} {_NOT_WAITING}")
+        try:
+            initial = await self._check_members(self._me.awaited_members)
+        except BootstrapMismatch as error:
+            raise MembershipRefused("invalid", error.detail) from error
+        self._log.info("node {node} was told to bootstrap the cluster", node=self._me.node_id)
+        # In the background, so that a caller that gives up does not interrupt the writes.
+        _ = self._lifecycle.background(lambda: self._start_awaited(initial), "bootstrapping the cluster")
+        await self._observers.until(lambda status: status.durable > 0)
+
+    async def _check_members(self, listed: bytes) -> Membership:
+        """Ask each member once; return the initial configuration if all have no data, and agree with this node."""
+        members, release = decode_members(listed)[1], self._node.release
+        self._check_list(members)
+        found, missing = {self._me.node_id: self._me.identity.incarnation}, []
+        for member in members:
+            if member.node_id == self._me.node_id:
+                continue
+            reply = await self._ask(member, listed)
+            if isinstance(reply, str):
+                missing.append(f"{_where(member)} {reply}")
+                continue
+            _check_blank(reply.node_id, reply.cluster_id)
+            if (reply.name, reply.peer_address) != (member.name, member.peer_address):
+                raise BootstrapMismatch(
+                    f"{_where(member)} is {member.name} in the list, but calls itself {reply.name} at "
+                    f"{reply.peer_address}"
+                )
+            if difference := _difference(reply, release):
+                raise BootstrapMismatch(f"node {member.node_id} {difference}")
+            found[member.node_id] = reply.incarnation
+        if missing:
+            raise MembershipRefused("unreachable", "; ".join(missing))
+        return _initial(members, found, release)
+
+    async def _start_awaited(self, initial: Membership) -> None:
+        """Write the first entry of the cluster for which this node waits, unless that is under way or too late."""
+        me = self._me
+        if not (me.initial_members or me.identity.cluster_id):
+            me.initial_members = me.awaited_members  # it follows no leader meanwhile
+            try:
+                await self._start(initial, me.awaited_members, me.name)
+            finally:
+                me.initial_members = b""
 
     async def _start_with(self, members: list[InitialMember], listed: bytes, name: str) -> None:
         self._me.initial_members = listed
@@ -204,10 +275,7 @@ class Bootstrap(Part):
                     self._problems.resolve(RELEASE_DIFFERS, str(member.node_id))
                     found[member.node_id] = reply.incarnation
             if len(found) == len(members):
-                voters = [
-                    Member(m.node_id, found[m.node_id], m.peer_address, m.client_address, m.name) for m in members
-                ]
-                return Membership.initial(voters, release.levels, release.schema)
+                return _initial(members, found, release)
             if missing:
                 self._log_waiting(log_limit, "the other initial members", missing)
             await self._lifecycle.sleep(next(delays))
@@ -242,9 +310,9 @@ class Bootstrap(Part):
 
     async def _ask(self, member: InitialMember, listed: bytes) -> IdentifyReply | str:
         """Return a member's reply, or the reason to ask again."""
-        where = _where(member)
+        where, by_command = _where(member), bool(self._me.awaited_members)
         try:
-            reply = await self._book.identify(member.peer_address, 0, listed, member.name)
+            reply = await self._book.identify(member.peer_address, 0, BY_COMMAND if by_command else listed, member.name)
         except PeerUnreachable as error:
             return f"does not respond ({error.reason})"
         except (NodeStopped, Overloaded) as error:
@@ -261,7 +329,7 @@ class Bootstrap(Part):
         if not reply.members and not reply.membership:
             if reply.cluster_id:  # it has joined, and its log is empty
                 return f"belongs to cluster {reply.cluster_id.hex()}, but does not know its members yet"
-            return "runs, but has not been told to bootstrap the cluster"
+            return _NOT_WAITING if by_command else "runs, but has not been told to bootstrap the cluster"
         if reply.members != listed and not reply.membership:
             difference = _list_difference(reply.members, listed)
             raise BootstrapMismatch(f"{where} was given another list of members: {difference}")
@@ -278,8 +346,7 @@ class Bootstrap(Part):
                 f"has no member {self._me.node_id}"
                 ": start this node with 'join' instead of a list of members, and add it at a member of that cluster"
             )
-        is_first = cluster_id_of(decode_members(listed)[0], membership) == reply.cluster_id
-        return membership if is_first and reply.members == listed else reply
+        return membership if _is_initial(membership, reply, listed) else reply
 
     def _configuration_in(self, reply: IdentifyReply, name: str) -> tuple[Membership, Member | None]:
         """Decode the configuration in a reply; return it, and this node's entry if there is one.
@@ -287,7 +354,8 @@ class Bootstrap(Part):
         The incarnation decides: a cluster that has replaced this node's lost data directory has given it another id.
 
         :param name: this node's name.
-        :raises NodeRemoved: if the configuration has this node's id among its tombstones.
+        :raises _NeedsNewId: if this node has no data, and a member has its name, or a former member had its id.
+        :raises NodeRemoved: if its id was removed after this node had found the cluster.
         :raises BootstrapMismatch: if the id belongs to another member.
         :raises WrongApplication, ClusterTooOld: if this node cannot apply the cluster's commands.
         """
@@ -306,17 +374,31 @@ class Bootstrap(Part):
         known = next((member for member in members.values() if member.name == name), None)
         if known is None and same_id is not None and same_id.name == default_name(node_id):
             known = same_id  # it was given its name after the cluster began
+        others = [member.peer_address for member in members.values() if member is not known]
         if known is not None:
-            others = [member.peer_address for member in members.values() if member is not known]
-            raise _DataLost(reply.cluster_id, known, others, self._me.address, self._log_store.location)
+            raise _NeedsNewId(self._data_lost(reply.cluster_id, known), others)
         if same_id is not None:
             raise BootstrapMismatch(f"the id {node_id} belongs to {same_id.name}; give this node, {name}, another one")
-        if node_id in membership.tombstones:
+        if node_id not in membership.tombstones:
+            return membership, None
+        if self._me.identity.cluster_id:
             raise NodeRemoved(node_id)
-        return membership, None
+        reason = f"node {node_id} was removed from the cluster, and it waits to be added under a new id"
+        raise _NeedsNewId(Outside(reason, f"zconsensus member add {name} {self._me.address}"), others)
 
-    async def _come_back(self, lost: _DataLost, addresses: Iterable[str]) -> None:
-        """Wait until the cluster has replaced this node's lost data directory: then the node has another id there.
+    def _data_lost(self, cluster_id: bytes, member: Member) -> Outside:
+        """Say that this node has lost the data with which its cluster knows it as ``member``."""
+        moved = "" if self._me.address == member.peer_address else f" {self._me.address}"
+        return Outside(
+            f"its data directory is empty, but cluster {cluster_id.hex()} knows it as node {member.node_id} "
+            f"({member.name}), with data",
+            f"correct data_dir if {self._log_store.location} is not its data directory, or mount its volume, and "
+            f"restart it; only if the data is lost: zconsensus member replace {member.node_id}{moved}",
+            has_lost_data=True,
+        )
+
+    async def _come_back(self, lost: _NeedsNewId, addresses: Iterable[str]) -> None:
+        """Wait until a cluster has this node's empty data directory: after ``replace`` or ``add``, under another id.
 
         It neither votes nor begins a log under its old id, whose promises it has forgotten (H-29). Should the volume
         with its data be mounted late, the next start finds it.
@@ -324,25 +406,30 @@ class Bootstrap(Part):
         :param addresses: further peer addresses at which to ask.
         """
         where = [*addresses]
-        while True:
-            self._me.outside, self._me.remedy = lost.text, lost.remedy
+        while not self._me.identity.cluster_id:
+            self._me.outside = lost.outside
             await self._lifecycle.sleep(_RETRY_TO)
             for address in dict.fromkeys([*lost.others, *where]):
-                if address == self._me.address:
+                if address == self._me.address or self._me.identity.cluster_id:
                     continue
                 try:
                     reply = await self._book.identify(address)
-                    known = reply.cluster_id and reply.membership
-                    own = self._configuration_in(reply, self._me.name)[1] if known else None
-                except _DataLost as error:
+                    if reply.cluster_id and reply.membership:
+                        membership, own = self._configuration_in(reply, self._me.name)
+                        if own is not None:
+                            await self._enter(reply, membership, own)
+                except _NeedsNewId as error:
                     lost = error
                 except (PeerUnreachable, PeerRefused, NodeStopped, Overloaded):
                     pass
-                else:
-                    if own is not None:
-                        await self._belong_to(reply.cluster_id, b"", own.name, own.node_id)
-                        self._me.outside = self._me.remedy = ""
-                        return
+        self._me.outside = None
+
+    async def _enter(self, reply: IdentifyReply, membership: Membership, own: Member) -> None:
+        """Adopt the cluster of a node whose configuration has this node's data directory."""
+        if self._me.awaited_members and _is_initial(membership, reply, self._me.awaited_members):
+            await self._start_awaited(membership)  # so that it can be elected, should that node fail now
+        else:
+            await self.adopt(reply.cluster_id, b"", own.name, own.node_id)
 
     async def _start(self, found: Membership | IdentifyReply, listed: bytes, name: str) -> None:
         """Adopt the cluster durably, then write its first entry: the initial configuration."""
@@ -355,15 +442,15 @@ class Bootstrap(Part):
         self._node.release.check_cluster(found)  # another member may have written it
         cluster_id = cluster_id_of(decode_members(listed)[0], found)
         await self._belong_to(cluster_id, listed, name)
-        if self._core.last == NO_LOG and not self._core.membership.members:
+        # Without an origin, a leader was faster, and sends the log.
+        if self._me.identity.origin and self._core.last == NO_LOG and not self._core.membership.members:
             self._driver.bootstrap(found)
             await self._observers.until(lambda metrics: metrics.durable > 0)
 
     async def _belong_to(self, cluster_id: bytes, listed: bytes, name: str, node_id: int = 0) -> None:
+        await self.adopt(cluster_id, listed, name, node_id)
         identity = self._me.identity
-        if not identity.cluster_id:
-            await self.adopt(cluster_id, listed, name, node_id)
-        elif identity.cluster_id != cluster_id:
+        if identity.cluster_id != cluster_id:
             raise BootstrapMismatch(
                 f"this node began to bootstrap cluster {identity.cluster_id.hex()}, but its members now make up "
                 f"cluster {cluster_id.hex()}: the data directory of one of them was replaced since, or the "
@@ -381,15 +468,17 @@ class Bootstrap(Part):
         while not self._core.membership.members:
             try:
                 reasons = await self._find_cluster(addresses)
-            except _DataLost as lost:
+            except _NeedsNewId as lost:
                 await self._come_back(lost, addresses)
                 break
             if reasons is None:
                 break
+            if self._me.awaited_members and not self._me.identity.cluster_id:
+                self._me.outside = _NO_CLUSTER
             self._log_waiting(log_limit, "a cluster to join", reasons)
             await self._lifecycle.sleep(next(delays))
         await self._observers.until(lambda status: status.member(self._me.node_id) is not None)
-        self._me.outside = self._me.remedy = ""
+        self._me.outside = None
 
     async def _find_cluster(self, addresses: Sequence[str]) -> list[str] | None:
         """Ask each address once, and adopt the first cluster found; return the reasons if there is none."""
@@ -406,15 +495,32 @@ class Bootstrap(Part):
             if not reply.membership:
                 reasons.append(f"node {reply.node_id} at {address} does not know the members of its cluster yet")
                 continue
-            _, own = self._configuration_in(reply, self._me.name)
-            if not self._me.identity.cluster_id:
-                known = (self._me.name, 0) if own is None else (own.name, own.node_id)
-                await self.adopt(reply.cluster_id, b"", *known)
+            membership, own = self._configuration_in(reply, self._me.name)
             if own is None:
-                self._me.outside = "it waits to be added to the cluster"
-                self._me.remedy = f"zconsensus member add {self._me.node_id} {self._me.address}"
+                await self.adopt(reply.cluster_id, b"", self._me.name)
+                remedy = f"zconsensus member add {self._me.node_id} {self._me.address}"
+                self._me.outside = Outside("it waits to be added to the cluster", remedy)
+            else:
+                self._me.outside = None
+                await self._enter(reply, membership, own)
             return None
         return reasons
+
+
+def _initial(members: list[InitialMember], incarnations: dict[int, bytes], release: ApplicationVersion) -> Membership:
+    """Return the first configuration of a cluster."""
+    voters = [Member(m.node_id, incarnations[m.node_id], m.peer_address, m.client_address, m.name) for m in members]
+    return Membership.initial(voters, release.levels, release.schema)
+
+
+def _is_initial(membership: Membership, reply: IdentifyReply, listed: bytes) -> bool:
+    """Return whether the configuration in a reply is the first one of a cluster with this list of members."""
+    return reply.members == listed and cluster_id_of(decode_members(listed)[0], membership) == reply.cluster_id
+
+
+def _check_blank(node_id: int, cluster_id: bytes) -> None:
+    if cluster_id:
+        raise MembershipRefused("exists", f"node {node_id} belongs to cluster {cluster_id.hex()} already")
 
 
 def _difference(reply: IdentifyReply, release: ApplicationVersion) -> str:
