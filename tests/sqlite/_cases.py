@@ -39,6 +39,16 @@ class MachineTestCase(SynchronousTestCase):
             machine._changes, executor.held = HeldExecutor(held=False), True
         return machine
 
+    def connect_queries(self) -> None:
+        """Let the held threads for queries open their connections, so that further queries start at once."""
+        threads = self.machine._jobs._query_threads
+        for _ in threads:
+            _ = start_query(self.machine, bool)
+        for thread in threads:
+            thread.release()
+        for thread in threads:
+            thread.held = True
+
     def evaluate(self, *command: Any, index: int = 2) -> tuple[Any, Evaluation]:
         """Evaluate a function or statements; return its result or the rows of the last one, and the evaluation."""
 

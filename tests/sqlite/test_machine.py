@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 import sqlite3
+import tracemalloc
+from collections.abc import Iterator
 from functools import partial
 from itertools import pairwise
 from operator import methodcaller
@@ -13,11 +16,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import apsw
 from twisted.internet.defer import CancelledError, Deferred, execute, succeed
 
 from zlayer_consensus import ConfigError, DomainError, Overloaded
 from zlayer_consensus.errors import RequestRefused, StorageFailed, StorageFull
 from zlayer_consensus.sqlite import Database, _contents, _jobs
+from zlayer_consensus.sqlite._console import run_sql
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
 from ..kits.sqlite import HeldExecutor, damage_index, fill_disk, other_library, start_query
@@ -134,6 +139,27 @@ class CommandTests(MachineTestCase):
         for sql in ("CREATE INDEX i ON t (json_array(value))", "ALTER TABLE t ADD c AS (json_quote(value))"):
             self.assertRaises(sqlite3.NotSupportedError, self.apply, sql)
         self.apply("CREATE TABLE u (a DEFAULT (json_array()))", "CREATE INDEX i ON t (value ->> 'a')")
+
+    def test_column_that_would_change_the_meaning_of_a_definition_is_refused(self) -> None:
+        """The index would no longer match its table, and the next snapshot would call that damage."""
+        self.apply(
+            "CREATE TABLE u (a, b, c AS (false))",
+            "CREATE INDEX by_c ON u (c)",
+            "CREATE INDEX some ON u (a) WHERE TRUE AND oid > 0",
+            'CREATE TABLE "v\'s" (a, "true")',
+            'CREATE INDEX other ON "v\'s" (a) WHERE true',
+            "INSERT INTO u VALUES (1, 0)",
+        )
+        for sql in (
+            'ALTER TABLE u ADD COLUMN "true"',
+            "ALTER TABLE main.U ADD 'False' DEFAULT 1",
+            "ALTER TABLE u RENAME COLUMN b TO oid",
+            "ALTER TABLE u RENAME b TO [true]",
+            "ALTER TABLE 'v''s' DROP COLUMN true",
+        ):
+            self.assertRaises(sqlite3.NotSupportedError, self.apply, sql)
+        self.apply("ALTER TABLE t ADD false DEFAULT true", "ALTER TABLE t DROP false", "ALTER TABLE u RENAME TO oid")
+        self.assert_usable()
 
     def test_table_with_the_most_columns_can_be_hashed(self) -> None:
         self.apply(f"CREATE TABLE u ({', '.join(f'c{n}' for n in range(2000))})", "INSERT INTO u DEFAULT VALUES")
@@ -273,6 +299,8 @@ class ReadTests(MachineTestCase):
         expected = self.successResultOf(self.machine.state_digest())
         other, threads = self.machine, HeldExecutor()
         self.machine = self.make(threads)
+        self.machine._jobs._query_threads = [threads]
+        self.connect_queries()
         read, digest = start_query(self.machine, rows), self.machine.state_digest()
         snapshot = self.machine.snapshot()
         self.assertIsInstance(next(snapshot), Deferred)
@@ -293,12 +321,100 @@ class ReadTests(MachineTestCase):
         self.assertEqual(found, [])
 
 
+class QueryConnectionTests(MachineTestCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.apply("INSERT INTO t (id) VALUES (1), (2), (3)")
+        self.opened: list[Any] = []
+        self.patch(apsw, "connection_hooks", [self.opened.append])
+
+    def test_queries_share_a_connection_and_see_new_rows_and_columns(self) -> None:
+        self.assertEqual(self.successResultOf(start_query(self.machine, lambda db: rows(db)[0])), (1, None))
+        self.failureResultOf(start_query(self.machine, methodcaller("execute", "SELECT nothing")), sqlite3.Error)
+        self.apply("DELETE FROM t WHERE id > 1", "ALTER TABLE t ADD other DEFAULT 5")
+        self.opened.clear()
+        found = self.successResultOf(
+            start_query(self.machine, lambda db: list(db.execute("SELECT * FROM t").into(dict)))
+        )
+        self.assertEqual((found, self.opened), ([{"id": 1, "value": None, "other": 5}], []))
+
+    def test_connection_is_opened_in_a_thread_and_again_if_a_snapshot_was_restored_meanwhile(self) -> None:
+        empty, thread = list(self.make().snapshot()), HeldExecutor()
+        self.machine._jobs._query_threads = [thread]
+        self.opened.clear()
+        query = start_query(self.machine, rows)
+        self.assertEqual(self.opened, [])
+        self.successResultOf(restore_snapshot(self.machine, empty))
+        thread.release()
+        self.assertEqual(self.successResultOf(query), [])
+
+    def test_query_after_a_restore_sees_the_new_database(self) -> None:
+        self.successResultOf(start_query(self.machine, rows))
+        self.successResultOf(restore_snapshot(self.machine, list(self.make().snapshot())))
+        self.assertRaises(apsw.ConnectionClosedError, self.opened[0].execute, "SELECT 1")
+        self.assertEqual(self.successResultOf(start_query(self.machine, rows)), [])
+
+    def test_query_fails_if_its_connection_cannot_be_opened(self) -> None:
+        os.remove(self.machine._reader.path)
+        self.failureResultOf(start_query(self.machine, rows), sqlite3.OperationalError)
+
+    def test_what_a_query_has_kept_does_not_affect_later_ones(self) -> None:
+        unread = self.successResultOf(start_query(self.machine, methodcaller("execute", "SELECT * FROM t")))
+        db = self.successResultOf(start_query(self.machine, lambda db: db))
+        self.assertRaises(sqlite3.ProgrammingError, db.execute, "SELECT * FROM t")
+        self.apply("DELETE FROM t")
+        self.assertEqual(self.successResultOf(start_query(self.machine, rows)), [])
+        self.assertRaises(sqlite3.Error, unread.fetchall)
+
+
+class ConsoleTests(MachineTestCase):
+    """The SQL of an operator."""
+
+    LONG = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) "
+    WIDE = "SELECT " + ", ".join(["zeroblob(60000000)"] * 8)
+
+    def read(self, sql: str) -> Deferred[Any]:
+        return start_query(self.machine, lambda db: json.loads(run_sql(db, sql, may_write=False)))
+
+    def write(self, sql: str) -> Any:
+        return self.apply(lambda db: json.loads(run_sql(db, sql, may_write=True)))
+
+    @contextlib.contextmanager
+    def little_memory(self) -> Iterator[None]:
+        tracemalloc.start()
+        try:
+            yield
+            self.assertLess(tracemalloc.get_traced_memory()[1], 10 << 20)
+        finally:
+            tracemalloc.stop()
+
+    def test_write_keeps_only_the_rows_that_it_shows_and_changes_all(self) -> None:
+        with self.little_memory():
+            selected = self.write(f"{self.LONG} SELECT zeroblob(200000) FROM n")
+            inserted = self.write(f"{self.LONG} INSERT INTO t (id) SELECT i FROM n RETURNING zeroblob(200000)")
+        self.assertEqual([(len(each["rows"]), each["more"]) for each in (selected, inserted)], [(2, True)] * 2)
+        self.assertEqual((inserted["changed"], len(self.select())), (200, 200))
+
+    def test_wide_row_is_refused_before_it_is_in_memory(self) -> None:
+        with self.little_memory():
+            self.assertEqual(self.failureResultOf(self.read(self.WIDE), DomainError).value.reason, "invalid_sql")
+            self.assertEqual(self.assertRaises(DomainError, self.write, self.WIDE).reason, "invalid_sql")
+
+    def test_methods_of_the_application_do_not_get_these_limits(self) -> None:
+        wide, large = "SELECT " + ", ".join(["1"] * 1000), "SELECT length(randomblob(1000000))"
+        self.successResultOf(self.read(wide))
+        self.successResultOf(start_query(self.machine, lambda db: db.execute(large).fetchall()))
+        self.write(wide)
+        self.assertEqual(len(self.apply(large, f"{self.LONG} SELECT zeroblob(10000) FROM n")), 200)
+
+
 class QueryThreadTests(MachineTestCase):
     """Each thread for queries is held until the test releases it."""
 
     def setUp(self) -> None:
         super().setUp()
         self.threads = self.machine._jobs._query_threads = [HeldExecutor() for _ in range(4)]
+        self.connect_queries()
         self.wal = Path(f"{self.machine._reader.path}-wal")
         self.patch(shutil, "disk_usage", lambda path: SimpleNamespace(free=(200 << 20) - self.wal.stat().st_size))
 
@@ -306,8 +422,8 @@ class QueryThreadTests(MachineTestCase):
         for _ in range(megabytes):
             self.apply("REPLACE INTO t VALUES (1, zeroblob(1 << 20))", "UPDATE t SET value = value || 1")
 
-    def test_query_beyond_64_concurrent_queries_is_refused_as_overloaded(self) -> None:
-        queries = [start_query(self.machine, bool).addErrback(lambda _: None) for _ in range(64)]
+    def test_query_beyond_1024_concurrent_queries_is_refused_as_overloaded(self) -> None:
+        queries = [start_query(self.machine, bool).addErrback(lambda _: None) for _ in range(1024)]
         self.assertRaises(Overloaded, start_query, self.machine, bool)
         queries[-1].cancel()
         _ = start_query(self.machine, bool).addErrback(lambda _: None)
@@ -471,6 +587,7 @@ class SnapshotTests(MachineTestCase):
         self.apply("INSERT INTO t VALUES (1, 1)")
         threads = HeldExecutor()
         self.machine._jobs._query_threads = [threads]
+        self.connect_queries()
         query = start_query(self.machine, rows)
         self.successResultOf(restore_snapshot(self.machine, empty))
         threads.release()

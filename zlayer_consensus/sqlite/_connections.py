@@ -9,17 +9,31 @@ from contextlib import closing, contextmanager, suppress
 from functools import lru_cache, partial
 from itertools import islice, pairwise
 from secrets import token_hex
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import apsw
 
-from ._database import SCHEMA_PRAGMAS, Database, InvalidValue, Parameters, Rows, as_storable, statements_of, words_of
+from ._database import (
+    SCHEMA_PRAGMAS,
+    Database,
+    InvalidValue,
+    Parameters,
+    Rows,
+    Take,
+    as_storable,
+    statements_of,
+    words_of,
+)
 from ._functions import MAX_ARGUMENTS, UNSAFE
 from ._library import WriterVfs, translated
+
+T = TypeVar("T")
 
 RECORDS: Final = "zconsensus_records"
 """Our table. The application cannot use it: a command would see it change at different moments on each member."""
 MAX_ROW_BYTES: Final = 64 << 20
+_RESTRICTED_ROW_BYTES: Final = 2 * MAX_ROW_BYTES
+"""SQLite limits each value of a result, but not their sum. So a restricted statement shares this among its columns."""
 _STEPS_PER_CHECK: Final = 100_000
 """How many instructions SQLite executes between two checks for an interruption that came just before its statement."""
 _MARK: Final = f" -- {token_hex(8)}"
@@ -54,6 +68,8 @@ class Connection(Database):
         self.is_interrupted = False
         self._trusted = False
         self._explanation = ""
+        self._take: Take | None = None
+        """Selects the rows to keep while statements are restricted."""
         self._closing = threading.Lock()
         flags = apsw.SQLITE_OPEN_READWRITE | (apsw.SQLITE_OPEN_CREATE if vfs else 0)
         with as_sqlite3():
@@ -112,12 +128,20 @@ class Connection(Database):
         sql, _ = single_statement(sql)
         return Rows(*self._start(sql, parameters))
 
+    def _restrict(self, take: Take | None) -> None:
+        """See :meth:`Database._restrict`. None ends the restriction."""
+        self._take = take
+        self.raw.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)
+
     def _start(self, sql: str, parameters: Parameters) -> tuple[Iterable[Any], Callable[[], list[str]]]:
         """Run a statement; return its rows, and a function for the names of its columns."""
         if self.is_interrupted:
             raise sqlite3.OperationalError("interrupted")
         self._explanation = ""
         try:
+            if self._take is not None:
+                share = _RESTRICTED_ROW_BYTES // max(1, len(self._compile(sql, parameters)))
+                self.raw.limit(apsw.SQLITE_LIMIT_LENGTH, min(share, MAX_ROW_BYTES))
             cursor = self.raw.execute(sql, parameters)
             try:
                 columns = partial(_names_in, cursor.get_description())
@@ -129,7 +153,12 @@ class Connection(Database):
 
     def _fetch(self, cursor: apsw.Cursor, sql: str, parameters: Parameters) -> Iterable[Any]:
         try:
-            return cursor.fetchall()
+            if self._take is None:
+                return cursor.fetchall()
+            writes, rows = not cursor.is_readonly, list(self._take(cursor))
+            if writes:
+                skip_rows(cursor)
+            return rows
         finally:
             cursor.close()  # an unfinished statement would keep its transaction open
 
@@ -204,6 +233,30 @@ class Connection(Database):
             self.raw.close(True)
 
 
+class Handle(Database):
+    """The database as one method gets it. Its connection serves other methods afterwards.
+
+    :param execute: gets this object, and a statement with its parameters.
+    """
+
+    def __init__(self, connection: Connection, execute: Callable[[Handle, str, Parameters], Rows]) -> None:
+        self._connection = connection
+        self._execute = execute
+        self.is_valid = True
+
+    def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
+        """See :meth:`Database.execute`."""
+        return self._execute(self, sql, parameters)
+
+    def _restrict(self, take: Take) -> None:
+        self._connection._restrict(take)
+
+    def check(self) -> None:
+        """Refuse a statement after the method has returned."""
+        if not self.is_valid:
+            raise sqlite3.ProgrammingError("the database is used after the function that got it has returned")
+
+
 class Reader(Connection):
     """A connection that cannot write."""
 
@@ -246,11 +299,28 @@ class Reader(Connection):
 
 
 class ThreadReader(Reader):
-    """A reader for one job in a thread. It sees the state at its creation, and fetches rows as they are needed."""
+    """A reader for one job at a time, in a thread. It fetches rows as they are needed."""
 
-    def __init__(self, path: str) -> None:
-        super().__init__(path)
-        self.begin()
+    def lend(self, read: Callable[[Database], T]) -> T:
+        """Call a function of the application with the database."""
+        db = Handle(self, self._execute_for)
+        try:
+            return read(db)
+        finally:
+            db.is_valid = False
+
+    def _execute_for(self, db: Handle, sql: str, parameters: Parameters) -> Rows:
+        db.check()
+        return self.execute(sql, parameters)
+
+    def end(self) -> bool:
+        """End the transaction; return whether another job may follow. Unread rows that were kept prevent that."""
+        with self._in_use, suppress(sqlite3.Error):
+            if not self.is_interrupted:
+                self._restrict(None)
+                self.run("ROLLBACK")
+                return self.raw.txn_state() == apsw.SQLITE_TXN_NONE
+        return False
 
     def _start(self, sql: str, parameters: Parameters) -> tuple[Iterable[Any], Callable[[], list[str]]]:
         with self._in_use:
@@ -272,6 +342,12 @@ class ThreadReader(Reader):
             if row is None:
                 return
             yield row
+
+
+def skip_rows(cursor: apsw.Cursor) -> None:
+    """Run a statement to its end without keeping its rows."""
+    for _ in cursor:
+        pass
 
 
 def _names_in(description: Iterable[tuple[str, str]]) -> list[str]:

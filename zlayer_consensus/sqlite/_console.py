@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import math
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Any, Final
 
 from ..errors import DomainError
@@ -26,6 +27,7 @@ def run_sql(db: Database, script: str, may_write: bool) -> str:
             "invalid_sql", f"expected one statement, not {len(statements)}; only a write may have several"
         )
     rows: Rows = Rows((), list)
+    db._restrict(_candidates)
     try:
         check_script(script)
         for number, (_, statement) in enumerate(statements, 1):
@@ -37,7 +39,22 @@ def run_sql(db: Database, script: str, may_write: bool) -> str:
     except (sqlite3.Error, ValueError) as error:  # the latter for a null character
         is_write = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_READONLY and not may_write
         problem = "this statement writes; if you mean that, use --write" if is_write else str(error)
+        if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_TOOBIG:
+            problem += "; with fewer columns in the result, each value may be larger"
         raise DomainError("invalid_sql", where + problem) from None
+
+
+def _candidates(rows: Iterable[Any]) -> Iterator[Any]:
+    """Yield rows up to the first one that certainly does not fit into a response."""
+    size = 0
+    for row in islice(rows, _MAX_ROWS + 1):
+        yield row
+        if (size := size + _least_size(row)) > _MAX_BYTES:
+            return
+
+
+def _least_size(row: Any) -> int:
+    return sum(len(each) if isinstance(each, str | bytes) else 1 for each in row)
 
 
 def _first_rows(rows: Iterable[Any]) -> tuple[list[list[Any]], bool]:
@@ -45,9 +62,10 @@ def _first_rows(rows: Iterable[Any]) -> tuple[list[list[Any]], bool]:
     shown: list[list[Any]] = []
     size = 0
     for row in rows:
+        if len(shown) == _MAX_ROWS or _least_size(row) > _MAX_BYTES:
+            return shown, True
         values = [_plain(each) for each in row]
-        size += len(json.dumps(values))
-        if len(shown) == _MAX_ROWS or size > _MAX_BYTES:
+        if (size := size + len(json.dumps(values))) > _MAX_BYTES:
             return shown, True
         shown.append(values)
     return shown, False
@@ -55,7 +73,5 @@ def _first_rows(rows: Iterable[Any]) -> tuple[list[list[Any]], bool]:
 
 def _plain(value: object) -> object:
     if isinstance(value, bytes):
-        return {"hex": value[:_MAX_BYTES].hex()}  # a longer one does not fit anyway
-    if isinstance(value, str):
-        return value[:_MAX_BYTES]
+        return {"hex": value.hex()}
     return repr(value) if isinstance(value, float) and not math.isfinite(value) else value

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from ._changes import Values
 
 Parameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
+Take: TypeAlias = Callable[[Iterable[Any]], Iterable[Any]]
+"""Gets the rows of a statement, and yields those that are wanted."""
 _Row = TypeVar("_Row", default=Any)
 _T = TypeVar("_T")
 
@@ -40,7 +42,7 @@ _TOKEN: Final = re.compile(
     re.ASCII | re.DOTALL,
 )
 """A comment, or a token of SQL in the first group."""
-_LOWER_CASE: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
+LOWER_CASE: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
 """As in SQLite. For other letters, the result would depend on the version of Python."""
 _PARAMETER: Final = re.compile(r"[:@$?]([\w$\x80-\U0010ffff]+)", re.ASCII)
 _PLAIN: Final = frozenset([type(None), int, float, str, bytes])
@@ -123,10 +125,10 @@ def words_of(sql: str, keywords: Container[str] = ()) -> Iterator[str]:
         if token[0] == "'" or (word == "default" and token[0] in '"`['):  # it is a text
             word = token
         elif token[0] in '"`[':
-            word = token[1:-1].replace(2 * token[-1], token[-1]).translate(_LOWER_CASE)
+            word = token[1:-1].replace(2 * token[-1], token[-1]).translate(LOWER_CASE)
             word = f'"{word}"' if word in keywords else word
         else:
-            word = token.translate(_LOWER_CASE)
+            word = token.translate(LOWER_CASE)
         yield word
 
 
@@ -267,6 +269,10 @@ class Database:
                 rule = "each command is a transaction, which is committed if it returns, and rolled back if it raises"
                 raise AttributeError(f"the database has no {name}(): {rule}")
             return object.__getattribute__(self, name)
+
+    def _restrict(self, take: Take) -> None:
+        """Limit the memory for the further results of this method: keep only some rows, and refuse very wide ones."""
+        raise NotImplementedError
 
 
 Migration: TypeAlias = str | Callable[[Database, "ApplyContext"], object]

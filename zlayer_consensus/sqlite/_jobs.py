@@ -11,7 +11,6 @@ import shutil
 import sqlite3
 from collections import deque
 from collections.abc import Callable
-from contextlib import closing
 from math import inf
 from threading import Lock, Thread, current_thread
 from typing import Any, Final, TypeVar
@@ -24,13 +23,14 @@ from ..errors import NodeStopped, Overloaded, RequestRefused
 from ..storage import IExecutor
 from ._connections import Reader, ThreadReader
 from ._contents import CHECKPOINT_PAGES, checkpoint
+from ._database import Database
 from ._writer import Writer
 
 T = TypeVar("T")
 
 _QUERY_THREADS: Final = 4
-_MAX_QUERIES: Final = 64
-"""How many queries may run or wait."""
+_MAX_QUERIES: Final = 1024
+"""How many queries may run or wait. One client sends up to 256 at a time."""
 _WAIT_BYTES: Final = 1 << 30
 _WAIT_SHARE, _INTERRUPT_SHARE = 1 / 16, 1 / 3
 """New queries wait if the log has ``_WAIT_BYTES``, or the first share of the space that it could take. At the second,
@@ -44,7 +44,7 @@ _KEPT_BYTES: Final = 16 << 20
 class _Job(Deferred[Any]):
     """Work with a connection of its own. Cancelling it interrupts the work."""
 
-    def __init__(self, work: Callable[[Reader], object]) -> None:
+    def __init__(self, work: Callable[[Any], object]) -> None:
         super().__init__(type(self).interrupt)  # type: ignore[arg-type]  # the canceller gets this object
         self.work = work
         self.reader: Reader | None = None
@@ -63,19 +63,19 @@ class _Query(_Job):
     :param on_interrupt: called when an exception was raised in its thread.
     """
 
-    def __init__(self, read: Callable[[Reader], object], on_interrupt: Callable[[_Query], object]) -> None:
+    def __init__(self, read: Callable[[Database], object], on_interrupt: Callable[[_Query], object]) -> None:
         super().__init__(self._read_in_thread)
         self._read, self._on_interrupt = read, on_interrupt
         self._thread: Thread | None = None
         self._leaving = Lock()
         """Ensures that the exception is raised during this job, and not in the executor."""
 
-    def _read_in_thread(self, reader: Reader) -> object:
+    def _read_in_thread(self, reader: ThreadReader) -> object:
         try:
             self._thread, reader.may_be_abandoned = current_thread(), True
             if reader.is_interrupted:
                 raise sqlite3.OperationalError("interrupted")
-            return self._read(reader)
+            return reader.lend(self._read)
         finally:
             with self._leaving:
                 self._thread = None
@@ -99,12 +99,14 @@ class Jobs:
 
     :ivar path: the file of the current database.
     :ivar writer: its connection; None once it is closed.
+    :ivar connections: those to that database which wait for a query. A new one has to read the whole schema.
     :ivar applying: how many batches a thread has yet to apply with that connection.
     """
 
     def __init__(self, make_executor: Callable[[str], IExecutor]) -> None:
         self.path = ""
         self.writer: Writer | None = None
+        self.connections: list[ThreadReader] = []
         self.applying = 0
         self._make_executor = make_executor
         self._checkpoints = make_executor("sqlite checkpoints")
@@ -121,18 +123,20 @@ class Jobs:
         if self._closed:
             raise NodeStopped(None)
         job = _Job(work)
-        self._run(job, executor, lambda: ThreadReader(path or self.path))
+        self._run(job, executor, lambda: _begun(ThreadReader(path or self.path)))
         return job
 
-    def query(self, read: Callable[[Reader], T]) -> Deferred[T]:
+    def query(self, read: Callable[[Database], T]) -> Deferred[T]:
         """Call ``read`` in the next thread that is free, with the state of that moment.
 
         :raises Overloaded: if too many queries run or wait.
         """
         if self._closed:
             raise NodeStopped(None)
-        self._waiting = deque(job for job in self._waiting if not job.called)
-        if len(self._waiting) + len(self._queries()) >= _MAX_QUERIES:
+        room = _MAX_QUERIES - len(self._queries())
+        if len(self._waiting) >= room:
+            self._waiting = deque(job for job in self._waiting if not job.called)
+        if len(self._waiting) >= room:
             raise Overloaded("queries", _MAX_QUERIES)
         job = _Query(read, self._replace_thread)
         self._waiting.append(job)
@@ -157,7 +161,7 @@ class Jobs:
         """Interrupt all jobs, and wait for the threads that are started here."""
         self._closed, self.writer = True, None
         # A query may be in a call that cannot be interrupted, and last for hours.
-        busy = [self._running[job] for job in self._queries()]
+        busy = [self._running[job] for job in self._queries() if job.reader is not None]
         for job in (*self._waiting, *self._running):
             job.interrupt(NodeStopped(None) if self._running.get(job) is not self._checkpoints else None)
         for executor in (self._checkpoints, *self._query_threads):
@@ -172,13 +176,24 @@ class Jobs:
             job.errback()
             return
 
+        is_reusable = False
+
         def run() -> object:
-            with closing(reader):
+            nonlocal is_reusable
+            try:
                 return job.work(reader)
+            finally:
+                is_reusable = isinstance(job, _Query) and isinstance(reader, ThreadReader) and reader.end()
+                if not is_reusable:
+                    reader.close()
 
         def ended(result: object) -> None:
             del self._running[job]
-            reader.close()  # an interruption may have kept the thread from doing so
+            job.reader = None
+            if is_reusable and isinstance(reader, ThreadReader):
+                self._keep(reader)
+            else:
+                reader.close()  # an interruption may have kept the thread from doing so
             if not job.called:
                 job.callback(result)
             if executor is not self._checkpoints:
@@ -187,6 +202,29 @@ class Jobs:
 
         self._running[job] = executor
         _ = executor.run(run).addBoth(ended)
+
+    def _connect(self, query: _Job, executor: IExecutor) -> None:
+        """Open a connection in a thread, and then let a query wait again, as the first."""
+
+        def opened(result: ThreadReader | Failure) -> None:
+            del self._running[query]
+            if not isinstance(result, Failure):
+                self._keep(result)
+            elif path == self.path and not query.called:  # else a restore may have deleted the file
+                query.errback(result)
+            self._waiting.appendleft(query)
+            self._regulate_queries()
+
+        path, self._running[query] = self.path, executor
+        _ = executor.run(ThreadReader, path).addBoth(opened)
+
+    def _keep(self, reader: ThreadReader) -> None:
+        """Keep a connection for the next query, or close it."""
+        if self._closed or reader.is_interrupted or reader.path != self.path:
+            reader.close()
+        else:
+            reader.may_be_abandoned = False
+            self.connections.append(reader)
 
     def _reading(self) -> bool:
         """Return whether a job has a connection that keeps the log from starting over."""
@@ -209,8 +247,12 @@ class Jobs:
             if length > min(_WAIT_BYTES, _WAIT_SHARE * room):
                 return
         while self._waiting and (idle := [each for each in self._query_threads if each not in self._running.values()]):
-            if not (job := self._waiting.popleft()).called:
-                self._run(job, idle[0], lambda: ThreadReader(self.path))
+            if (job := self._waiting.popleft()).called:
+                continue
+            if self.connections:
+                self._run(job, idle[0], lambda: _begun(self.connections.pop()))
+            else:
+                self._connect(job, idle[0])
 
     def shorten_log(self, before: float = inf) -> None:
         """Copy the log into the database. A thread does that, except for a rest, after which the log is empty.
@@ -262,3 +304,13 @@ class Jobs:
             return os.path.getsize(f"{self.path}-wal")
         except FileNotFoundError:  # somebody has deleted the working copy, which stays usable while it is open
             return 0
+
+
+def _begun(reader: ThreadReader) -> ThreadReader:
+    """Begin the transaction of a job. If that fails, the connection is closed."""
+    try:
+        reader.begin()
+    except sqlite3.Error:
+        reader.close()
+        raise
+    return reader

@@ -35,7 +35,7 @@ from ..storage import (
 from ._library import LIBRARY, LIBRARY_ID  # isort: skip  # first, for its error if the extra is missing
 from . import _contents
 from ._adoption import adopt, convert_former
-from ._connections import Reader
+from ._connections import Reader, ThreadReader
 from ._database import APPLICATION_ID, STATE_KIND
 from ._jobs import Jobs
 from ._workspace import DatabaseWorkspace
@@ -89,9 +89,9 @@ class DatabaseMachine(ClassMachine):
 
     def _connect(self, writer: Writer) -> None:
         self._writer, self._reader = writer, Reader(writer.path)
-        self._jobs.path, self._jobs.writer = writer.path, writer
+        self._jobs.path, self._jobs.writer, self._jobs.connections = writer.path, writer, []
         # A simulated crash does not close the machine.
-        self._disconnect = weakref.finalize(self, _disconnect, self._writer, self._reader)
+        self._disconnect = weakref.finalize(self, _disconnect, self._writer, self._reader, self._jobs.connections)
         self._disconnect.atexit = False
 
     async def close(self) -> None:
@@ -305,9 +305,9 @@ def _load(writer: Writer, size: int) -> Records:
     return _contents.records_of(writer)
 
 
-def _disconnect(writer: Writer, reader: Reader) -> None:
-    writer.close()
-    reader.close()
+def _disconnect(writer: Writer, reader: Reader, of_queries: list[ThreadReader]) -> None:
+    for each in (writer, reader, *of_queries):
+        each.close()
 
 
 def _discard(path: str, disconnect: Callable[[], object]) -> None:

@@ -21,7 +21,7 @@ from ..errors import DomainError
 from ..node import describe
 from ..storage import ApplyContext, ChangesTooLarge
 from ._changes import Changes, Section, Values
-from ._connections import single_statement
+from ._connections import Handle, single_statement
 from ._database import Database, Migration, Parameters, Rows, plain_values, shortened, statements_of
 from ._writer import READS, Writer, name_of
 
@@ -52,18 +52,6 @@ class _Evaluator(Writer):
     def _columns_of(self, sql: str, parameters: Parameters) -> list[str]:
         with self.in_use:
             return super()._columns_of(sql, parameters)
-
-
-class _Handle(Database):
-    """The database as one method gets it."""
-
-    def __init__(self, execute: Callable[[_Handle, str, Parameters], Rows]) -> None:
-        self._execute = execute
-        self.is_valid = True
-
-    def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
-        """See :meth:`Database.execute`."""
-        return self._execute(self, sql, parameters)
 
 
 class DatabaseWorkspace:
@@ -158,7 +146,7 @@ class DatabaseWorkspace:
         self._running, self._failed = "", None
         self._changes.start(section)
         self._use(self._writer.start, section)
-        db = _Handle(self._execute)
+        db = Handle(self._writer, self._execute)
         try:
             function(db)
         finally:
@@ -174,15 +162,14 @@ class DatabaseWorkspace:
         if self._running:
             raise RuntimeError(f"an exception has left the outcome of a statement unknown: {shortened(self._running)}")
 
-    def _execute(self, db: _Handle, sql: str, parameters: Parameters) -> Rows:
+    def _execute(self, db: Handle, sql: str, parameters: Parameters) -> Rows:
         sql, keyword = single_statement(sql)
         values = plain_values(sql, parameters)  # it may run code of the application, so it comes before the lock
         return self._use(self._record, db, sql, keyword, values)
 
-    def _record(self, db: _Handle, sql: str, keyword: str, values: Values) -> Rows:
+    def _record(self, db: Handle, sql: str, keyword: str, values: Values) -> Rows:
         """Run a statement, and add it to the changes if it can write."""
-        if not db.is_valid:
-            raise sqlite3.ProgrammingError("the database is used after the function that got it has returned")
+        db.check()
         self._check_complete()
         self._running = sql
         self._count += 1

@@ -6,9 +6,9 @@ import os
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from secrets import token_hex
-from typing import Final
+from typing import Any, Final
 
 import apsw
 
@@ -16,8 +16,8 @@ from ..errors import StorageFailed, StorageFull
 from ..replicated import RecordChange
 from ..storage import ChangesDiffer
 from ._changes import Section, Statement, Values, decode_changes, outcome_of
-from ._connections import RECORDS, STATEMENT_ERRORS, Connection, single_statement
-from ._database import Parameters, Rows, quoted, shortened, words_of
+from ._connections import RECORDS, STATEMENT_ERRORS, Connection, single_statement, skip_rows
+from ._database import LOWER_CASE, Parameters, Rows, quoted, shortened, words_of
 from ._functions import LOCAL, Functions
 from ._library import LIBRARY, LIBRARY_ID, WriterVfs
 
@@ -26,6 +26,8 @@ LARGEST_ROWID: Final = 2**63 - 1
 READS: Final = frozenset(["select", "values", "pragma", "explain", ""])
 """The keywords of statements that cannot write."""
 _BUILDS_JSON: Final = re.compile("jsonb?_(array|array_insert|insert|object|quote|replace|set)")
+_BUILT_IN_NAMES: Final = frozenset(["true", "false", "rowid", "_rowid_", "oid"])
+"""These have their meaning only as long as no column has the name."""
 _CACHE_KIB: Final = 16 << 10
 _OUTERMOST: Final = f"section_{token_hex(8)}"
 """Encloses the savepoints of a section, so that those which it leaves open end with it."""
@@ -55,7 +57,7 @@ class Writer(Connection):
         self._aborted: Exception | None = None
         """The error with which the current section fails, even if the application catches it."""
         self._functions = Functions(self.raw, self._vfs)
-        self._is_migration = self._has_savepoints = False
+        self._is_migration = self._has_savepoints = self._is_applying = False
         self.raw.set_update_hook(self._row_changed)
         self.raw.set_wal_hook(self._committed)
 
@@ -106,6 +108,7 @@ class Writer(Connection):
     def start(self, section: Section) -> None:
         """Begin the statements of a command or a migration, within a transaction."""
         self._aborted, self._has_savepoints = None, False
+        self._restrict(None)
         self._functions.start(section.seed, section.time_ms)
         if section.is_migration != self._is_migration:
             # Without foreign keys, tables can be rebuilt. The PRAGMA would have no effect within a transaction.
@@ -149,6 +152,7 @@ class Writer(Connection):
             _check_names(sql)
         if keyword in ("create", "alter"):
             _check_definition(sql)
+            self._check_column(sql)
         elif keyword == "savepoint" and not self._has_savepoints:
             self.control(f"SAVEPOINT {_OUTERMOST}")
             self._has_savepoints = True
@@ -164,6 +168,23 @@ class Writer(Connection):
             return Rows(rows, columns)
         rowid = self.raw.last_insert_rowid()
         return Rows(rows, columns, self.raw.changes(), None if rowid == LARGEST_ROWID else rowid)
+
+    def _check_column(self, sql: str) -> None:
+        """Refuse to add or drop a column whose name has another meaning in a definition of its table.
+
+        SQLite would read the definition anew, but keep the index that it has computed from the former meaning.
+        """
+        table, action, column = _altered_column(sql)
+        if column in _BUILT_IN_NAMES:
+            definitions = self.run(
+                "SELECT sql FROM sqlite_master WHERE lower(tbl_name) = ? AND type != 'trigger' AND sql NOT NULL",
+                [table],
+            )
+            uses = sum(word == column for (each,) in definitions for word in words_of(each))
+            if uses > (action == "drop"):  # a column that is dropped has its own definition
+                raise sqlite3.NotSupportedError(
+                    f"the table {table} or one of its indexes uses the word {column}, whose meaning this would change"
+                )
 
     def _record(self, error: sqlite3.Error) -> None:
         code = _code_of(error)
@@ -191,10 +212,21 @@ class Writer(Connection):
         :raises ChangesDiffer: if a statement has another outcome than it had at the leader.
         :raises StorageFailed: if SQLite has failed for another reason.
         """
-        with self.transaction():
-            for each in changes:
-                self._replay(each)
-            self.write_records(records)
+        self._is_applying = True
+        try:
+            with self.transaction():
+                for each in changes:
+                    self._replay(each)
+                self.write_records(records)
+        finally:
+            self._is_applying = False
+
+    def _fetch(self, cursor: apsw.Cursor, sql: str, parameters: Parameters) -> Iterable[Any]:
+        if not self._is_applying:
+            return super()._fetch(cursor, sql, parameters)
+        with closing(cursor):
+            skip_rows(cursor)  # nobody reads those of RETURNING
+        return ()
 
     def _replay(self, changes: bytes) -> None:
         last: Statement | None = None
@@ -295,6 +327,20 @@ def _check_names(sql: str) -> None:
     """Refuse a statement that names our table. The authorizer misses foreign keys, and the copying of a whole table."""
     if any(word.strip("'").lower() == RECORDS for word in words_of(sql)):  # SQLite also takes a text for a name
         raise sqlite3.NotSupportedError(f"using the table {RECORDS} is not allowed in a replicated database")
+
+
+def _altered_column(sql: str) -> tuple[str, str, str]:
+    """Return the table of an ``ALTER TABLE``, its action, and the column that comes or goes; else empty texts."""
+    # SQLite also takes a text for a name.
+    words = [word[1:-1].replace("''", "'").translate(LOWER_CASE) if word[:1] == "'" else word for word in words_of(sql)]
+    match words[:2] + words[4 if words[3:4] == ["."] else 2 :]:
+        case ["alter", "table", table, "add" | "drop" as action, "column", column, *_]:
+            return table, action, column
+        case ["alter", "table", table, "add" | "drop" as action, column, *_]:
+            return table, action, column
+        case ["alter", "table", table, "rename", *_, _, "to", column]:
+            return table, "rename", column
+    return "", "", ""
 
 
 def _check_definition(sql: str) -> None:
