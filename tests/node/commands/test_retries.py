@@ -97,3 +97,22 @@ class RetryTests(ClassTestCase):
         self.cluster.until(lambda: self.other.metrics().last.index > last + 10)
         self.kill(self.leader.node_id)
         self.assertEqual(sorted(map(self.cluster.result, many)), list(range(1, 601)))
+
+
+class ExpiredSessionTests(ClassTestCase):
+    def test_command_is_applied_once_if_its_session_expires_between_two_attempts(self) -> None:
+        """The cluster cannot recognise the command in a new session, so the node has to give up."""
+        leader = self.start(Counter, 1, 2, 3, max_sessions=1)
+        follower, _ = self.cluster.followers()
+        self.cluster.result(follower.propose(Counter.add([0]), retry=True))  # registers the session
+        self.cluster.step, last = 0.0005, leader.metrics().last.index
+        proposing = follower.propose(Counter.add([1]), retry=True, timeout=30)
+        self.cluster.until(lambda: leader.metrics().last.index > last)
+        self.cluster.isolate(follower)
+        self.cluster.step = 0.005
+        self.cluster.result(leader.register_session())  # which replaces the follower's
+        self.cluster.run(4)
+        self.cluster.network.heal()
+        self.cluster.until(lambda: proposing.called)
+        self.assertEqual(self.query(Counter.value()), 1)
+        self.cluster.error(proposing, zc.OutcomeUnknown)
