@@ -2,7 +2,9 @@
 
 import asyncio
 import threading
+from functools import partial
 from unittest import TestCase
+from unittest.mock import patch
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
@@ -43,6 +45,28 @@ class PrivateReactorCallTests(TestCase):
 
         asyncio.run(main())
         self.assertEqual(seen, ["cancelled", "undone"])
+
+    def test_many_calls_wake_each_of_the_two_threads_only_once(self) -> None:
+        reactor, is_busy, resume = private_reactor(), threading.Event(), threading.Event()
+
+        async def main() -> None:
+            busy = asyncio.create_task(reactor.acall(lambda: (is_busy.set(), resume.wait(60))))
+            await asyncio.sleep(0)
+            is_busy.wait(60)
+            loop = asyncio.get_running_loop()
+            with (
+                patch.object(reactor.waker, "wakeUp", wraps=reactor.waker.wakeUp) as wake_reactor,
+                patch.object(loop, "call_soon_threadsafe", wraps=loop.call_soon_threadsafe) as wake_loop,
+            ):
+                calls = asyncio.gather(*(reactor.acall(partial(int, number)) for number in range(50)))
+                await asyncio.sleep(0)
+                resume.set()
+                self.assertEqual(await calls, list(range(50)))
+                await busy
+            self.assertEqual(wake_reactor.call_count, 1)
+            self.assertLessEqual(wake_loop.call_count, 2)  # one may be for the call that has kept the thread busy
+
+        asyncio.run(main())
 
     def test_only_log_events_from_the_private_reactor_are_forwarded_to_logging(self) -> None:
         log = Logger("zlayer_consensus.example")
