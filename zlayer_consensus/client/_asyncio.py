@@ -6,9 +6,27 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine, Sequence
 from threading import get_ident
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from ._sockets import Connection, SocketDriver
+
+_LONG_SECONDS: Final = 0.5
+
+
+class _LongWaits(dict["_Waiter", float]):
+    """The long waits of a loop, with their deadlines. Timers are costly, so only those that last get one."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        loop.call_later(_LONG_SECONDS, self._start_timers, loop)
+
+    def _start_timers(self, loop: asyncio.AbstractEventLoop) -> None:
+        del _long_waits[loop]
+        for waiter, deadline in list(self.items()):
+            waiter.timer = loop.call_at(deadline, waiter.resume)
+
+
+_long_waits: WeakValueDictionary[asyncio.AbstractEventLoop, _LongWaits] = WeakValueDictionary()
 
 
 class _Waiter:
@@ -16,14 +34,23 @@ class _Waiter:
         self._loop = asyncio.get_running_loop()
         self._thread = get_ident()
         self._woken: asyncio.Future[None] = self._loop.create_future()
+        self.timer: asyncio.TimerHandle | None = None
 
     async def wait(self, seconds: float) -> None:
-        timer = None if seconds == math.inf else self._loop.call_later(seconds, self.resume)
+        loop, long_waits = self._loop, None
+        if seconds <= _LONG_SECONDS:
+            self.timer = loop.call_later(seconds, self.resume)
+        elif seconds != math.inf:
+            if (long_waits := _long_waits.get(loop)) is None:
+                long_waits = _long_waits[loop] = _LongWaits(loop)
+            long_waits[self] = loop.time() + seconds
         try:
             await self._woken
         finally:
-            if timer is not None:
-                timer.cancel()
+            if long_waits is not None:
+                del long_waits[self]
+            if self.timer is not None:
+                self.timer.cancel()
 
     def wake(self) -> None:
         try:
