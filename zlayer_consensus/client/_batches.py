@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
@@ -22,6 +24,7 @@ from .._encoding.calls import (
 )
 from .._util.waiting import Event, Waiter, wait
 from ..errors import DeadlineExceeded, PeerUnreachable
+from ._blocking import run_blocking
 from ._caller import Caller
 from ._driver import Loop, Request, node_timeout
 from ._responses import NOT_A_NODE, CallResponse, Response
@@ -30,15 +33,20 @@ BATCH_BYTES: Final = 64 << 10
 """The size at which a batch is complete. A call that is as large needs a request of its own."""
 _HOLD_SECONDS: Final = 0.005
 """How long calls wait for the end of the request before them."""
+_THREAD_HOLD_SECONDS: Final = 0.02
+"""The same for threads, whose requests take longer because they take turns with the GIL."""
+_FEW_THREADS: Final = 4
+"""So many calls of threads at a time wait for nothing. They would lose more than a small batch saves."""
 
 
 class Batches:
-    """Sends a call at once, unless the latest request of its event loop is in progress. Threads share no batch."""
+    """Sends a call at once, unless the latest request of its event loop is in progress, or many threads call."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
         self._queues: WeakValueDictionary[tuple[Loop, str, int], _Queue] = WeakValueDictionary()
         """By loop, member and seconds of silence, so that a retry that gets more time does not delay first attempts."""
+        self._thread_queues: dict[tuple[str, int], _ThreadQueue] = {}
 
     async def call(self, url: str, request: Request, silence: float, timeout: float) -> Response:
         """Send a call. Return its reply, or the response that has refused the whole request.
@@ -48,9 +56,13 @@ class Batches:
         """
         caller = self._caller
         attempt = _Attempt(request, caller.driver.seconds() + timeout)
-        if request.silence or request.is_wait or (loop := caller.driver.loop()) is None:
+        loop, is_large = caller.driver.loop(), len(request.body) >= BATCH_BYTES
+        if request.silence or request.is_wait or (loop is None and is_large):
             await _Batch(caller, url, silence).send([attempt])
-        elif len(request.body) >= BATCH_BYTES:
+        elif loop is None:
+            shared = self._thread_queues.setdefault((url, round(silence)), _ThreadQueue(caller, url))
+            await shared.send(attempt, silence, timeout)
+        elif is_large:
             await caller.request_slots.run(lambda _: _Batch(caller, url, silence).send([attempt]), timeout)
         elif (queue := self._queues.get(key := (loop, url, round(silence)))) is not None and queue.is_busy:
             await queue.send_later(attempt, timeout)
@@ -81,8 +93,18 @@ def _end(attempts: Iterable[_Attempt], outcome: Response | Exception) -> None:
     for each in attempts:
         if each.outcome is None:
             each.outcome = outcome
-            if each.waiter is not None:
-                each.waiter.wake()
+            if (waiter := each.waiter) is not None:  # read once, because the caller's thread may remove it
+                waiter.wake()
+
+
+def _take(waiting: deque[_Attempt], attempts: list[_Attempt]) -> None:
+    """Move calls from a queue to a batch, until that is complete. Drop those whose callers have left."""
+    size = 0
+    with suppress(IndexError):  # the queue is empty
+        while len(attempts) < MAX_CALLS and size < BATCH_BYTES:
+            if (attempt := waiting.popleft()).waiter is not None:
+                attempts.append(attempt)
+                size += len(attempt.request.body)
 
 
 class _Queue:
@@ -146,11 +168,7 @@ class _Queue:
         attempts: list[_Attempt] = []
 
         async def send(_seconds: float) -> None:
-            size = 0
-            while self._waiting and len(attempts) < MAX_CALLS and size < BATCH_BYTES:
-                if (attempt := self._waiting.popleft()).waiter is not None:
-                    attempts.append(attempt)
-                    size += len(attempt.request.body)
+            _take(self._waiting, attempts)
             self._next, self._latest = None, batch
             self._schedule(at_once=True)
             if attempts:
@@ -178,6 +196,82 @@ class _Queue:
         if self._latest is batch:
             self._latest = None
         self._schedule(at_once=True)
+
+
+class _ThreadQueue:
+    """Like :class:`_Queue`, for threads. It has no lock; see ``_util.waiting``.
+
+    A caller sends only a request that has no other call. One with several is sent by a thread that ends with it. So no
+    caller stays for the reply to another, and Ctrl-C, which only the main thread gets, interrupts no shared request.
+    Nor does a caller rely on being woken: if its call is still in the queue after a short time, it goes ahead.
+    """
+
+    def __init__(self, caller: Caller, url: str) -> None:
+        self._caller = caller
+        self._url = url
+        self._in_progress: set[_Attempt] = set()
+        self._waiting: deque[_Attempt] = deque()
+        self._busy_until = -math.inf
+        """Until when new calls wait for the end of the latest request."""
+
+    async def send(self, attempt: _Attempt, silence: float, timeout: float) -> None:
+        """Give a call its outcome, or raise ``PeerUnreachable`` at its timeout."""
+        try:
+            self._in_progress.add(attempt)
+            if len(self._in_progress) <= _FEW_THREADS:
+                await self._send([attempt], silence)
+            else:
+                await self._share(attempt, silence, timeout)
+        finally:
+            attempt.waiter = None
+            self._in_progress.discard(attempt)
+
+    async def _share(self, attempt: _Attempt, silence: float, timeout: float) -> None:
+        driver, longest = self._caller.driver, min(_THREAD_HOLD_SECONDS, timeout / 10)
+        waiter = attempt.waiter = driver.waiter()
+        self._waiting.append(attempt)
+        if (hold := self._busy_until - driver.seconds()) > 0:
+            await waiter.wait(min(hold, longest))
+        while len(self._waiting) > 1 and attempt in self._waiting and self._start_sender(silence):
+            await waiter.wait(longest)  # that batch may be complete before this call
+        if self._claim(attempt):
+            await self._send([attempt], silence)
+        while attempt.outcome is None:
+            if (left := attempt.deadline - driver.seconds()) <= 0:
+                raise PeerUnreachable(self._url, f"no response within {round(timeout, 1):g} s", sent=True)
+            await waiter.wait(left)
+
+    def _claim(self, attempt: _Attempt) -> bool:
+        """Take a call from the queue, unless another thread has been faster."""
+        with suppress(ValueError):
+            self._waiting.remove(attempt)
+            return True
+        return False
+
+    def _start_sender(self, silence: float) -> bool:
+        try:
+            threading.Thread(target=self._send_waiting, args=(silence,), name="batch of calls", daemon=True).start()
+        except RuntimeError:  # no thread can be started, as at the end of a program in Python 3.12
+            return False
+        return True
+
+    def _send_waiting(self, silence: float) -> None:
+        attempts: list[_Attempt] = []
+        try:
+            _take(self._waiting, attempts)
+            if attempts:
+                run_blocking(self._send(attempts, silence))
+        except Exception as error:  # of the function for the token, for example
+            _end(attempts, error)
+
+    async def _send(self, attempts: list[_Attempt], silence: float) -> None:
+        until = self._busy_until = self._caller.driver.seconds() + _THREAD_HOLD_SECONDS
+        await _Batch(self._caller, self._url, silence).send(attempts)
+        if self._busy_until == until:
+            self._busy_until = -math.inf
+            with suppress(IndexError):  # no call is waiting
+                if (waiter := self._waiting[0].waiter) is not None:
+                    waiter.wake()
 
 
 class _Batch:
