@@ -7,7 +7,7 @@ import pkgutil
 from collections.abc import Callable
 from typing import Any
 
-from lazy_loader import attach
+from lazy_loader import attach  # type: ignore[import-untyped]
 
 
 def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
@@ -29,4 +29,4 @@ def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[
         if isinstance(statement, ast.ImportFrom):
             names.setdefault(statement.module, []).extend(each.name for each in statement.names)
     submodules = names.pop(None, [])
-    return attach(package, submodules, names)  # type: ignore[no-any-return,no-untyped-call]
+    return attach(package, submodules, names)  # type: ignore[no-any-return]

@@ -3,8 +3,18 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable
 from typing import Any
+
+
+def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    """Return the signature of an application's function or class, whose annotations may name what is not defined."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
 
 
 def check_function(name: str, function: Any, *parameters: str) -> None:
@@ -16,7 +26,7 @@ def check_function(name: str, function: Any, *parameters: str) -> None:
     if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
         raise TypeError(f"{wanted}, and not a coroutine function or a generator function")
     try:
-        inspect.signature(function).bind(*parameters)
+        signature_of(function).bind(*parameters)
     except TypeError:
         raise TypeError(f"{wanted}, not {function!r}") from None
     except ValueError:  # a built-in function may have no signature

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import decimal
-import inspect
 import re
 from collections.abc import Mapping
+from dataclasses import Field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
+from .._encoding.annotations import annotations_of
 from .._encoding.evaluated import OWN_PREFIX
 from .._encoding.raft_types import Describable
 from .._util.addresses import name_rule
 from .._util.functions import check_function
-from ._definition import Definition, check_fields, definition_of
+from ._definition import Definition, check_fields, definition_of, mark_constants
 from ._listing import change_call
 from ._methods import Method, command
 from ._records import RETURNED, StoredCall
@@ -61,7 +62,8 @@ class Replicated(Describable):
         if name is not None and (rule := name_rule(name)):
             raise TypeError(f"the name of {cls.__name__} {rule}, not {name!r}")
         cls._application_name, cls._decimal_context = name, decimal.getcontext().copy()
-        annotated = inspect.get_annotations(cls)
+        mark_constants(cls)
+        annotated = annotations_of(cls)
         for attribute in (*vars(cls), *annotated) if not cls.__module__.startswith("zlayer_consensus.") else ():
             if problem := _problem_with(cls, attribute, attribute in annotated):
                 raise TypeError(f"{cls.__name__}.{attribute} {problem}")
@@ -164,6 +166,8 @@ def _problem_with(cls: type, name: str, is_annotated: bool) -> str:
         return "needs @command, @query or @task as its first, outermost decorator"
     elif isinstance(value, cached_property):
         return "would store something that is not replicated; use a property"
-    elif _ATTRIBUTE.fullmatch(name) and not (is_annotated or callable(value) or hasattr(value, "__get__")):
+    elif is_annotated or isinstance(value, Field):  # make_dataclass may add the annotations later
+        pass
+    elif _ATTRIBUTE.fullmatch(name) and not (callable(value) or hasattr(value, "__get__")):
         return "needs an annotation to be a field of the state; write a constant in capitals"
     return ""

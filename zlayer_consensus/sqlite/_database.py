@@ -14,12 +14,13 @@ from functools import cache, cached_property
 from hashlib import sha256
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, get_type_hints
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias
 from uuid import UUID
 
 import msgspec
 from typing_extensions import TypeVar
 
+from .._encoding.annotations import hints_of_fields
 from .._encoding.times import TIMES, standard_time
 from .._util.functions import check_function
 
@@ -222,7 +223,7 @@ class Rows(Iterator[_Row], Generic[_Row]):
         return Rows(map(convert, self._rows), lambda: self.columns, self.rowcount, self.lastrowid)
 
 
-def _converted(row: dict[str, Any], kind: Any) -> Any:
+def _converted(row: dict[str, Any], kind: type[_T]) -> _T:
     if not hasattr(kind, "_fields"):
         return msgspec.convert(row, kind, strict=False)
     # msgspec would fill a named tuple by position.
@@ -231,7 +232,7 @@ def _converted(row: dict[str, Any], kind: Any) -> Any:
 
 @cache
 def _struct_like(named_tuple: Any) -> Any:
-    hints, defaults = get_type_hints(named_tuple, include_extras=True), named_tuple._field_defaults
+    hints, defaults = hints_of_fields(named_tuple, named_tuple._fields), named_tuple._field_defaults
     fields = [(name, hints.get(name, Any), defaults.get(name, msgspec.NODEFAULT)) for name in named_tuple._fields]
     return msgspec.defstruct(named_tuple.__name__, fields)
 

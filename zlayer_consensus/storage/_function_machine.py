@@ -11,7 +11,7 @@ from zope.interface import alsoProvides, implementer
 
 from .._encoding.shapes import Shape
 from .._encoding.typed import StateCodec, is_class_type
-from .._util.functions import check_function
+from .._util.functions import check_function, signature_of
 from ._interfaces import ApplyContext, IPlainState, IStateMachine, IStateTimers
 from ._verified import verify_machine
 
@@ -131,7 +131,7 @@ def _takes_context(apply: Any) -> bool:
     if inspect.iscoroutinefunction(apply):
         raise TypeError("apply must not be a coroutine function: it runs to its end, without I/O")
     try:
-        signature = inspect.signature(apply)
+        signature = signature_of(apply)
     except ValueError:  # some builtins have none
         return False
     for number in (3, 2):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import gc
 import importlib
-import inspect
 import signal
 import sys
 import threading
@@ -21,6 +20,7 @@ from twisted.python.failure import Failure
 from twisted.python.monkey import MonkeyPatcher
 from zope.interface import implementer
 
+from ..._util.functions import signature_of
 from ...errors import StorageError
 from ..linearizability import Counterexample
 from ._checker import Violation
@@ -172,7 +172,7 @@ def load_scenario(name: str) -> Scenario:
         raise ValueError(f"{name}: {error}") from error
     if not isinstance(found, Scenario) and callable(found):
         try:
-            inspect.signature(found).bind()
+            signature_of(found).bind()
         except TypeError as error:
             raise ValueError(f"{name} cannot be called without arguments: {error}") from None
         found = found()

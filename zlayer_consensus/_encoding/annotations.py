@@ -1,0 +1,100 @@
+"""Reads annotations in the same way whether Python has evaluated them, keeps them as text, or defers them (3.14)."""
+
+from __future__ import annotations
+
+import builtins
+import inspect
+import sys
+import typing
+from collections.abc import Container, Mapping
+from types import CellType, FunctionType
+from typing import Any
+
+from typing_extensions import Format, get_annotations
+
+Variables = dict[Any, Any]
+"""What each type variable stands for."""
+
+
+def annotations_of(annotated: Any) -> dict[str, Any]:
+    """Return the annotations of a function, or those in the body of a class. They may name what is not yet defined."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import call_annotate_function
+
+        annotate = getattr(annotated, "__annotate__", None)
+        if isinstance(annotate, FunctionType) and "__classdict__" in annotate.__code__.co_freevars:
+            # They are evaluated in the finished class, where a method may have the name of a type.
+            cells = list(annotate.__closure__ or ())
+            at = annotate.__code__.co_freevars.index("__classdict__")
+            cells[at] = CellType(_visible(cells[at].cell_contents, annotate.__globals__))
+            scoped = FunctionType(annotate.__code__, annotate.__globals__, closure=tuple(cells))
+            return call_annotate_function(scoped, Format.FORWARDREF)
+    return get_annotations(annotated, format=Format.FORWARDREF)
+
+
+def hints_of_method(function: Any, owner: type, names: Container[str]) -> dict[str, Any]:
+    """Return the types of some parameters of a method; ``return`` names that of the result.
+
+    :raises NameError: if one is not defined.
+    """
+    return _resolved(function, owner, inspect.unwrap(function).__globals__, names)
+
+
+def hints_of_fields(kind: Any, names: Container[str]) -> dict[str, Any]:
+    """Return the types of some attributes of a class or of a ``Class[X]``, without type variables.
+
+    :raises NameError: if one is not defined.
+    """
+    hints, variables = {}, variables_of(kind)
+    for base in reversed((typing.get_origin(kind) or kind).__mro__):
+        module = getattr(sys.modules.get(base.__module__), "__dict__", {})
+        for name, hint in _resolved(base, base, module, names).items():
+            hints[name] = bound(hint, variables[base])
+    return hints
+
+
+def _resolved(annotated: Any, owner: type, module: dict[str, Any], names: Container[str]) -> dict[str, Any]:
+    wanted = {name: each for name, each in annotations_of(annotated).items() if name in names}
+    if not wanted:
+        return {}
+    scope = _visible(vars(owner), module)
+    if not _is_global(owner.__name__, module):  # a class in a function can refer to itself, too
+        scope.setdefault(owner.__name__, owner)
+    scope |= {each.__name__: each for it in (owner, annotated) for each in getattr(it, "__type_params__", ())}
+    # get_type_hints evaluates all annotations of an object, and others may need names that only type checkers import.
+    holder = type(owner.__name__, (), {"__annotations__": wanted})
+    return typing.get_type_hints(holder, module, scope, include_extras=True)
+
+
+def _visible(attributes: Mapping[str, Any], module: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a class that its annotations see. A method called ``list`` must not hide that type."""
+    return {name: each for name, each in attributes.items() if _is_type(each) or not _is_global(name, module)}
+
+
+def _is_type(value: object) -> bool:
+    return issubclass(type(value), type) or typing.get_origin(value) is not None
+
+
+def _is_global(name: str, module: Mapping[str, Any]) -> bool:
+    return name in module or hasattr(builtins, name)
+
+
+def variables_of(kind: Any) -> dict[type, Variables]:
+    """Return the type variables of a class or of a ``Class[X]``, and of each base. Several may use the same one."""
+    origin = typing.get_origin(kind) or kind
+    own = dict(zip(getattr(origin, "__parameters__", ()), typing.get_args(kind), strict=False))
+    written = {typing.get_origin(each): each for each in vars(origin).get("__orig_bases__", ())}
+    found = {origin: own}
+    for base in origin.__bases__:
+        is_generic = base in written and base not in (typing.Generic, typing.Protocol)
+        for each, variables in variables_of(bound(written[base], own) if is_generic else base).items():
+            found[each] = found.get(each) or variables
+    return found
+
+
+def bound(hint: Any, variables: Variables) -> Any:
+    """Return an annotation with its type variables replaced; by ``Any`` if they are not given."""
+    if isinstance(hint, typing.TypeVar):
+        return variables.get(hint, Any)
+    parameters = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) else ()
+    return hint[tuple(variables.get(each, Any) for each in parameters)] if parameters else hint
