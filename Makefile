@@ -56,14 +56,23 @@ coverage: venv ## Report which branches the tests of `make test` never take: mak
 test-slow: venv ## Run the other tests: the slow ones, and those that need root, Linux, a browser or a system package
 	@$(PYTEST) -m slow $(TESTS)
 
-# Each gets an environment of its own. They are found on PATH and among those of pyenv.
-pythons: ## Run the tests of `make test` with each other Python that setup.cfg names
+# All tests run with one further Python. With the others, only those run that depend most on its version.
+FULLY_TESTED := 3.13
+CLASSES_AND_CODECS := tests/encoding tests/replicated tests/sqlite
+
+# Each gets an environment of its own. They are found on PATH and among those of pyenv, or else come from conda-forge.
+pythons: ## Run the tests of `make test` with Python 3.13, and those of classes and codecs with 3.12 and 3.14
 	@for version in $$(sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg); do \
 	    $(PYTHON) -c "import sys; sys.exit('%d.%d' % sys.version_info[:2] == '$$version')" || continue; \
-	    python=$$(for each in python$$version ~/.pyenv/versions/$$version.*/bin/python; do \
-	        $$each -c 'import sys; print(sys.executable)' 2>/dev/null && break; done) || continue; \
+	    conda=$(CURDIR)/$(VENV)-conda-$$version; \
+	    python=$$(for each in python$$version ~/.pyenv/versions/$$version.*/bin/python $$conda/bin/python; do \
+	        $$each -c 'import sys; print(sys.executable)' 2>/dev/null && break; done) || { \
+	        command -v micromamba >/dev/null || { echo "Skipped: there is no Python $$version, and no micromamba."; continue; }; \
+	        micromamba create --quiet --yes --prefix $$conda --override-channels -c conda-forge python=$$version || exit 1; \
+	        python=$$conda/bin/python; }; \
+	    tests='$(CLASSES_AND_CODECS)'; [ $$version != $(FULLY_TESTED) ] || tests=; \
 	    echo "With $$python:"; \
-	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version unit || exit 1; \
+	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version unit TESTS="$(or $(TESTS),$$tests)" || exit 1; \
 	done
 
 # CI makes Hypothesis take the profile that pyproject.toml names.
