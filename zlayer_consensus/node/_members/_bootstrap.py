@@ -153,7 +153,8 @@ class Bootstrap(Part):
     async def _wait_for_cluster(self, members: list[InitialMember]) -> None:
         """Join the cluster of these members, which :meth:`create_cluster` may have yet to create."""
         me = self._me
-        me.given_name = me.given_name or next((each.name for each in members if each.node_id == me.node_id), "")
+        if not (me.given_name or me.identity.cluster_id):
+            me.given_name = next((each.name for each in members if each.node_id == me.node_id), "")
         me.awaited_members = encode_members(self._config.cluster_name, members)
         await self.join([each.peer_address for each in members if each.peer_address != me.address])
 
