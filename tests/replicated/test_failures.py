@@ -185,9 +185,9 @@ class FieldsTests(ClassTestCase):
             self.assertEqual(self.cluster.error(node.propose(Methods.add("refused")), Full).message, "there is no room")
         self.assert_serving()
 
-    def test_refusal_whose_details_cannot_be_encoded_arrives_without_them(self) -> None:
+    def test_refusal_with_an_enum_in_its_details_arrives_with_the_value(self) -> None:
         error = self.cluster.error(self.leader.propose(Methods.refuse_oddly()), zc.DomainError)
-        self.assertEqual((error.reason, error.message, error.details), ("odd", "as asked for", {}))
+        self.assertEqual((error.reason, error.message, error.details), ("odd", "as asked for", {"colour": 1}))
 
     def test_result_of_the_wrong_type_rolls_back(self) -> None:
         self.assertEqual(self.failure_of(Methods.add_with_wrong_result()).exception, "ConversionError")

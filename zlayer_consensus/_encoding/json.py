@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, Self
 
 _MAX_DIGITS: Final = 40
 
@@ -25,3 +25,19 @@ STRICT_NUMBERS: Final[Mapping[str, Any]] = {
     "parse_constant": _refuse_constant,
 }
 """Keyword arguments with which a JSON decoder raises :exc:`ValueError` for NaN, infinity and very long numbers."""
+
+
+class WrittenFloat(float):
+    """A number with a fraction or an exponent. It keeps its text, because a float has too few digits for money."""
+
+    text: str
+
+    def __new__(cls, text: str) -> Self:
+        """Convert the text of a number."""
+        made = super().__new__(cls, _short(text))
+        made.text = text
+        return made
+
+
+EXACT_NUMBERS: Final[Mapping[str, Any]] = {**STRICT_NUMBERS, "parse_float": WrittenFloat}
+"""The same, for JSON that a codec's ``from_json`` converts."""

@@ -9,8 +9,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from .._encoding.cbor import FEW_ITEMS
-from .._encoding.plain import PlainCodec
+from .._encoding.refusals import REFUSAL, parts_of
 from .._encoding.typed import Codec
 from ..errors import (
     CallFailed,
@@ -22,8 +21,6 @@ from ..errors import (
 
 NO_ROOM = "there is no room for it in the leader's reply"
 _OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
-_REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
-"""Its item limit is lower than that for errors forwarded by a leader, which add a few values."""
 _MAX_ERROR_TEXT = 240
 """The maximum length of an error's text. It fits into the space that a leader's reply reserves for each outcome."""
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
@@ -50,7 +47,7 @@ def for_caller(index: int, value: Any, codec: Codec | None, wanted: Codec | None
     if isinstance(value, KeptReply):
         return _read(index, value, wanted)
     if isinstance(value, DomainError):
-        raise _own(index, value)
+        raise DomainError(*parts_of(value))
     if isinstance(value, ConsensusError):
         raise value
     return value
@@ -60,10 +57,10 @@ def kept_reply(index: int, value: Any, codec: Codec | None) -> KeptReply:
     """Encode a result or a domain error for the session table. If that fails, the failure is encoded instead."""
     try:
         if codec is None:
-            return KeptReply(_DOMAIN + _REFUSAL.encode(_parts(value)))
+            return KeptReply(_DOMAIN + REFUSAL.encode(parts_of(value)))
         return KeptReply(_OK + codec.encode(value))
     except Exception as error:  # converting an odd result may raise anything
-        return KeptReply(_UNAVAILABLE + _REFUSAL.encode([index, _unavailable(index, error).problem]))
+        return KeptReply(_UNAVAILABLE + REFUSAL.encode([index, _unavailable(index, error).problem]))
 
 
 def kept_result(result: bytes) -> bytes:
@@ -72,51 +69,31 @@ def kept_result(result: bytes) -> bytes:
 
 
 def kept_refusal(error: DomainError) -> bytes:
-    """Return the outcome of an evaluated command that was refused. What cannot be encoded is left out."""
-    try:
-        return _DOMAIN + _REFUSAL.encode(_parts(error))
-    except Exception:  # a subclass may lack the attributes, or have anything in them
-        reason = getattr(error, "reason", None)
-        reason = str.__str__(reason) if isinstance(reason, str) else type(error).__name__
-        return _DOMAIN + _REFUSAL.encode([_bounded(reason), _bounded(_text(error)), {}])
+    """Return the outcome of an evaluated command that was refused."""
+    return _DOMAIN + REFUSAL.encode(parts_of(error))
 
 
 def kept_failure(error: BaseException) -> bytes:
     """Return the outcome of an evaluated command that has failed, in the form that ``for_python`` recognizes."""
     failed = call_failed(error)
-    return _DOMAIN + _REFUSAL.encode([failed.code, str(failed), failed.attributes()])
+    return _DOMAIN + REFUSAL.encode([failed.code, str(failed), failed.attributes()])
 
 
 def open_reply(outcome: bytes) -> tuple[bytes, DomainError | None]:
     """Return the encoded result of an evaluated command, or else its refusal. A failure has the form of a refusal."""
-    return (outcome[1:], None) if outcome.startswith(_OK) else (b"", DomainError(*_REFUSAL.decode(outcome[1:])))
+    return (outcome[1:], None) if outcome.startswith(_OK) else (b"", DomainError(*REFUSAL.decode(outcome[1:])))
 
 
 def _read(index: int, reply: KeptReply, wanted: Codec | None) -> Any:
     kind, data = reply[:1], bytes(reply[1:])
     if kind == _DOMAIN:
-        raise DomainError(*_REFUSAL.decode(data))
+        raise DomainError(*REFUSAL.decode(data))
     if kind == _UNAVAILABLE:
-        raise ResultUnavailable(*_REFUSAL.decode(data))
+        raise ResultUnavailable(*REFUSAL.decode(data))
     try:
         return data if wanted is None else wanted.decode(data)
     except Exception as error:  # the application may have changed the type since
         raise _unavailable(index, error) from error
-
-
-def _own(index: int, error: DomainError) -> ConsensusError:
-    """Return a refusal that shares nothing with the state machine."""
-    try:
-        return DomainError(*_REFUSAL.copy(_parts(error)))
-    except Exception as problem:  # a subclass may raise anything
-        return _unavailable(index, problem)
-
-
-def _parts(error: DomainError) -> list[Any]:
-    if type(error.details) is not dict:
-        raise TypeError(f"the details of a refusal must be a dict, not a {type(error.details).__qualname__}")
-    # A member of a string enum is encoded as plain text.
-    return [str.__str__(error.reason), str.__str__(error.message), error.details]
 
 
 def _unavailable(index: int, error: Exception) -> ResultUnavailable:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, ove
 
 from typing_extensions import TypeVar
 
+from .._encoding.plain import safe_repr
 from .._encoding.raft_types import Command
 from ..errors import DomainError
 from ._records import TIMER, Records, StoredCall, task_key
@@ -109,7 +110,8 @@ class Timers(Generic[_Owner]):
             raise TypeError("a timer needs either after or at")
         if at is None:
             if not 0 <= (seconds := seconds_in("after", after)) <= _MAX_SECONDS:
-                raise DomainError("invalid_timer", f"after must be a number of seconds from 0 to 10^15, not {after!r}")
+                rule = "after must be a number of seconds from 0 to 10^15"
+                raise DomainError("invalid_timer", f"{rule}, not {safe_repr(after)}")
             timer = self._types.stored(call, now_ms + math.ceil(seconds * 1000), now_ms)
         elif not isinstance(at, datetime):
             raise TypeError(f"at must be a datetime, not {at!r}")

@@ -10,6 +10,7 @@ from typing import Any, Final
 from twisted.internet.defer import maybeDeferred
 
 from .._encoding.raft_types import RaftTypes
+from .._encoding.refusals import parts_of
 from ..errors import ConversionError, DomainError
 from ..node import CommandApplied, ConsensusNode, TimerFired
 from ..storage import IPlainState, IStateDigest
@@ -62,7 +63,7 @@ class ReplicaCheck:
     def _compare_outcome(self, node_id: int, change: CommandApplied, types: RaftTypes) -> None:
         error, shown = change.error, repr(change.error or change.result)[:200]
         outcome = (
-            error.reason
+            parts_of(error)[0]
             if isinstance(error, DomainError)
             else types.response_codec(change.command).encode(change.result)
         )

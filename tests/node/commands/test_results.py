@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import UTC, datetime
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -32,6 +34,18 @@ class SoldOut(DomainError):
     """A subclass of ``DomainError``."""
 
 
+class Size(Enum):
+    LARGE = "large"
+
+
+@dataclass
+class Taken(DomainError):
+    """Its constructor does not call that of ``DomainError``."""
+
+    seat: str
+    size: Size
+
+
 def apply(state: dict[str, Any], command: Any) -> Any:
     """Execute a test command. ``state["jobs"]`` is a list of dicts."""
     jobs = state.setdefault("jobs", [])
@@ -50,7 +64,9 @@ def apply(state: dict[str, Any], command: Any) -> Any:
         case ["refuse"]:
             raise SoldOut("sold_out", "none left", {"jobs": jobs, "names": {"a"}})
         case ["refuse strangely"]:
-            raise SoldOut("sold_out", "none left", {"it": Unencodable()})
+            raise SoldOut("sold_out", "none left", {"it": Unencodable(), "count": 1})
+        case ["refuse with a dataclass"]:
+            raise Taken("A1", Size.LARGE)
         case ["refuse at length"]:
             raise SoldOut("sold_out", "none left", {"it": [[]] * 20_000})
         case ["count"]:
@@ -178,8 +194,8 @@ class ConversionTests(ResultTestCase):
             error = self.cluster.error(propose(["count"]), ResultUnavailable)
             self.assertIn("more than 65536 items", str(error))
         for propose in self.ways():
-            error = self.cluster.error(propose(["refuse at length"]), ResultUnavailable)
-            self.assertIn("more than 16384 items", str(error))
+            error = self.cluster.error(propose(["refuse at length"]), DomainError)
+            self.assertIn("more than 16384 items", error.details["it"])
         self.assert_healthy()
         self.assertEqual(len(self.cluster.states()[0]["jobs"]), len(self.ways()))
 
@@ -200,13 +216,15 @@ class ConversionTests(ResultTestCase):
         tables = {tuple(parts(node).applied.sessions.snapshot()) for node in self.cluster.nodes.values()}
         self.assertEqual(len(tables), 1)
 
-    def test_domain_error_with_unencodable_details_is_reported_as_result_unavailable(self) -> None:
-        for propose in self.ways():
-            error = self.cluster.error(propose(["refuse strangely"]), ResultUnavailable)
-            self.assertIn("['it']: a value of type Unencodable", str(error))
-        for propose in self.ways():
-            error = self.cluster.error(propose(["refuse with a list"]), ResultUnavailable)
-            self.assertIn("the details of a refusal must be a dict, not a list", str(error))
+    def test_refusal_arrives_as_one_whatever_it_contains(self) -> None:
+        for command, expected in (
+            ("refuse strangely", ("sold_out", {"it": "(a value of type Unencodable cannot be sent)", "count": 1})),
+            ("refuse with a list", ("sold_out", {})),
+            ("refuse with a dataclass", ("Taken", {"seat": "A1", "size": "large"})),
+        ):
+            for propose in self.ways():
+                error = self.cluster.error(propose([command]), DomainError)
+                self.assertEqual((error.reason, error.details), expected)
         self.assert_healthy()
 
 

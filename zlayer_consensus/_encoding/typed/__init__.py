@@ -33,7 +33,7 @@ from ._forms import (
     shape_of,
     type_name,
 )
-from ._json import from_json, to_json
+from ._json import from_json, plain_to_json, to_json
 from ._state import StateCodec
 from .compare import compare
 
@@ -59,6 +59,7 @@ __all__ = [
     "form_of",
     "is_class_type",
     "members_of",
+    "plain_to_json",
     "shape_of",
 ]
 

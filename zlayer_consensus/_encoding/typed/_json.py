@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import math
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -11,11 +12,16 @@ from uuid import UUID
 
 import msgspec
 
+from ..json import EXACT_NUMBERS, WrittenFloat
 from ..plain import CONTAINERS, MAPPINGS, Problem, Walk, make_container, shown
 from ._forms import ANY, OMITTED, Choice, Container, FixedTuple, Flags, Form, Optional, Record, Union
 
 _AS_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, UUID, Decimal, bytes)
 """Types that JSON lacks, in the order in which they are tried. Times are in ISO 8601, and bytes in base64."""
+_NOT_FINITE = ("Infinity", "-Infinity", "NaN")
+"""The floats for which JSON has no number. They are text, as in the JSON of Protocol Buffers."""
+_TOO_MANY_DIGITS = 10**4300
+"""From here on, Python neither writes nor reads an integer in decimal."""
 
 
 def from_json(form: Form, value: Any) -> Any:
@@ -29,12 +35,16 @@ def from_json(form: Form, value: Any) -> Any:
         case Union(), dict() if len(value) == 1:
             [(tag, content)] = value.items()
             return from_json(form.member(tag), content)
-        case Union(), _ if type(value) not in form.scalars:
+        case Union(), WrittenFloat() if Decimal in form.scalars and float not in form.scalars:
+            return from_json(Union([Decimal]), value.text)
+        case Union(), str() if value in _NOT_FINITE and float in form.scalars and str not in form.scalars:
+            return float(value)
+        case Union(), _ if type(value) not in form.scalars and not isinstance(value, WrittenFloat):
             for kind in (each for each in _AS_TEXT if each in form.scalars):
-                with suppress(msgspec.ValidationError):
+                with suppress(msgspec.ValidationError, UnicodeEncodeError):
                     return msgspec.convert(value, kind)
         case Choice() | Flags(), _:
-            return form.read(value)
+            return form.read(_with_floats(value))
         case Record(), dict():
             fields = [form.field(name) for name in value]
             return form.build({each.argument: _inside(f".{each.name}", each.form, value[each.name]) for each in fields})
@@ -45,6 +55,20 @@ def from_json(form: Form, value: Any) -> Any:
             return make_container(form.kind, items)
         case Container(), list() if form.kind not in MAPPINGS:
             return make_container(form.kind, [_inside(f"[{n}]", form.item, item) for n, item in enumerate(value)])
+    return _with_floats(value)
+
+
+def _with_floats(value: Any) -> Any:
+    """Return JSON with an ordinary float for each :class:`WrittenFloat`."""
+    match value:
+        case WrittenFloat() if math.isinf(value):
+            raise Problem(f"{value.text} is too large for a float")
+        case WrittenFloat():
+            return float(value)
+        case list():
+            return list(map(_with_floats, value))
+        case dict():
+            return {key: _with_floats(item) for key, item in value.items()}
     return value
 
 
@@ -61,7 +85,7 @@ def _key(form: Form, text: str) -> Any:
         form.write(key := from_json(form, text), 0, Walk())
         return key
     try:
-        hash(key := from_json(form, json.loads(text)))
+        hash(key := from_json(form, json.loads(text, **EXACT_NUMBERS)))
     except (ValueError, TypeError, RecursionError):
         raise Problem(f"{shown(text)} is not a valid key") from None
     return key
@@ -80,9 +104,22 @@ def to_json(form: Form, value: Any) -> Any:
     if isinstance(form, FixedTuple):
         return list(map(to_json, form.items, value))
     if type(value) not in CONTAINERS:
-        return msgspec.to_builtins(value, enc_hook=str)
+        return _scalar(value)
     key, item = (form.key, form.item) if isinstance(form, Container) else (ANY, ANY)
     if type(value) not in MAPPINGS:
         return [to_json(item, each) for each in value]
     pairs = ((to_json(key, name), to_json(item, each)) for name, each in value.items())
     return {name if isinstance(name, str) else json.dumps(name): each for name, each in pairs}
+
+
+def _scalar(value: Any) -> Any:
+    if isinstance(value, float) and not math.isfinite(value):
+        return json.dumps(value)
+    if isinstance(value, int) and abs(value) >= _TOO_MANY_DIGITS:
+        return hex(value)
+    return msgspec.to_builtins(value, enc_hook=str)
+
+
+def plain_to_json(value: Any) -> Any:
+    """Return a plain value as the types of JSON."""
+    return to_json(ANY, value)

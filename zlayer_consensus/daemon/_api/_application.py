@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from ..._encoding.refusals import parts_of
 from ..._util.admission import RefusalLog
 from ..._util.rights import ANYBODY, Principal, Right
 from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused
@@ -66,7 +67,7 @@ class ApplicationCalls:
                 raise TypeError(f"check_client must return None or raise a DomainError, but returned {returned!r}")
             return frees_space is not None and bool(frees_space(command))
         except DomainError as error:
-            raise CommandRefused(error.reason, error.message, error.details) from error
+            raise CommandRefused(*parts_of(error)) from error
         except Exception as error:  # a faulty check must not let the command pass
             raise self._check_failed(client, command, Failure()) from error
 

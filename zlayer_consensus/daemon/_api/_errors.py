@@ -14,6 +14,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from ... import errors
+from ..._encoding.typed import plain_to_json
 from ..._http import ApiError, Head, HttpRefusal, HttpResponse, Response, to_json
 from ...node import ConsensusNode
 
@@ -156,6 +157,6 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError
 
 def _native(error: ApiError) -> HttpResponse:
     value = {"code": error.code, "message": error.message, "attributes": error.attributes}
-    if error.kind:
-        value["kind"] = error.kind
+    if error.kind:  # the details of an application can be any plain values
+        value |= {"kind": error.kind, "attributes": plain_to_json(error.attributes)}
     return HttpResponse(error.status, error.header_lines, to_json(value))

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ..._encoding.json import STRICT_NUMBERS
+from ..._encoding.json import EXACT_NUMBERS
 from ..._encoding.raft_types import RaftTypes
 from ..._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
 from ..._util.rights import Principal, Right
@@ -82,7 +82,7 @@ class JsonCalls:
         try:
             if _marks_in(data) > _MAX_VALUES and _marks_in(_STRING.sub(b"", data)) > _MAX_VALUES:
                 raise ValueError(f"it has more than {_MAX_VALUES} values; send it with a client in Python")
-            [(name, arguments)] = json.loads(data, **STRICT_NUMBERS).items()
+            [(name, arguments)] = json.loads(data, **EXACT_NUMBERS).items()
         except (AttributeError, ValueError, RecursionError) as error:
             raise ConversionError(what, "JSON", str(error)) from None
         if name not in known and (is_query or self._types.client_commands is not Any):

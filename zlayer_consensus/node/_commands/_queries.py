@@ -12,6 +12,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from ..._encoding.raft_types import Call, PausingQuery, Query, RaftTypes, ThreadedQuery
+from ..._encoding.refusals import parts_of
 from ...errors import CallFailed, ConsensusError, ConversionError, DeadlineExceeded, DomainError
 from .._replies import call_failed
 from ._evaluation._pausing_queries import PausingQueries
@@ -87,7 +88,7 @@ class QueryCall:
 
         self.read = read
         self._query, self._types, self._clock, self._counts = query, types, clock, counts
-        self._slow = slow
+        self._slow, self._encoded = slow, encoded
 
     def finish(self, _read: None) -> Deferred[Any]:
         """Return the result. It is not that of :attr:`read`, which would be copied once more."""
@@ -100,8 +101,9 @@ class QueryCall:
         if is_call:
             self._counts.called(method, isinstance(error, DomainError))
             self._counts.ran(method, seconds)
-        if isinstance(error, DomainError):
-            raise self._types.own_refusal(error)
+        if isinstance(error, DomainError) and (is_call or self._encoded):
+            plain = DomainError(*parts_of(error))
+            raise (plain if self._encoded else self._types.own_refusal(plain)) from error
         if is_call and isinstance(error, DeadlineExceeded | CancelledError) and seconds >= self._slow:
             self._failed(method, time_limit_error(self._slow, "its caller has given up"))
         is_bug = not isinstance(error, ConsensusError | CancelledError) or (

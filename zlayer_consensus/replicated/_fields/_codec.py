@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 import attrs
 
-from ..._encoding.plain import MAPPINGS, Problem, Walk, dumps, shown
+from ..._encoding.plain import MAPPINGS, Problem, Walk, dumps, safe_repr, shown
 from ..._encoding.shapes import Shape
 from ..._encoding.times import TIMES
 from ..._encoding.typed import ANY, Choice, Container, Default, FixedTuple, Flags, Form, Optional, Record, Union
@@ -323,7 +323,8 @@ class FieldCodec:
 
     def error(self, problem: Problem, key: Any) -> ConversionError:
         """Return the error for a problem with an item, or with the field."""
-        place = self.name if key is WHOLE else f"{self.name}[{shown(key) if isinstance(key, str) else repr(key)}]"
+        show = shown if isinstance(key, str) else safe_repr
+        place = self.name if key is WHOLE else f"{self.name}[{show(key)}]"
         return ConversionError("state", self._owner, problem.at(place))
 
 

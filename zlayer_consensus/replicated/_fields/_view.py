@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import suppress
 from copy import deepcopy
 from functools import cache
 from typing import Any, ClassVar, Final, TypeVar
 
 from ..._encoding.plain import StandIn, real
-from ..._encoding.typed import field_names
+from ..._encoding.typed import field_names, is_class_type
 from ..._util.threads import Interrupted
 from ...errors import DomainError
 from ._changes import replacement
@@ -182,8 +183,10 @@ class View:
         if not self._stand_ins:
             return
         if isinstance(error, DomainError):
-            if "details" in (attributes := vars(error)):  # a subclass may lack them, or be frozen
-                attributes["details"] = _without_stand_ins(attributes["details"])
+            for name in [*vars(error), *(field_names(type(error)) if is_class_type(type(error)) else ())]:
+                with suppress(AttributeError):  # a field that has no value
+                    object.__setattr__(error, name, _without_stand_ins(getattr(error, name)))  # it may be frozen
+            object.__setattr__(error, "args", tuple(map(_without_stand_ins, error.args)))
             return
         copies = [f"{each.__class__.__name__}(self.{name})" for name, each in self._stand_ins.items()]
         advice = f"a field's collection is a stand-in; where a real one is needed, write {' or '.join(copies)}"

@@ -1,0 +1,83 @@
+"""Reduces a refusal to plain values, and restores its class. A refusal stays one, whatever it contains."""
+
+from __future__ import annotations
+
+import datetime as dt
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, Final
+from uuid import UUID
+
+import msgspec
+
+from ..errors import ConversionError, DomainError
+from .annotations import hints_of_fields
+from .cbor import FEW_ITEMS
+from .plain import PlainCodec
+from .typed import field_names, is_class_type
+
+REFUSAL: Final = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
+"""Its item limit is lower than that for errors forwarded by a leader, which add a few values."""
+_KEPT: Final = (bytes, dt.datetime, dt.date, dt.time, dt.timedelta, Decimal, UUID)
+
+
+def parts_of(error: DomainError) -> list[Any]:
+    """Return copies of the reason, the message and the details of a refusal, which :data:`REFUSAL` can encode.
+
+    The fields of a dataclass or an attrs class are added to the details.
+    """
+    reason, message = type(error).__name__, ""
+    try:
+        # A generated constructor does not call that of DomainError, so the attributes may be missing.
+        fields = {name: getattr(error, name) for name in _fields_of(type(error))}
+        if "reason" not in fields:  # otherwise the caller would not find the class
+            reason = _text(getattr(error, "reason", reason))
+        message = _text(getattr(error, "message", error))
+        details = getattr(error, "details", None)
+        details = fields | (details if isinstance(details, dict) else {})
+        try:
+            return list(REFUSAL.copy([reason, message, details]))
+        except ConversionError:
+            return list(REFUSAL.copy([reason, message, {_plain(key): _plain(each) for key, each in details.items()}]))
+    except Exception:  # the attributes of a subclass may raise anything
+        return [reason, message, {}]
+
+
+def as_subclass(kind: type[DomainError], error: DomainError) -> DomainError:
+    """Return a refusal as an instance of the application's class, with the fields that its details have."""
+    try:
+        # The constructor does not run: it may have any parameters.
+        base: Any = next(each for each in kind.__mro__ if each.__module__ == "builtins")
+        made: DomainError = base.__new__(kind)
+    except TypeError:  # its other base is written in C, and needs its own constructor
+        return error
+    attributes = {"args": error.args, "reason": error.reason, "message": error.message, "details": error.details}
+    for name in _fields_of(kind):
+        attributes[name] = error.details.get(name, getattr(made, name, None))
+        with suppress(Exception):  # another release may have given it another type
+            attributes[name] = msgspec.convert(attributes[name], hints_of_fields(kind, [name])[name])
+    for name, value in attributes.items():
+        with suppress(AttributeError):  # a property of the class
+            object.__setattr__(made, name, value)  # it may be frozen
+    return made
+
+
+def _fields_of(kind: type) -> list[str]:
+    return [name for name in field_names(kind) if name not in ("message", "details")] if is_class_type(kind) else []
+
+
+def _text(value: object) -> str:
+    text = str.__str__(value) if isinstance(value, str) else str(value)  # a member of a string enum is its value
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _plain(value: Any) -> Any:
+    """Return a plain value as it is, an enum as its value, an object as a dict, and otherwise what is wrong."""
+    with suppress(ConversionError):
+        return REFUSAL.copy(value)
+    try:
+        return REFUSAL.copy(msgspec.to_builtins(value, builtin_types=_KEPT))
+    except ConversionError as error:
+        return f"(it cannot be sent: {error.problem})"
+    except Exception:  # also a value that contains itself
+        return f"(a value of type {type(value).__qualname__} cannot be sent)"
