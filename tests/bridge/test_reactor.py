@@ -46,25 +46,20 @@ class PrivateReactorCallTests(TestCase):
         asyncio.run(main())
         self.assertEqual(seen, ["cancelled", "undone"])
 
-    def test_many_calls_wake_each_of_the_two_threads_only_once(self) -> None:
+    def test_many_calls_wake_the_busy_thread_only_once(self) -> None:
         reactor, is_busy, resume = private_reactor(), threading.Event(), threading.Event()
 
         async def main() -> None:
             busy = asyncio.create_task(reactor.acall(lambda: (is_busy.set(), resume.wait(60))))
             await asyncio.sleep(0)
             is_busy.wait(60)
-            loop = asyncio.get_running_loop()
-            with (
-                patch.object(reactor.waker, "wakeUp", wraps=reactor.waker.wakeUp) as wake_reactor,
-                patch.object(loop, "call_soon_threadsafe", wraps=loop.call_soon_threadsafe) as wake_loop,
-            ):
+            with patch.object(reactor.waker, "wakeUp", wraps=reactor.waker.wakeUp) as wake_reactor:
                 calls = asyncio.gather(*(reactor.acall(partial(int, number)) for number in range(50)))
                 await asyncio.sleep(0)
                 resume.set()
                 self.assertEqual(await calls, list(range(50)))
                 await busy
             self.assertEqual(wake_reactor.call_count, 1)
-            self.assertLessEqual(wake_loop.call_count, 2)  # one may be for the call that has kept the thread busy
 
         asyncio.run(main())
 

@@ -50,8 +50,6 @@ class PrivateReactor(_Reactor):
         self._waker_identity: object = None
         self._turn, self._woken_in_turn = 0, -1
         """While they are equal, the thread is certain to run the calls from other threads before it sleeps."""
-        self._outcomes: dict[asyncio.AbstractEventLoop, list[tuple[asyncio.Future[Any], object, _Call]]] = {}
-        """Those of this turn, for each loop."""
         super().__init__()
         install_monotonic_clock(self)
         self._process_id = os.getpid()
@@ -107,11 +105,15 @@ class PrivateReactor(_Reactor):
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
 
+        def receive(outcome: object) -> None:
+            if not future.cancelled():
+                future.set_result(outcome)
+
         def send(outcome: object) -> None:
-            if loop not in self._outcomes:
-                self._outcomes[loop] = []
-                self.callLater(0, self._send_outcomes, loop)
-            self._outcomes[loop].append((future, outcome, call))
+            try:
+                loop.call_soon_threadsafe(receive, outcome)
+            except RuntimeError:  # the loop is closed
+                self.post(call.cancel)
 
         call = _Call(function, send, undo)
         self._prepare()
@@ -122,21 +124,6 @@ class PrivateReactor(_Reactor):
             self.post(call.cancel)
             raise
         return _result_of(outcome)
-
-    def _send_outcomes(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Wake a loop once for all outcomes of a turn; see :meth:`wakeUp`."""
-        outcomes = self._outcomes.pop(loop)
-
-        def receive() -> None:
-            for future, outcome, _ in outcomes:
-                if not future.cancelled():
-                    future.set_result(outcome)
-
-        try:
-            loop.call_soon_threadsafe(receive)
-        except RuntimeError:  # the loop is closed
-            for _, _, call in outcomes:
-                call.cancel()
 
     def post(self, function: Callable[[], object]) -> None:
         """Have some cleanup done in the reactor's thread, and do not wait. In a forked child, do nothing."""
@@ -168,7 +155,7 @@ class PrivateReactor(_Reactor):
     def wakeUp(self) -> None:
         """Wake the thread, but never write to a descriptor that has become one of the program's files.
 
-        Once is enough for many calls. Each system call hands over the GIL, which costs more than a call does.
+        Once is enough for many calls. That saves system calls, each of which hands over the GIL.
         """
         if (turn := self._turn) != self._woken_in_turn and self._has_its_descriptors():
             super().wakeUp()
