@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from ._classes import measure_classes
+from ._classes import measure_classes, measure_queries
 from ._clients import measure_callers, measure_clients
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._coordination import measure_coordination
@@ -103,6 +103,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             yield from measure_classes(
                 home, [1000] if quick else [1000, 10**6], options.rounds, seconds, options.against
             )
+        case "queries":
+            yield from measure_queries(home, options.rounds, seconds, options.against)
         case "types":
             yield from measure_types(home, 10_000 if quick else 100_000, options.rounds, seconds)
         case "sqlite":

@@ -14,10 +14,11 @@ from typing import Any, Final
 from ._clusters import ZLayer, request_json
 from ._measure import OURS, Meter, Row, measure_in_rounds
 
-__all__ = ["measure_classes"]
+__all__ = ["measure_classes", "measure_queries"]
 
 _OUTSTANDING: Final = (1, 16, 256)
 _FILLED_AT_ONCE: Final = 5000
+_QUERIED_ROWS: Final = 1000
 _METHODS: Final = {"command": "take", "query": "left"}
 
 
@@ -63,22 +64,34 @@ def measure_classes(
 ) -> Iterator[Row]:
     """Yield a row for each state, call, number of outstanding calls and checkout.
 
-    :param sizes: the numbers of items in fields. A database has the first, and only that has all kinds of calls.
+    :param sizes: the numbers of items in fields. A database has the first, and only fields of that size get queries.
     """
-    states = [("fields", sizes[0]), ("database", sizes[0]), *(("fields", size) for size in sizes[1:])]
-    for application, size in states:
-        with ExitStack() as stack:
-            clusters = dict[str, Any]()
-            for source in filter(None, [str(Path(__file__).parents[2]), against]):
-                home = f"{directory}/{application}-{size}-{len(clusters)}"
-                cluster = stack.enter_context(_Classes(home, source, application, size))
-                cluster.fill()
-                clusters[f"version {cluster.status(0)['version']}" if clusters else OURS] = cluster
-            state = {"state": "SQLite" if application == "database" else "fields", "items": size}
-            for call in _METHODS if size == sizes[0] else ["command"]:
-                for count in _OUTSTANDING:
-                    measure = partial(_Classes.measure, method=_METHODS[call], outstanding=count, seconds=seconds)
-                    for row in measure_in_rounds(clusters, rounds, measure):
-                        if (call, count) == ("command", 1):
-                            row["pause_ms"] = clusters[row["cluster"]].snapshot_pause_ms()
-                        yield {**state, "call": call, "outstanding": count, **row}
+    yield from _measure(directory, "fields", sizes[0], ["command", "query"], rounds, seconds, against)
+    yield from _measure(directory, "database", sizes[0], ["command"], rounds, seconds, against)
+    for size in sizes[1:]:
+        yield from _measure(directory, "fields", size, ["command"], rounds, seconds, against)
+
+
+def measure_queries(directory: str, rounds: int, seconds: float, against: str | None = None) -> Iterator[Row]:
+    """Yield a row for each number of concurrent queries of a database, and for each checkout."""
+    return _measure(directory, "database", _QUERIED_ROWS, ["query"], rounds, seconds, against)
+
+
+def _measure(
+    directory: str, application: str, size: int, calls: Sequence[str], rounds: int, seconds: float, against: str | None
+) -> Iterator[Row]:
+    with ExitStack() as stack:
+        clusters = dict[str, Any]()
+        for source in filter(None, [str(Path(__file__).parents[2]), against]):
+            home = f"{directory}/{application}-{size}-{len(clusters)}"
+            cluster = stack.enter_context(_Classes(home, source, application, size))
+            cluster.fill()
+            clusters[f"version {cluster.status(0)['version']}" if clusters else OURS] = cluster
+        state = {"state": "SQLite" if application == "database" else "fields", "items": size}
+        for call in calls:
+            for count in _OUTSTANDING:
+                measure = partial(_Classes.measure, method=_METHODS[call], outstanding=count, seconds=seconds)
+                for row in measure_in_rounds(clusters, rounds, measure):
+                    if (call, count) == ("command", 1):
+                        row["pause_ms"] = clusters[row["cluster"]].snapshot_pause_ms()
+                    yield {**state, "call": call, "outstanding": count, **row}

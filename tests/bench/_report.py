@@ -111,6 +111,12 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         *(column for column in _LATENCIES if column.key != "p999_ms"),
         Column("slowest during a snapshot (ms)", "pause_ms"),
     ),
+    "queries": (
+        Column("queries at a time", "outstanding"),
+        _CLUSTER,
+        *(column for column in _LATENCIES if column.key != "p999_ms"),
+        Column("refused", "failed"),
+    ),
     "types": (Column("commands", "cluster", 11), *_LATENCIES, Column("objects", "objects"), *_COSTS[2:]),
     "sqlite": (
         Column("state", "cluster"),
