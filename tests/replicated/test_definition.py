@@ -162,6 +162,39 @@ def test_mistake_in_a_class_is_named(source: str, text: str, monkeypatch: pytest
         Cluster(define(source, monkeypatch).App)
 
 
+def test_call_that_a_method_makes_and_drops_is_named() -> None:
+    @dataclass
+    class Direct(Names):
+        @zc.command
+        def add_all(self, names: list[str]) -> None:
+            for name in names:
+                Names.add(name)
+
+    @dataclass
+    class InHelper(Names):
+        def _add(self) -> None:
+            InHelper.add("anna")
+
+    for kind, place in ((Direct, "Direct.add_all, Names"), (InHelper, "InHelper._add, InHelper")):
+        with pytest.raises(TypeError, match=rf"in {place}.add\(...\) only makes a call.*self.add"):
+            zc.Application(kind)
+
+
+def test_command_can_call_the_plain_method_that_it_overrides_by_its_class() -> None:
+    class Plain:
+        def reset(self) -> None:
+            pass
+
+    @dataclass
+    class App(Plain, zc.Replicated):
+        @zc.command
+        def reset(self) -> None:
+            Plain.reset(self)
+
+    with Cluster(App, 1) as cluster:
+        cluster.propose(App.reset())
+
+
 def test_application_refuses_arguments_that_a_class_declares_itself() -> None:
     options: Any = {"name": "other", "version": 2}
     with pytest.raises(TypeError, match="name and version cannot be given for a class"):
