@@ -13,14 +13,10 @@ __all__ = [
     "Host",
     "HttpRequest",
     "HttpResponse",
-    "NodeService",
     "Policy",
     "Principal",
     "RequestKind",
     "Right",
     "TimeBudget",
-    "node_service",
-    "run",
-    "run_from_environment",
 ]
 __dir__ = __all__.copy

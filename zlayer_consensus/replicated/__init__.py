@@ -4,5 +4,5 @@ from .._util.exports import lazy_exports
 
 __getattr__, _, _ = lazy_exports(__name__)
 
-__all__ = ["Replicated", "Timers", "command", "query"]
+__all__ = ["Timers"]
 __dir__ = __all__.copy
