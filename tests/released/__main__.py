@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 import tarfile
 from collections.abc import Iterator, Sequence
@@ -25,32 +24,16 @@ from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
 from zlayer_consensus.network._stream import _frames as frames
 
-from ._cases import CASES, RELEASES, Case, as_text, fields_of
+from ._cases import CASES, RELEASES, Case, as_text, fields_of, unpack
+from ._requests import HEAD_END, http_messages, record_requests
 
 _CONFIG = ConsensusConfig(election_timeout_min_ms=2000, election_timeout_max_ms=3000, digest_interval=0.5)
-_HEAD_END = b"\r\n\r\n"
-
-
-def _http_messages(data: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the head and the body of each request or response in one direction of a connection."""
-    while _HEAD_END in data:
-        head, _, data = data.partition(_HEAD_END)
-        body = b""
-        if length := re.search(rb"(?i)content-length: (\d+)", head):
-            body, data = data[: int(length[1])], data[int(length[1]) :]
-        elif b"chunked" in head:
-            size = -1
-            while size:
-                line, _, data = data.partition(b"\r\n")
-                size = int(line, 16)
-                body, data = body + data[:size], data[size + 2 :]
-        yield head + _HEAD_END, body
 
 
 def _frames(data: bytes, limits: frames.Limits, kind: int) -> dict[int, tuple[str, bytes, bytes]]:
     """Return the RPC, the header and the body of the frames of one kind, by the number of the call."""
     reader = frames.FrameReader(limits, lambda *_: True)
-    reader.feed(data.partition(_HEAD_END)[2])
+    reader.feed(data.partition(HEAD_END)[2])
     return {
         number: (frames.RPCS[rpc], frames.frame_header(found, rpc, status, number, len(body)), body)
         for found, rpc, status, number, body in iter(reader.next, None)
@@ -66,7 +49,7 @@ def _exchanges(sent: bytes, received: bytes) -> Iterator[tuple[str, str, Sequenc
         for number in sorted(requests.keys() & replies.keys()):
             yield "stream", requests[number][0], requests[number][1:], replies[number][1:]
         return
-    for request, reply in zip(_http_messages(sent), _http_messages(received), strict=False):
+    for request, reply in zip(http_messages(sent), http_messages(received), strict=False):
         if reply[0].startswith(b"HTTP/1.1 200"):
             yield "http", request[0].split()[1].decode().rpartition("/")[2], request, reply
 
@@ -89,14 +72,14 @@ def _members_recording(relays: Sequence[Relay]) -> dict[str, Any]:
         largest = max(first, *others, first, key=lambda call: len(call["request"]["body"] + call["reply"]["body"]))
         calls += [first] if largest is first else [first, largest]
     upgrade = next(sent for sent, _ in relays[0].recorded if sent.startswith(b"GET") and b"-From: 3:" in sent)
-    return {"upgrade": as_text(bytes(upgrade).partition(_HEAD_END)[0] + _HEAD_END), "calls": calls}
+    return {"upgrade": as_text(bytes(upgrade).partition(HEAD_END)[0] + HEAD_END), "calls": calls}
 
 
 def _take_batches(relay: Relay) -> list[dict[str, str]]:
     """Return a client's batches since the last call, with their responses. No request may be in progress."""
     batches = []
     for sent, received in relay.recorded:
-        requests, responses = _http_messages(bytes(sent)), _http_messages(bytes(received))
+        requests, responses = http_messages(bytes(sent)), http_messages(bytes(received))
         for (head, body), (_, response) in zip(requests, responses, strict=True):
             if head.startswith(b"POST /v1/calls"):
                 batches.append({"head": as_text(head), "body": as_text(body), "response": as_text(response)})
@@ -194,6 +177,9 @@ async def main(reactor: Any) -> None:
         for name, case in CASES.items():
             with TemporaryDirectory() as work:
                 relays[name] = await _write(reactor, name, case, Path(out), Path(work))
+        with TemporaryDirectory() as work:
+            requests = await record_requests(reactor, unpack(Path(out, "kv"), Path(work)))
+        Path(out, "kv", "requests.json").write_text(json.dumps(requests, indent=1) + "\n")
         members = _members_recording(relays["kv"])
         Path(out, "members.json").write_text(json.dumps(members, indent=1) + "\n")
         copytree(out, target).chmod(0o755)

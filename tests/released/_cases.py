@@ -5,6 +5,7 @@ A change here has to keep working with the data of every release.
 
 from __future__ import annotations
 
+import tarfile
 from base64 import b64encode
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -190,3 +191,11 @@ def fields_of(message: Any) -> dict[str, Any]:
     """Return the fields of a decoded message or envelope by name, as JSON has them."""
     fields: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(message))
     return fields
+
+
+def unpack(case: Path, root: Path) -> Path:
+    """Extract the data directory of a case below ``root``, and return its path."""
+    with tarfile.open(case / "data.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # it is new in Python 3.11.4
+        archive.extractall(root / case.name)
+    return root / case.name / "data"

@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import json
 import socket
-import tarfile
 import zlib
 from base64 import b64decode
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from http.client import HTTPResponse
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import cbor2
 import msgspec
 
 from tests.kits.cli import CliTestCase
@@ -33,7 +34,7 @@ from zlayer_consensus.network._stream import _frames as frames
 from zlayer_consensus.status import Status
 from zlayer_consensus.storage import RealFileSystem, saved_state
 
-from ._cases import CASES, FORMER_CASES, RELEASES, Shelves, Warehouse, fields_of
+from ._cases import CASES, FORMER_CASES, RELEASES, Shelves, Warehouse, fields_of, unpack
 
 _TIMEOUT = 60.0
 _MEMBER = "1=127.0.0.1:7001,127.0.0.1:8001"
@@ -50,21 +51,36 @@ def _contents(name: str, address: str) -> Any:
         return client.query(case.query)
 
 
-def _send(address: str, request: bytes) -> tuple[int, bytes]:
-    """Send a recorded HTTP request; return the status and the body of the response."""
+def _send(address: str, request: bytes, lines: int = 0) -> tuple[int, bytes]:
+    """Send a recorded HTTP request; return the status, and the body of the response or so many of its lines."""
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), _TIMEOUT) as connection, HTTPResponse(connection) as response:
         connection.sendall(request)
         response.begin()
-        return response.status, response.read()
+        return response.status, b"".join(islice(response, lines)) if lines else response.read()
 
 
-def _unpack(case: Path, root: Path) -> Path:
-    """Extract the data directory of a case below ``root``, and return its path."""
-    with tarfile.open(case / "data.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # it is new in Python 3.11.4
-        archive.extractall(root / case.name)
-    return root / case.name / "data"
+def _fields(value: Any, path: str = "") -> Iterator[str]:
+    """Yield the path of each value in a document; for the code and the reason of an error, with the value."""
+    if isinstance(value, dict):
+        for name, item in value.items():
+            yield from _fields(item, f"{path}.{name}")
+    elif isinstance(value, list):
+        for item in value:
+            yield from _fields(item, f"{path}[]")
+    else:
+        yield f"{path} = {value}" if path.endswith((".code", ".reason")) else path
+
+
+def _expectations(request: bytes, response: bytes) -> set[str]:
+    """Return what a client takes from a response."""
+    if request.startswith(b"GET /v1/backup"):
+        return {f"a backup that starts with {response[:12]!r}"}
+    if request.startswith(b"POST /v1/calls"):
+        replies = take_frames(bytearray(response))
+        values = [cbor2.loads(each.data) if each.status == RESULT else decode_error(each.data) for each in replies]
+        return set(_fields(values))
+    return set(_fields([json.loads(line) for line in response.splitlines()]))
 
 
 def _outcomes(response: bytes) -> dict[int, object]:
@@ -102,7 +118,7 @@ class FirstReleaseTests(CliTestCase):
         return [call for call in self.recording("members.json")["calls"] if call["rpc"] != "failure"]
 
     def unpack(self, name: str) -> Path:
-        return _unpack(self.release / name, self.root)
+        return unpack(self.release / name, self.root)
 
     def recording(self, path: str) -> Any:
         return json.loads((self.release / path).read_text())
@@ -200,6 +216,17 @@ class SecondReleaseTests(FirstReleaseTests):
 
     release = RELEASES / "0.2.0"
     recorded = ("kv", "plain", "sqlite", "class", "database")
+
+    def test_requests_of_a_client_of_the_store_get_responses_with_the_recorded_statuses_and_fields(self) -> None:
+        """A client ignores new fields, except in an error, whose attributes it passes to the error's class."""
+        with served(CASES["kv"].application, self.unpack("kv")) as address:
+            _contents("kv", address)  # waits for the node
+            for call in self.recording("kv/requests.json"):
+                request, recorded = b64decode(call["request"]), b64decode(call["response"])
+                status, response = _send(address, request, recorded.count(b"\n") if b"/v3/watch" in request else 0)
+                expected, found = _expectations(request, recorded), _expectations(request, response)
+                wrong = expected - found | {each for each in found - expected if ".attributes." in each}
+                self.assertEqual((status, wrong), (call["status"], set()), call["name"])
 
     def test_class_keeps_its_timers_and_counts_as_having_run_its_numbered_migrations(self) -> None:
         kinds: dict[str, Any] = {"class": Shelves, "database": Warehouse}
