@@ -68,7 +68,7 @@ class Sessions:
         await self.change(SessionStore.end(key_of(request.getCookie(b"session"))))
 
     async def change(self, command):
-        return await self.node.propose(command, timeout=10, retry=True)
+        return await self.node.propose(command)
 
 
 def guest_book(sessions):

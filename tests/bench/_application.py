@@ -51,7 +51,9 @@ class Run(Resource):
         failed = 0
 
         def propose(applied: Callable[[], None]) -> None:
-            self._node.propose(self._command()).addCallbacks(lambda _: applied(), retry, errbackArgs=(applied,))
+            self._node.propose(self._command(), retry=False).addCallbacks(
+                lambda _: applied(), retry, errbackArgs=(applied,)
+            )
 
         def retry(_: Failure, applied: Callable[[], None]) -> None:
             nonlocal failed

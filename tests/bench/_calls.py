@@ -75,7 +75,8 @@ class Calls(Resource):
 
     def render_POST(self, request: IRequest) -> int:
         method, *arguments = json.load(request.content)
-        send, make = self._node.query if method == "left" else self._node.propose, getattr(self._kind, method)
+        send = self._node.query if method == "left" else partial(self._node.propose, retry=False)
+        make = getattr(self._kind, method)
         failed = 0
 
         def respond(summary: dict[str, float]) -> None:

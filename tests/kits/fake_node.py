@@ -172,6 +172,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         timeout: float | None = None,
         forward: bool | None = None,
         frees_space: bool = False,
+        retry: bool = False,
     ) -> Deferred[Applied]:
         self.calls.append(("propose", session, sequence, timeout, forward))
         if len(request) > MAX_PROPOSAL:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Generic, Self, TypeVar, Unpack, overload
+from typing import Any, Generic, Self, TypeVar, Unpack, cast, overload
 
 from .. import node as twisted
 from .._bridge.methods import Attribute, Proxy, async_method, bind
@@ -84,13 +84,8 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
     async def propose(self, command: Request, /, **options: Unpack[ProposeOptions]) -> Response: ...
 
     async def propose(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Any:
-        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`.
-
-        Here ``retry`` is true by default.
-        """
-        options.setdefault("retry", True)
-        propose: Callable[..., Any] = self._target.propose
-        return await self._reactor.acall(bind(propose, command, **options))
+        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
+        return await self._call("propose", command, **options)
 
     async def query(
         self,
@@ -102,7 +97,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
         forward: bool | None = None,
     ) -> _T:
         """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
-        return await self._reactor.acall(bind(self._target.query, query, stale=stale, timeout=timeout, forward=forward))
+        return cast("_T", await self._call("query", query, stale=stale, timeout=timeout, forward=forward))
 
     async def read_state(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from inspect import iscoroutinefunction
-from typing import Any, Generic, Self, TypeVar, Unpack, overload
+from typing import Any, Generic, Self, TypeVar, Unpack, cast, overload
 
 from .. import node as twisted
 from .._bridge.methods import Proxy, bind, blocking_method
@@ -101,13 +101,8 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
     def propose(self, command: Request, /, **options: Unpack[ProposeOptions]) -> Response: ...
 
     def propose(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Any:
-        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`.
-
-        Here ``retry`` is true by default.
-        """
-        options.setdefault("retry", True)
-        propose: Callable[..., Any] = self._target.propose
-        return self._reactor.call(bind(propose, command, **options))
+        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
+        return self._call("propose", command, **options)
 
     def query(
         self,
@@ -119,7 +114,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
         forward: bool | None = None,
     ) -> _T:
         """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
-        return self._reactor.call(bind(self._target.query, query, stale=stale, timeout=timeout, forward=forward))
+        return cast("_T", self._call("query", query, stale=stale, timeout=timeout, forward=forward))
 
     def read_state(
         self,

@@ -150,6 +150,7 @@ class KeyValueService:
                 sequence=sequence,
                 timeout=seconds,
                 forward=forward,
+                retry=False,  # the client does that
                 frees_space=frees_space(command),
             )
 

@@ -45,6 +45,7 @@ class Serving:
 
     def propose_encoded(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Deferred[Applied[bytes]]:
         """Like :meth:`ConsensusNode.propose_with_index`, but the result stays encoded, as it is sent to a client."""
+        options["retry"] = False  # the client does that
         waiting: Deferred[Any] = self._node.propose_with_index(command, **options)
         if isinstance(waiting, Proposal):
             waiting.codec = None

@@ -49,7 +49,7 @@ class DataApi:
         if body.write:
             need(client, Right.WRITE, "change the database")
             command = self._method("_zconsensus_write_sql", "SQL database")(client.name, body.sql)
-            result = await self._node.propose(command, **keywords)
+            result = await self._node.propose(command, retry=False, **keywords)
         else:
             result = await self._node.query(self._method("_zconsensus_read_sql", "SQL database")(body.sql), **keywords)
         return reply(request, 200, f"{result}\n".encode(), b"application/json")
@@ -77,7 +77,7 @@ class DataApi:
         body, client = read_json(request, _Change), principal_of(request)
         need(client, Right.WRITE, "change timers")
         command = self._method("_zconsensus_change_timer", "timers to change")(client.name, body.action, body.id)
-        return reply_json(request, {"method": await self._node.propose(command, **keywords)})
+        return reply_json(request, {"method": await self._node.propose(command, retry=False, **keywords)})
 
     def _method(self, name: str, what: str) -> Any:
         """Return a method of the application's class, or refuse an application of another kind."""

@@ -529,7 +529,7 @@ class NetworkContract(Base):
         await gatherResults([node.start() for node in nodes])
         await gatherResults([node.bootstrap(members) for node in nodes])
         await gatherResults([node.wait.ready() for node in nodes])
-        lengths = [await node.propose("command", forward=True) for node in nodes]
+        lengths = [await node.propose("command", forward=True, retry=False) for node in nodes]
         self.assertEqual(lengths, [1, 2, 3])
 
     def _node(self, node_id: int, address: str, service: RecordingService) -> ConsensusNode:

@@ -345,7 +345,7 @@ class Workload:
         for action in (self._actions(random, 1) for _ in range(_DRAWS)):
             if isinstance(action, Propose):
                 with suppress(UnknownCall):
-                    proposed = process.node.propose(process.own_command(action.request), timeout=timeout)
+                    proposed = process.node.propose(process.own_command(action.request), timeout=timeout, retry=False)
                     self._ledger.proposed(self._scenario.new.types.encode_request(action.request))
                     return proposed.addErrback(lambda failure: failure.trap(DomainError, CallFailed))
         return succeed(None)
