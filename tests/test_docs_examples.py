@@ -70,7 +70,8 @@ class SimulationExampleTests(SynchronousTestCase):
 
 class SeatsExampleTests(SynchronousTestCase):
     def test_tests_of_the_seats_pass(self) -> None:
-        tests = [each for name, each in vars(example("test_seats")).items() if name.startswith("test_")]
+        names = vars(example("test_seats")) | vars(example("test_flask_seats"))
+        tests = [each for name, each in names.items() if name.startswith("test_")]
         self.assertTrue(tests)
         for test in tests:
             test()

@@ -8,7 +8,7 @@ import pytest
 from zlayer_consensus import ConsensusNode, Leadership, aio, blocking, client, kv, node_service
 from zlayer_consensus.node import ProposeOptions
 
-ADMINISTRATION = {"at", "backup", "check_writes", "cluster", "create_cluster", "snapshot"}
+ADMINISTRATION = {"backup", "check_writes", "cluster", "create_cluster", "snapshot"}
 CLASSES: dict[str, tuple[type, set[str]]] = {
     "ApplicationClient": (client.ApplicationClient, ADMINISTRATION),
     "KeyValueClient": (kv.KeyValueClient, ADMINISTRATION),
@@ -73,4 +73,4 @@ def test_every_method_of_aio_that_has_to_be_awaited_is_a_coroutine_function(name
     """Mocks and decorators for retries decide by this whether to await a method."""
     methods = dict(inspect.getmembers(getattr(aio, name), inspect.isfunction))
     plain = {each for each in methods if each[0] != "_" and not inspect.iscoroutinefunction(methods[each])}
-    assert plain <= {"changes", "election", "lease", "lock", "observe", "scan", "watch", "while_leader"}
+    assert plain <= {"at", "changes", "election", "lease", "lock", "observe", "scan", "watch", "while_leader"}

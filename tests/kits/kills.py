@@ -286,7 +286,7 @@ def _write_as_node(directory: str, report: Callable[[bytes], None]) -> None:
         report(json.dumps({"count": count, "hash": state.get("hash", b"").hex()}).encode() + b"\n")
 
         async def write(number: int) -> None:
-            result = await node.propose(f"command {number}")
+            result = await node.propose(f"command {number}", retry=False)
             if result != number:
                 raise AssertionError(f"command {number} was applied as number {result}")
             report(b"%d\n" % number)

@@ -103,7 +103,7 @@ def resource(node):
 
     @web.route("/order/<int:number>", methods=["POST"])
     async def order(request, number):
-        paid = await node.propose(Shop.order(number), retry=True)
+        paid = await node.propose(Shop.order(number))
         # call
         assert await node.query(Shop.price_of(number)) == paid
         return json.dumps(paid)
@@ -117,7 +117,7 @@ _METHOD = """
     def wrap(self, number: int) -> None:
         {}
 """
-_CALL = {"# call": "await node.propose(Shop.wrap(number), retry=True)"}
+_CALL = {"# call": "await node.propose(Shop.wrap(number))"}
 _EDITS: dict[str, dict[str, dict[str, str]]] = {
     "first": {kind: {} for kind in KINDS},
     "helper": {kind: {"return 1": "return 2"} for kind in KINDS},

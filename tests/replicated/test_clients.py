@@ -26,7 +26,6 @@ from tests.kits.processes import adjacent_ports
 from tests.kits.served_node import served
 from zlayer_consensus import blocking
 from zlayer_consensus.cli._demo._local_cluster import wait_for
-from zlayer_consensus.errors import CommandRefused
 
 ZCONSENSUS = [sys.executable, "-m", "zlayer_consensus.cli"]
 
@@ -93,27 +92,6 @@ def post(address: str, path: str, body: object = "", **headers: str) -> tuple[in
         response = error
     with response:
         return response.status, json.load(response)
-
-
-def test_client_gets_results_and_refusals_as_the_classes_of_the_application(address: str) -> None:
-    with blocking.ApplicationClient(Shop, [address], timeout=60) as client:
-        assert client.propose(Shop.pay(Payment(Decimal(1)))) >= 1
-        assert client.query(Shop.last(), timeout=60) == Payment(Decimal(1))
-        with pytest.raises(Negative, match="the amount is negative"):
-            client.propose(Shop.pay(Payment(Decimal(-1))))
-        with pytest.raises(CommandRefused, match="anybody may not pay"):
-            client.propose(Shop.pay(Payment(Decimal(1)), "forbidden"))
-
-
-def test_bug_fails_a_command_once_and_a_query_and_the_node_goes_on(address: str) -> None:
-    with blocking.ApplicationClient(Shop, [address], timeout=60) as client:
-        count = client.propose(Shop.pay(Payment(Decimal(1))))
-        with pytest.raises(zc.CallFailed, match="AssertionError: it is a bug"):
-            client.propose(Shop.pay(Payment(Decimal(1)), "bug"))
-        client.propose(Shop.pay(Payment(Decimal(1), receipt=b"bug")))
-        with pytest.raises(zc.CallFailed, match="AssertionError"):
-            client.query(Shop.last())
-        assert client.propose(Shop.pay(Payment(Decimal(1)))) == count + 2
 
 
 def test_method_with_an_underscore_is_refused_by_the_client_and_by_the_node(address: str) -> None:

@@ -108,7 +108,7 @@ class ClusterTests(SynchronousTestCase):
     def test_commands_after_one_that_ends_the_batch_take_effect(self) -> None:
         cluster = self.start(release())
         node, conflict = cluster.node(), Jobs.run("INSERT OR ROLLBACK INTO jobs (name) VALUES ('a')")
-        first, refused, last = (node.propose(each) for each in (Jobs.add("a"), conflict, Jobs.add("b")))
+        first, refused, last = (node.propose(each, retry=False) for each in (Jobs.add("a"), conflict, Jobs.add("b")))
         self.assertEqual(self.assertRaises(zc.DomainError, cluster.wait, refused).reason, "constraint")
         self.assertEqual((cluster.wait(first), cluster.wait(last), cluster.read_state(names)), (None, None, ["a", "b"]))
 
@@ -304,7 +304,7 @@ class ThreadTests(TestCase):
     async def test_endless_statement_fails_its_command_and_later_ones_succeed(self) -> None:
         node = await self.start(self.mktemp(), release())
         calls = Jobs.add("a"), Jobs.run(f"INSERT INTO jobs (name) {ENDLESS}"), Jobs.add("b")
-        first, endless, last = (node.propose(each, timeout=60) for each in calls)
+        first, endless, last = (node.propose(each, timeout=60, retry=False) for each in calls)
         await self.assertFailure(endless, zc.CallFailed)
         self.assertEqual(
             (await first, await last, await node.query(Jobs.names(), timeout=60)), (None, None, ["a", "b"])

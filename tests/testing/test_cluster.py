@@ -175,7 +175,7 @@ class FaultTests(ClusterTestCase):
         cluster = self.cluster()
         leader = cluster.node()
         cluster.partition([leader.node_id])
-        waiting = leader.propose(1)
+        waiting = leader.propose(1, retry=False)
         cluster.advance(0.1)
         cluster.crash(leader.node_id)
         self.failureResultOf(waiting, OutcomeUnknown)

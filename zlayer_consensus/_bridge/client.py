@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from copy import copy
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
 
 from .._encoding.raft_types import Request, Response
@@ -29,6 +30,10 @@ class PerProcess(Generic[_Calls]):
         self._make_calls = make_calls
         self._known = KnownCluster(settings)
         self._timeout = timeout
+        self._address: str | None = None
+        """That of the only member to ask, if there is one."""
+        self._connections: dict[Process, ClusterCalls] = {}
+        """Shared with the clients that :meth:`at` returns."""
         self._by_process: dict[Process, tuple[ClusterCalls, _Calls]] = {}
         self._parts()  # now, so that an invalid token is reported now
 
@@ -36,6 +41,16 @@ class PerProcess(Generic[_Calls]):
     def cluster_id(self) -> str:
         """The id of the cluster that this client uses; empty until a member has responded."""
         return self._known.id
+
+    def at(self, address: str) -> Self:
+        """Return a client that only asks the member at this address, except for watches, leases and locks.
+
+        Both clients share their connections and their cluster id, and closing one closes the other.
+        """
+        client = copy(self)
+        client._address, client._by_process = address, {}
+        client._parts()  # now, so that an invalid address is reported now
+        return client
 
     @property
     def _cluster(self) -> ClusterCalls:
@@ -47,11 +62,17 @@ class PerProcess(Generic[_Calls]):
 
     def _parts(self) -> tuple[ClusterCalls, _Calls]:
         if (process := this_process()) not in self._by_process:
-            driver = self._driver(self._known.settings.tls)
-            check = process.check_may_block if driver.blocks else lambda: None
-            cluster = ClusterCalls.connect(driver, self._known, self._timeout, check)
-            self._by_process.setdefault(process, (cluster, self._make_calls(cluster)))  # another thread may be faster
+            # Another thread may be faster at either step.
+            cluster = self._connections.get(process) or self._connections.setdefault(process, self._connect())
+            if self._address is not None:
+                cluster = cluster.at(self._address)
+            self._by_process.setdefault(process, (cluster, self._make_calls(cluster)))
         return self._by_process[process]
+
+    def _connect(self) -> ClusterCalls:
+        driver = self._driver(self._known.settings.tls)
+        check = this_process().check_may_block if driver.blocks else lambda: None
+        return ClusterCalls.connect(driver, self._known, self._timeout, check)
 
     def __deepcopy__(self, memo: object) -> Self:
         return self

@@ -24,3 +24,5 @@ from ._settings import DEFAULT_ENDPOINTS as DEFAULT_ENDPOINTS
 from ._settings import find_settings as find_settings
 from ._settings import KnownCluster as KnownCluster
 from ._settings import Settings as Settings
+from ._driver import Exchange as Exchange
+from ._treq import TreqDriver as TreqDriver

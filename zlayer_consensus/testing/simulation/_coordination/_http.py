@@ -6,26 +6,20 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
-from twisted.internet.interfaces import IProtocol, IProtocolFactory, IStreamClientEndpoint
+from twisted.internet.interfaces import IProtocol, IStreamClientEndpoint
 from twisted.web.client import URI, Agent, HTTPConnectionPool
 from twisted.web.iweb import IAgent, IAgentEndpointFactory
-from twisted.web.resource import Resource
 from zope.interface import implementer
 
-from ...._config.clients import Clients
-from ...._http import LimitedSite, SiteLimits, limited_site
-from ...._util.admission import TimeBudget
-from ....daemon import Components, Listener, client_resource, make_host
+from ...._http import LimitedSite
 from ....kv import APPLICATION
 from ..._connections import Medium, Socket
+from ..._sites import CLIENT, Endpoint, HttpSocket, client_site
 from .._host import Process
 from .._time import ProcessClock
 from ._gateway import Gateway
-
-_ADDRESS = IPv4Address("TCP", "10.0.0.1", 8000)
 
 
 class Sites:
@@ -54,23 +48,8 @@ class Sites:
     def site(self, process: Process) -> LimitedSite:
         """Return the site of a node. Call this inside its process."""
         if process not in self._sites:
-            node, clock, budget = process.node, process.clock, TimeBudget(process.clock)
-            site = self._sites[process] = limited_site(Resource(), limits=SiteLimits(), reactor=clock, budget=budget)
-            listener = Listener(node, self._gateway.context.config, Components(site=site), Clients(), (), clock)
-            client_resource(make_host(APPLICATION, node, budget, listener)).serve_at(site)
+            self._sites[process] = client_site(process.node, APPLICATION, self._gateway.context.config, process.clock)
         return self._sites[process]
-
-
-class _Socket(Socket):
-    """A socket with the rest of what HTTP needs of a transport."""
-
-    disconnecting = False
-    stopProducing = Socket.loseConnection
-
-    def getPeer(self) -> IPv4Address:
-        return _ADDRESS
-
-    getHost = getPeer
 
 
 @implementer(IAgentEndpointFactory)
@@ -101,7 +80,7 @@ class Link:
 
     def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
         """See ``IAgentEndpointFactory``."""
-        return _Endpoint(lambda factory: self._connect(self._sites.find(uri.host), factory))
+        return Endpoint(lambda factory: self._connect(self._sites.find(uri.host), factory))
 
     def _connect(self, process: Process | None, factory: Any) -> Deferred[IProtocol]:
         if process is None or not process.ready:
@@ -135,21 +114,11 @@ class Link:
             travel=lambda _source, _target, call: context.timeline.later(self._delay, call),
             sent=lambda _: None,
         )
-        client = _Socket(medium, "client", self._clock.enter, is_server=False)
-        server = _Socket(medium, "node", in_node, is_server=True)
+        client = HttpSocket(medium, "client", self._clock.enter, is_server=False)
+        server = HttpSocket(medium, "node", in_node, is_server=True)
         client.peer, server.peer = server, client
         self._sites.accepted.append(server)
-        process.clock.enter(lambda: server.switch_to(self._sites.site(process).buildProtocol(_ADDRESS)))
+        process.clock.enter(lambda: server.switch_to(self._sites.site(process).buildProtocol(CLIENT)))
         factory.noisy = False
-        client.switch_to(factory.buildProtocol(_ADDRESS))
+        client.switch_to(factory.buildProtocol(CLIENT))
         return succeed(client.protocol)
-
-
-@implementer(IStreamClientEndpoint)
-class _Endpoint:
-    def __init__(self, connect: Callable[[IProtocolFactory], Deferred[IProtocol]]) -> None:
-        self._connect = connect
-
-    def connect(self, protocolFactory: IProtocolFactory) -> Deferred[IProtocol]:
-        """Connect."""
-        return self._connect(protocolFactory)

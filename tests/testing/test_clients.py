@@ -1,0 +1,78 @@
+"""What is special about the clients of a ``Cluster``. ``tests/test_calls.py`` compares them with real ones."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import assert_type
+
+import pytest
+
+import zlayer_consensus as zc
+from zlayer_consensus import errors
+from zlayer_consensus.testing import Cluster
+
+
+@dataclass
+class Counter(zc.Replicated):
+    count: int = 0
+
+    @zc.command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @zc.query
+    def has_reached(self, count: int) -> bool:
+        return self.count >= count
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster[Counter]]:
+    with Cluster(Counter) as cluster:
+        yield cluster
+
+
+def test_calls_of_tasks_overlap(cluster: Cluster[Counter]) -> None:
+    async def main() -> None:
+        async with cluster.aio_client() as client:
+            waiting = asyncio.create_task(client.wait_until(Counter.has_reached(70)))
+            counts = await asyncio.gather(*(client.propose(Counter.add()) for _ in range(70)))
+            assert (sorted(counts), await waiting) == (list(range(1, 71)), True)
+
+    asyncio.run(main())
+
+
+def test_closing_ends_a_call_in_progress(cluster: Cluster[Counter]) -> None:
+    async def main() -> None:
+        async with cluster.aio_client() as client:
+            waiting, started = asyncio.create_task(client.wait_until(Counter.has_reached(1))), cluster.clock.seconds()
+            while cluster.clock.seconds() < started + 1:
+                await asyncio.sleep(0)
+        with pytest.raises(errors.ClientClosed):
+            await waiting
+
+    asyncio.run(main())
+
+
+def test_other_threads_can_call(cluster: Cluster[Counter]) -> None:
+    client = cluster.client()
+    with ThreadPoolExecutor(4) as pool:
+        counts = pool.map(lambda _: assert_type(client.propose(Counter.add()), int), range(8))
+        assert sorted(counts) == list(range(1, 9))
+
+
+def test_client_at_a_member_asks_no_other_and_finds_it_after_a_restart(cluster: Cluster[Counter]) -> None:
+    with cluster.client() as client:
+        second = client.at("node2:8000")
+        assert second.status().node_id == 2
+        cluster.crash(2)
+        with pytest.raises(errors.ClusterUnreachable):
+            second.propose(Counter.add(), timeout=1)
+        assert client.propose(Counter.add()) == 1
+        cluster.restart(2)
+        assert second.propose(Counter.add()) == 2
+    with pytest.raises(errors.ClientClosed):
+        second.status()

@@ -1,0 +1,191 @@
+"""The clients of a ``Cluster``: real ones, whose driver has connections in memory and the cluster's time."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from threading import RLock
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.error import ConnectionRefusedError
+from twisted.internet.interfaces import IProtocol, IReactorTime, IStreamClientEndpoint
+from twisted.python.failure import Failure
+from twisted.web.client import URI, Agent
+from twisted.web.iweb import IAgentEndpointFactory
+from zope.interface import implementer
+
+from .. import aio, blocking
+from .._config.consensus import ConsensusConfig
+from .._encoding.raft_types import Request, Response
+from .._http import LimitedSite
+from .._util.waiting import Event, wait
+from ..client import ClusterCalls, Exchange, TreqDriver
+from ..client import Response as HttpResponse
+from ..errors import ClientClosed
+from ..node import Application, ConsensusNode
+from ._calls import WAIT_SECONDS
+from ._connections import Medium
+from ._sites import CLIENT, Endpoint, HttpSocket, client_site
+
+_DELAY: Final = 0.001
+"""The seconds that a packet takes between a client and a node."""
+_STEP: Final = 0.01
+"""The seconds of the cluster's time after which the other tasks of an event loop have a turn."""
+
+
+@implementer(IAgentEndpointFactory)
+class ClientNetwork:
+    """Connects clients to the nodes that are running, whatever the partitions between those.
+
+    :param find: returns the running node with a client address, and its application; or None.
+    :param run: ``run(condition, seconds)`` lets time pass until the condition holds or the time is up.
+    """
+
+    def __init__(
+        self,
+        clock: IReactorTime,
+        config: ConsensusConfig,
+        find: Callable[[str], tuple[ConsensusNode, Application] | None],
+        run: Callable[[Callable[[], bool], float], object],
+    ) -> None:
+        self.clock = clock
+        self.run = run
+        self.lock = RLock()
+        """Held during a blocking call, because only one thread can move the clock."""
+        self._config = config
+        self._find = find
+        self._sites: dict[ConsensusNode, tuple[LimitedSite, Medium]] = {}
+
+    def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
+        """See ``IAgentEndpointFactory``."""
+        return Endpoint(lambda factory: self._connect(uri.netloc.decode(), factory))
+
+    def _connect(self, address: str, factory: Any) -> Deferred[IProtocol]:
+        if (found := self._find(address)) is None:
+            return fail(ConnectionRefusedError())
+        site, medium = self._site(*found)
+        client = HttpSocket(medium, "client", lambda call: call(), is_server=False)
+        server = HttpSocket(medium, address, lambda call: call(), is_server=True)
+        client.peer, server.peer = server, client
+        server.switch_to(site.buildProtocol(CLIENT))
+        factory.noisy = False
+        client.switch_to(factory.buildProtocol(CLIENT))
+        return succeed(client.protocol)
+
+    def _site(self, node: ConsensusNode, application: Application) -> tuple[LimitedSite, Medium]:
+        if node not in self._sites:
+            medium = Medium(
+                self.clock,
+                occupy=lambda *_: 0.0,
+                delay=lambda *_: _DELAY,
+                carries=lambda *_: True,
+                travel=lambda _source, _target, call: self.clock.callLater(_DELAY, call),
+                sent=lambda _: None,
+            )
+            self._sites[node] = client_site(node, application, self._config, self.clock), medium
+            _ = node.when_stopped().addCallback(lambda _: self._disconnect(node))
+        return self._sites[node]
+
+    def _disconnect(self, node: ConsensusNode) -> None:
+        _, medium = self._sites.pop(node)
+        for each in list(medium.sockets):
+            each.reset()
+
+
+class _Waiter:
+    """Lets the cluster's time pass while it waits."""
+
+    def __init__(self, network: ClientNetwork, blocks: bool) -> None:
+        self._network = network
+        self._blocks = blocks
+        self._is_woken = False
+
+    async def wait(self, seconds: float) -> None:
+        now = self._network.clock.seconds
+        end = now() + seconds
+        while not self._is_woken and (started := now()) < end:
+            if not self._blocks:
+                await asyncio.sleep(0)
+            if now() == started:  # otherwise another task has moved the clock in this turn of the loop
+                self._network.run(lambda: self._is_woken, min(_STEP, max(end - started, _DELAY)))
+
+    def wake(self) -> None:
+        self._is_woken = True
+
+
+class _Driver:
+    """A :class:`~zlayer_consensus.client._driver.Driver` that sends with treq. Calls share no batch."""
+
+    background = None
+
+    def __init__(self, network: ClientNetwork, blocks: bool) -> None:
+        self.closed = Event[Any]()
+        self._network = network
+        self._blocks = blocks
+        clock = network.clock
+        self._twisted = TreqDriver(clock, clock, None, Agent.usingEndpointFactory(clock, network))
+
+    def seconds(self) -> float:
+        return self._network.clock.seconds()
+
+    def waiter(self) -> _Waiter:
+        return _Waiter(self._network, self._blocks)
+
+    def loop(self) -> None:
+        return None
+
+    async def exchange(self, exchange: Exchange) -> HttpResponse:
+        ended = Event[Any]()
+        sending = Deferred.fromCoroutine(self._twisted.exchange(exchange)).addBoth(ended.set)
+        try:
+            await wait(self, math.inf, ended, self.closed)
+            outcome: HttpResponse | Failure | None = ended.value
+        finally:
+            sending.cancel()
+        if outcome is None:
+            raise exchange.failure(str(ClientClosed()), sent=True)
+        if isinstance(outcome, Failure):
+            outcome.raiseException()
+        return outcome
+
+    def warn(self, text: str) -> None:
+        self._twisted.warn(text)
+
+    async def close(self) -> None:
+        self.closed.set()
+
+
+def _limited(name: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a call, with a timeout if it would wait without any."""
+    return {**options, "timeout": WAIT_SECONDS} if name == "wait_until" and options["timeout"] is None else options
+
+
+class BlockingClient(blocking.ApplicationClient[Request, Response]):
+    """A blocking client on a :class:`ClientNetwork`. The other parameters are those of its base class."""
+
+    def __init__(self, network: ClientNetwork, *arguments: Any) -> None:
+        self._network = network
+        super().__init__(*arguments)
+
+    def _connect(self) -> ClusterCalls:
+        return ClusterCalls.connect(_Driver(self._network, blocks=True), self._known, self._timeout, lambda: None)
+
+    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        with self._network.lock:
+            return super()._call(name, *args, **_limited(name, kwargs))
+
+
+class AsyncioClient(aio.ApplicationClient[Request, Response]):
+    """Like :class:`BlockingClient`, for asyncio."""
+
+    def __init__(self, network: ClientNetwork, *arguments: Any) -> None:
+        self._network = network
+        super().__init__(*arguments)
+
+    def _connect(self) -> ClusterCalls:
+        return ClusterCalls.connect(_Driver(self._network, blocks=False), self._known, self._timeout, lambda: None)
+
+    async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return await super()._call(name, *args, **_limited(name, kwargs))

@@ -1,0 +1,59 @@
+"""A node's real interface for clients, on simulated connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from twisted.internet.address import IPv4Address
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IProtocol, IProtocolFactory, IReactorTime, IStreamClientEndpoint
+from twisted.web.resource import Resource
+from zope.interface import implementer
+
+from .._config.clients import Clients
+from .._config.consensus import ConsensusConfig
+from .._http import LimitedSite, SiteLimits, limited_site
+from .._util.admission import TimeBudget
+from ..daemon import Components, Listener, client_resource, make_host
+from ..node import Application, ConsensusNode
+from ._connections import Socket
+
+CLIENT: Final = IPv4Address("TCP", "10.0.0.1", 8000)
+"""The address that both ends of a connection report."""
+
+
+def client_site(
+    node: ConsensusNode, application: Application, config: ConsensusConfig, clock: IReactorTime
+) -> LimitedSite:
+    """Return the site of a node, at which anybody may do anything. This calls the application's ``setup``."""
+    budget = TimeBudget(clock)
+    site = limited_site(Resource(), limits=SiteLimits(), reactor=clock, budget=budget)
+    listener = Listener(node, config, Components(site=site), Clients(), (), clock)
+    client_resource(make_host(application, node, budget, listener)).serve_at(site)
+    return site
+
+
+class HttpSocket(Socket):
+    """A socket with the rest of what HTTP needs of a transport."""
+
+    disconnecting = False
+    stopProducing = Socket.loseConnection
+
+    def getPeer(self) -> IPv4Address:
+        """See ``ITransport``."""
+        return CLIENT
+
+    getHost = getPeer
+
+
+@implementer(IStreamClientEndpoint)
+class Endpoint:
+    """An endpoint that connects with a function."""
+
+    def __init__(self, connect: Callable[[IProtocolFactory], Deferred[IProtocol]]) -> None:
+        self._connect = connect
+
+    def connect(self, protocolFactory: IProtocolFactory) -> Deferred[IProtocol]:
+        """Connect."""
+        return self._connect(protocolFactory)
