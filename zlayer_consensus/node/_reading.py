@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -90,9 +90,9 @@ class Reading:
         query = self._types.own_query(query)
         codec = self._types.result_codec(query, large=True)
         await parts.waiting.catch_up()
-        return codec.decode(await self.wait_encoded(query))
+        return codec.decode(await self.wait_encoded(query, self._types.query_key(query)))
 
-    def wait_encoded(self, query: Query[Any]) -> Deferred[bytes]:
+    def wait_encoded(self, query: Query[Any], key: Hashable) -> Deferred[bytes]:
         """Wait until a query is true in this node's own state; fires with the encoded result."""
         evaluate = partial(self.ask, query, None, stale=True, forward=None, encoded=True, only_true=True)
-        return self._running().waiting.wait(self._types.query_key(query), evaluate)
+        return self._running().waiting.wait(key, evaluate)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any, Protocol, TypeVar, Unpack
 
 from twisted.internet.defer import Deferred, fail, maybeDeferred
@@ -127,12 +127,26 @@ class Serving:
         """
         return self._reading.ask(query, timeout, stale=True, forward=None, encoded=True)
 
-    def wait_encoded(self, query: Query[Any]) -> Deferred[bytes]:
+    def wait_encoded(self, query: Query[Any], key: Hashable) -> Deferred[bytes]:
         """Like :meth:`ConsensusNode.wait_until` on this node's own state, but the result stays encoded.
+
+        :param key: the ``query_key`` of the application's types.
 
         :meta private:
         """
-        return self._reading.wait_encoded(query)
+        return self._reading.wait_encoded(query, key)
+
+    def convert(self, function: Callable[[], T], size: int, timeout: float) -> Deferred[T]:
+        """Call a function in a thread. It converts a call or a result of ``size`` bytes, and does not use the state.
+
+        :raises Overloaded: if too many bytes wait for that.
+
+        :meta private:
+        """
+        try:
+            return self._runtime.running().large_calls.run(function, size, timeout)
+        except ConsensusError as error:
+            return fail(error)
 
     def read_now(self, read: Callable[[Any], T]) -> T:
         """Return ``read(state)`` for this node's present state, for the application's status fields and metrics.

@@ -40,6 +40,7 @@ from .compare import compare
 __all__ = [
     "ANY",
     "OMITTED",
+    "BytesCodec",
     "Choice",
     "Codec",
     "Configure",

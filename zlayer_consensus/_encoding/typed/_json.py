@@ -13,7 +13,7 @@ from uuid import UUID
 import msgspec
 
 from ..json import EXACT_NUMBERS, WrittenFloat
-from ..plain import CONTAINERS, MAPPINGS, Problem, Walk, make_container, shown
+from ..plain import CONTAINERS, MAPPINGS, Problem, Walk, check_number, make_container, shown
 from ._forms import ANY, OMITTED, Choice, Container, FixedTuple, Flags, Form, Optional, Record, Union
 
 _AS_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, UUID, Decimal, bytes)
@@ -42,7 +42,7 @@ def from_json(form: Form, value: Any) -> Any:
         case Union(), _ if type(value) not in form.scalars and not isinstance(value, WrittenFloat):
             for kind in (each for each in _AS_TEXT if each in form.scalars):
                 with suppress(msgspec.ValidationError, UnicodeEncodeError):
-                    return msgspec.convert(value, kind)
+                    return check_number(msgspec.convert(value, kind))
         case Choice() | Flags(), _:
             return form.read(_with_floats(value))
         case Record(), dict():

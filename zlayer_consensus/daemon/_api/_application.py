@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Any, Final, TypeVar
 
-from twisted.internet.defer import Deferred, fail
+from twisted.internet.defer import Deferred, execute, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from ..._encoding import cbor
+from ..._encoding.plain import check_numbers
+from ..._encoding.raft_types import EncodedCommand
 from ..._encoding.refusals import parts_of
+from ..._encoding.typed import BytesCodec
 from ..._util.admission import RefusalLog
 from ..._util.rights import ANYBODY, Principal, Right
-from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused
+from ..._util.timeouts import MAX_TIMEOUT
+from ...errors import CommandRefused, ConversionError, DomainError, RequestRefused, UnknownCall
 from ...node import Application, Applied, ConsensusNode, describe
+
+FEW_VALUES: Final = 1024
+"""Converting that many takes up to 20 ms, if they are objects with constructors of their own."""
+
+_T = TypeVar("_T")
 
 
 class ApplicationCalls:
@@ -42,22 +53,31 @@ class ApplicationCalls:
         forward: bool | None = None,
     ) -> Deferred[Applied[bytes]]:
         """Propose an encoded command; fires with the index of its entry, and its encoded result."""
-        try:
-            need(client, Right.WRITE, "propose commands")
-            command = self._decode(self._types.client_command_codec.decode, data, "command")
-            frees_space = self._check(client, command)
-        except ConsensusError as error:
-            return fail(error)
+        end = self._node.clock.seconds() + timeout
 
-        def propose(seconds: float) -> Deferred[Applied[Any]]:
-            # The node encodes the command again. So no client chooses the bytes in the log, and all limits hold.
-            return self._node.serving.propose_encoded(
-                command, session=session, sequence=sequence, timeout=seconds, forward=forward, frees_space=frees_space
-            )
+        def convert() -> EncodedCommand:
+            # It is encoded again. So no client chooses the bytes in the log, and all limits hold.
+            command = self._decode(self._types.client_command_codec, data, "command")
+            return EncodedCommand(command, self._types.encode_request(command))
 
-        if session and client is not ANYBODY:
-            return self._node.serving.check_session(session, client.name, timeout, forward=forward).addCallback(propose)
-        return propose(timeout)
+        def check(encoded: EncodedCommand) -> Deferred[Applied[bytes]]:
+            frees_space, serving = self._check(client, encoded.command), self._node.serving
+
+            def propose(seconds: float) -> Deferred[Applied[bytes]]:
+                return serving.propose_encoded(
+                    encoded,
+                    session=session,
+                    sequence=sequence,
+                    timeout=seconds,
+                    forward=forward,
+                    frees_space=frees_space,
+                )
+
+            if session and client is not ANYBODY:
+                return serving.check_session(session, client.name, self.left(end), forward=forward).addCallback(propose)
+            return propose(self.left(end))
+
+        return self._convert(client, Right.WRITE, convert, data, timeout).addCallback(check)
 
     def _check(self, client: Principal, command: Any) -> bool:
         """Have the application check a command; return whether it frees space."""
@@ -73,29 +93,55 @@ class ApplicationCalls:
 
     def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
-        return self._ask(client, data, lambda query: self._node.serving.query_encoded(query, timeout))
+        end = self._node.clock.seconds() + timeout
+        decode = partial(self._decode, self._types.client_query_codec, data, "query")
+        converting = self._convert(client, Right.READ, decode, data, timeout)
+        return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end)))
 
     def wait(self, client: Principal, data: bytes) -> Deferred[bytes]:
         """Wait until an encoded query is true in this node's state; fires with its encoded result."""
-        return self._ask(client, data, self._node.serving.wait_encoded)
 
-    def _ask(self, client: Principal, data: bytes, ask: Callable[[Any], Deferred[bytes]]) -> Deferred[bytes]:
+        def convert() -> tuple[Any, Hashable]:
+            query = self._decode(self._types.client_query_codec, data, "query")
+            return query, self._types.query_key(query)
+
+        converting = self._convert(client, Right.READ, convert, data, MAX_TIMEOUT)
+        return converting.addCallback(lambda converted: self._node.serving.wait_encoded(*converted))
+
+    def left(self, end: float) -> float:
+        """Return the timeout for the rest of a call that has to end at a certain time."""
+        return max(0.001, end - self._node.clock.seconds())
+
+    def _convert(
+        self, client: Principal, right: Right, convert: Callable[[], _T], data: bytes, timeout: float
+    ) -> Deferred[_T]:
+        """Check a client's right, and convert its call: at once, or in a thread if it has many values."""
         try:
-            need(client, Right.READ, "send queries")
-            return ask(self._decode(self._types.client_query_codec.decode, data, "query"))
-        except ConsensusError as error:
+            need(client, right, "propose commands" if right is Right.WRITE else "send queries")
+        except RequestRefused as error:
             return fail(error)
+        is_large = has_many_values(data)
+        converting = self._node.serving.convert(convert, len(data), timeout) if is_large else execute(convert)
+        return converting.addErrback(self._redirect)
 
-    def _decode(self, decode: Callable[[bytes], Any], data: bytes, what: str) -> Any:
-        """Decode a call. A member that does not know one of a class sends the client to the leader, which may."""
+    def _decode(self, codec: Any, data: bytes, what: str) -> Any:
+        """Decode a call. Any thread may call this."""
+        if not isinstance(codec, BytesCodec):
+            check_numbers(data, what)
         try:
-            return decode(data)
+            return codec.decode(data)
         except ConversionError as error:
             if (unknown := self._types.unknown_call(data, error)) is None:
                 raise
-            raise self._node.serving.redirection() or unknown from None
+            raise unknown from None
         except Exception as error:  # the codecs are made for data that one of them has encoded
             raise ConversionError(what, "declared", describe(error)) from error
+
+    def _redirect(self, failure: Failure) -> Failure:
+        """Send the client to the leader if this member does not know a call of a class. The leader may."""
+        if failure.check(UnknownCall) and (redirection := self._node.serving.redirection()):
+            raise redirection
+        return failure
 
     def _check_failed(self, client: Principal, call: Any, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""
@@ -109,6 +155,15 @@ class ApplicationCalls:
             log_failure=failure,
         )
         return RequestRefused("check_failed", message)
+
+
+def has_many_values(data: bytes) -> bool:
+    """Return whether an encoded call or result has too many values to be converted in the event loop."""
+    try:
+        cbor.check_count(data, FEW_VALUES)
+    except cbor.CborError:
+        return True
+    return False
 
 
 def need(client: Principal, right: Right, action: str) -> None:

@@ -14,10 +14,10 @@ from ..._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_opt
 from ..._util.rights import Principal, Right
 from ...errors import ConversionError, RequestRefused, ResultUnavailable
 from ...node import Applied, ConsensusNode, describe
-from ._application import ApplicationCalls, need
+from ._application import FEW_VALUES, ApplicationCalls, has_many_values, need
 
 _MAX_VALUES: Final = 1 << 14
-"""Converting that many takes about 50 ms."""
+"""That many are parsed in the event loop."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 
 
@@ -60,23 +60,25 @@ class JsonCalls:
         forward: bool | None = None,
     ) -> Applied[bytes]:
         """See :meth:`CallHandler.propose`."""
-        command = self._convert(client, data, is_query=False)
-        data = self._types.client_command_codec.encode(command)
+        end = self._node.clock.seconds() + timeout
+        command, data = await self._convert(client, data, timeout, is_query=False)
         index, result = await self._calls.propose(
-            client, data, session=session, sequence=sequence, timeout=timeout, forward=forward
+            client, data, session=session, sequence=sequence, timeout=self._calls.left(end), forward=forward
         )
         try:
-            return Applied(index, _as_json(self._types.response_codec(command), result))
+            return Applied(index, await self._as_json(self._types.response_codec(command), result))
         except Exception as error:  # any other error would tell the client that the command was not applied
             raise ResultUnavailable(index, describe(error)) from error
 
     async def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> bytes:
         """See :meth:`CallHandler.query`."""
-        query = self._convert(client, data, is_query=True)
-        result = await self._calls.query(client, self._types.client_query_codec.encode(query), timeout=timeout)
-        return _as_json(self._types.result_codec(query), result)  # it refuses what would block the event loop
+        end = self._node.clock.seconds() + timeout
+        query, data = await self._convert(client, data, timeout, is_query=True)
+        result = await self._calls.query(client, data, timeout=self._calls.left(end))
+        return await self._as_json(self._types.result_codec(query), result)
 
-    def _convert(self, client: Principal, data: bytes, is_query: bool) -> Any:
+    async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> tuple[Any, bytes]:
+        """Return a call, and the encoding in which other clients would send it."""
         what, known = ("query", self._queries) if is_query else ("command", self._commands)
         need(client, Right.READ if is_query else Right.WRITE, "send queries" if is_query else "propose commands")
         try:
@@ -103,16 +105,25 @@ class JsonCalls:
             )
         if not isinstance(arguments, dict):
             raise ConversionError(what, name, "the arguments must be an object of JSON, by name")
-        try:
-            codec = self._types.client_query_codec if is_query else self._types.client_command_codec
-            return codec.from_json({name: arguments})
-        except RecursionError:
-            raise ConversionError(what, name, "it is nested too deeply") from None
+        codec = self._types.client_query_codec if is_query else self._types.client_command_codec
+
+        def convert() -> tuple[Any, bytes]:
+            try:
+                call = codec.from_json({name: arguments})
+            except RecursionError:
+                raise ConversionError(what, name, "it is nested too deeply") from None
+            return call, codec.encode(call)
+
+        is_large = _marks_in(data) > FEW_VALUES
+        return await self._node.serving.convert(convert, len(data), timeout) if is_large else convert()
+
+    async def _as_json(self, codec: Any, data: bytes) -> bytes:
+        def convert() -> bytes:
+            return msgspec.json.encode(codec.to_json(codec.decode(data)))
+
+        is_large = has_many_values(data)
+        return await self._node.serving.convert(convert, len(data), self._timeout) if is_large else convert()
 
 
 def _marks_in(data: bytes) -> int:
     return sum(map(data.count, b",[{"))
-
-
-def _as_json(codec: Any, data: bytes) -> bytes:
-    return msgspec.json.encode(codec.to_json(codec.decode(data)))

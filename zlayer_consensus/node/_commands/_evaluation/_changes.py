@@ -20,6 +20,7 @@ from ..._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL
 from ..._replies import KeptReply, open_reply
 from ..._state._applied import AppliedState
 from ..._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
+from .._command_check import DECODED_PER_TURN
 from .._method_counts import MethodCounts
 
 _MAX_BATCH: Final = 256
@@ -68,7 +69,7 @@ class Changes(Part):
         self._voided = voided
         self._problems.add_check(self._find_problems)
 
-    def apply(self, entries: Sequence[Entry]) -> tuple[list[Step], Deferred[None] | None]:
+    def apply(self, entries: Sequence[Entry], has_subscribers: bool) -> tuple[list[Step], Deferred[None] | None]:
         """Apply the changes of the commands with which the entries begin, or of as many as fit into a batch.
 
         :return: those entries, each to be passed to :meth:`finish`; and what to wait for before that, if anything.
@@ -76,8 +77,9 @@ class Changes(Part):
         state, checksum = self._state, self._state.sessions.checksum
         steps: list[Step] = []
         changes: list[bytes] = []
+        decoded = 0
         for entry in entries[:_MAX_BATCH]:
-            if entry.kind != EntryKind.COMMAND:
+            if entry.kind != EntryKind.COMMAND or decoded >= DECODED_PER_TURN:
                 break
             _, _, session, sequence, payload = entry.command()
             try:
@@ -96,6 +98,7 @@ class Changes(Part):
             if is_part:
                 break
             state.parts.clear()
+            decoded += has_subscribers * (len(evaluated.call) + len(evaluated.outcome))
         state.ahead_to = steps[-1].entry.index
         if not changes:
             return steps, None

@@ -19,7 +19,7 @@ from ..._replies import describe
 from ..._state._applied import AppliedState
 from ..._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
 from .._appended import AppendedProposals
-from .._command_check import CommandCheck
+from .._command_check import DECODED_PER_TURN, CommandCheck
 from .._method_counts import MethodCounts
 from .._proposal import Proposal
 from ._batch import Batch, Done
@@ -223,6 +223,8 @@ class Evaluator(Part):
             )
             ended = partial(self._ended, batch, self._clock.seconds())
             self._runner.start(batch, batch.steps(), ended, ended)
+        elif self._queue:  # all that were taken are refused
+            self._timer.start(0)
         elif self._timers_are_due:
             self._timer.start_by(self._timers_rest_until if is_resting else self._clock.seconds() + _FULL_SECONDS)
         _fail(refused)
@@ -234,9 +236,11 @@ class Evaluator(Part):
         calls: list[tuple[NewEntry, bool]] = []
         taken: set[tuple[int, int]] = set()
         full, sessions, limit = self._space.refusal(), self._state.sessions, self._node.chunk_sizes.batch_entries
-        while self._queue and len(calls) < limit:
+        decoded, has_check = 0, self._command_check.exists
+        while self._queue and len(calls) < limit and decoded < DECODED_PER_TURN:
             proposal = self._queue.popleft()
             new = proposal.entry
+            decoded += has_check * len(new.payload)
             if proposal.called:  # expired or cancelled
                 proposal.release()
             elif full and not new.frees:

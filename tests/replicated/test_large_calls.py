@@ -1,0 +1,209 @@
+"""Calls whose conversion takes long. The tests count the constructors that run outside a worker."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from decimal import Decimal
+from math import inf
+from typing import Any
+
+import cbor2
+from twisted.internet.defer import CancelledError, Deferred
+
+import zlayer_consensus as zc
+from tests.kits.classes import ClassTestCase, _TimedWorker, spend
+from tests.kits.turns import turn
+from zlayer_consensus._util.rights import ANYBODY
+from zlayer_consensus.daemon._api._application import ApplicationCalls
+from zlayer_consensus.daemon._api._json_calls import JsonCalls
+from zlayer_consensus.node._commands import _large_calls
+
+MANY = 1100
+constructed: list[Any] = []
+
+
+@dataclass
+class Item:
+    amount: Decimal | int = 0
+    note: str = ""
+
+    def __post_init__(self) -> None:
+        constructed.append(self.amount)
+        if self.note == "slow":
+            spend(inf)
+
+
+@dataclass
+class Basket(zc.Replicated):
+    count: int = 0
+
+    @zc.command
+    def add(self, items: list[Item]) -> list[Item]:
+        self.count += len(items)
+        return items
+
+    @zc.command
+    def add_later(self) -> None:
+        for amount in range(6):
+            self.timers.set(Basket.add([Item(amount, "a" * 350)] * 50), after=1)
+
+    @zc.query
+    def echo(self, items: list[Item]) -> list[Item]:
+        return items
+
+
+def encoded(method: str, items: list[Any]) -> bytes:
+    return cbor2.dumps({method: {"items": items}})
+
+
+class LargeCallCase(ClassTestCase):
+    def serve(self, **options: Any) -> None:
+        """Start a node. From now on, ``constructed`` has only the items that were made in the event loop."""
+        take = _TimedWorker._take
+
+        def in_worker(worker: _TimedWorker, steps: Iterator[None]) -> None:
+            def unrecorded() -> Iterator[None]:
+                while True:
+                    before, is_over = len(constructed), next(steps, True)
+                    del constructed[before:]
+                    if is_over:
+                        return
+                    yield
+
+            take(worker, unrecorded())
+
+        self.patch(_TimedWorker, "_take", in_worker)
+        application = zc.Application(Basket, **options)
+        self.node = self.start(application, 1)
+        self.calls = ApplicationCalls(self.node, application)
+        self.json = JsonCalls(self.node, self.calls, application.types, 5)
+        constructed.clear()
+
+    def send(self, method: str, items: list[Any], timeout: float = 60) -> Deferred[Any]:
+        if method == "wait":
+            return self.calls.wait(ANYBODY, encoded("echo", items))
+        if method == "echo":
+            return self.calls.query(ANYBODY, encoded(method, items), timeout=timeout)
+        proposing = self.calls.propose(ANYBODY, encoded(method, items), session=0, sequence=0, timeout=timeout)
+        return proposing.addCallback(lambda applied: applied.result)
+
+    def send_json(self, method: str, items: list[Any]) -> Any:
+        data = json.dumps({method: {"items": items}}).encode()
+        if method == "echo":
+            return self.cluster.result(Deferred.fromCoroutine(self.json.query(ANYBODY, data, timeout=5)))
+        proposing = self.json.propose(ANYBODY, data, session=0, sequence=0, timeout=5)
+        return self.cluster.result(Deferred.fromCoroutine(proposing)).result
+
+
+class ConversionTests(LargeCallCase):
+    def setUp(self) -> None:
+        self.serve()
+
+    def test_large_calls_of_clients_are_converted_in_a_worker(self) -> None:
+        for method in ("add", "echo", "wait"):
+            result = self.cluster.result(self.send(method, [{}] * MANY))
+            self.assertEqual((len(cbor2.loads(result)), len(constructed)), (MANY, 0), method)
+
+    def test_large_calls_and_results_in_json_are_converted_in_a_worker(self) -> None:
+        for method in ("add", "echo"):
+            self.assertEqual((len(json.loads(self.send_json(method, [{}] * MANY))), len(constructed)), (MANY, 0))
+
+    def test_large_call_gets_the_same_error_as_a_small_one(self) -> None:
+        for method in ("add", "echo", "wait"):
+            for count in (1, MANY):
+                self.assertRaises(zc.UnknownCall, self.cluster.result, self.send(method, [{"price": 1}] * count))
+
+    def test_conversion_that_hangs_delays_only_other_large_calls_until_method_timeout(self) -> None:
+        hanging = self.send("add", [{"note": "slow"}] + [{}] * MANY)
+        late, cancelled, patient = (self.send("add", [{}] * MANY, seconds) for seconds in (1, 60, 60))
+        cancelled.cancel()
+        self.failureResultOf(cancelled, CancelledError)
+        self.cluster.result(self.send("add", [{}]))
+        self.cluster.run(2)
+        self.failureResultOf(late, zc.DeadlineExceeded)
+        self.assertRaises(zc.ConversionError, self.cluster.result, hanging)
+        self.cluster.result(patient)
+        self.assertEqual(self.cluster.result(self.node.read_state(lambda basket: basket.count)), 1 + MANY)
+
+    def test_calls_that_wait_for_their_conversion_have_a_limit_and_end_with_the_node(self) -> None:
+        self.patch(_large_calls, "_MAX_BYTES", 2 * MANY)
+        waiting = [self.send("echo", [{"note": "slow"}] + [{}] * MANY) for _ in range(3)]
+        self.failureResultOf(self.send("echo", [{}] * MANY), zc.Overloaded)
+        self.cluster.stop(1)
+        for each in waiting:
+            self.failureResultOf(each, zc.NodeStopped)
+
+
+class DecodingTests(LargeCallCase):
+    """A check and a subscriber need the call in the event loop."""
+
+    def most_in_one_turn(self, seconds: float) -> int:
+        counts = []
+        for _ in range(round(seconds / 0.005)):
+            constructed.clear()
+            self.cluster.clock.rightNow += 0.005
+            turn(self.cluster.clock)
+            counts.append(len(constructed))
+        return max(counts)
+
+    def test_large_timers_that_are_due_together_are_decoded_in_a_worker(self) -> None:
+        self.serve()
+        self.propose(Basket.add_later())
+        self.assertEqual(self.most_in_one_turn(1.5), 0)
+        self.assertEqual(self.cluster.result(self.node.read_state(lambda basket: basket.count)), 300)
+
+    def test_subscriber_gets_one_large_call_in_a_turn(self) -> None:
+        self.serve()
+        self.propose(Basket.add_later())
+        changes: list[Any] = []
+        self.node.on_state_change(changes.append)
+        self.assertEqual((self.most_in_one_turn(1.5), len(changes)), (100, 6))  # its arguments and its result
+
+    def test_check_gets_few_large_calls_in_a_turn_even_if_it_refuses(self) -> None:
+        def check(_state: Any, command: Any, _quota: int) -> None:
+            if command.arguments["items"][0].amount:
+                raise zc.DomainError("refused", "it is refused")
+
+        self.serve(check_command=check)
+        calls = [Basket.add([Item(amount, "a" * 1500)] * 50) for amount in (1, 1, 1, 0, 0, 0)]
+        proposals = [self.node.propose(each, retry=False) for each in calls]
+        self.assertLessEqual(self.most_in_one_turn(0.5), 100)  # new proposals start a batch, and so does a timer
+        for each in proposals[:3]:
+            self.failureResultOf(each, zc.DomainError)
+        for each in proposals[3:]:
+            self.successResultOf(each)
+
+
+class NumberTests(LargeCallCase):
+    """Arithmetic with such numbers takes seconds, during which no other thread runs."""
+
+    DECIMALS = ("1e300000", "1e-300000", "0e300000", "0." + "1" * 2000)
+
+    def setUp(self) -> None:
+        self.serve()
+
+    def test_huge_number_of_a_client_is_refused_before_a_constructor_gets_it(self) -> None:
+        for amount in (*({b"N": each} for each in self.DECIMALS), {b"i": hex(1 << 70_000)}):
+            for method in ("add", "echo", "wait"):
+                self.failureResultOf(self.send(method, [{"amount": amount}]), zc.ConversionError)
+        unusual = encoded("echo", [{"amount": {b"N": "1e300000"}}]).replace(b"\x41N", b"\x59\x00\x01N")
+        self.failureResultOf(self.calls.query(ANYBODY, unusual, timeout=5), zc.ConversionError)
+        for text in self.DECIMALS:
+            self.assertRaises(zc.ConversionError, self.send_json, "add", [{"amount": text}])
+        self.assertEqual(constructed, [])
+
+    def test_huge_number_of_the_own_program_is_refused(self) -> None:
+        amounts: list[Decimal | int] = [*map(Decimal, self.DECIMALS), 1 << 70_000]
+        for amount in amounts:
+            self.assertRaises(zc.ConversionError, self.propose, Basket.add([Item(amount)]))
+            self.assertRaises(zc.ConversionError, self.query, Basket.echo([Item(amount)]))
+
+    def test_every_float_fits_and_the_log_may_have_any_number(self) -> None:
+        items = [
+            Item(each) for each in (Decimal.from_float(5e-324), Decimal("1e1000"), Decimal("-Infinity"), 1 << 9999)
+        ]
+        self.assertEqual(self.propose(Basket.add(items)), items)
+        logged: Any = zc.Application(Basket).types.decode_request(encoded("add", [{"amount": {b"N": "1e300000"}}]))
+        self.assertEqual(logged.arguments["items"], [Item(Decimal("1e300000"))])
