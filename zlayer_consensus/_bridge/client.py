@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from copy import copy
+from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
 
 from .._encoding.raft_types import Request, Response
 from ..client import ApplicationCalls, ClusterCalls, KnownCluster, Settings, complete_settings, described
-from .process import Process, this_process
+from .process import ByProcess, this_process
 
 if TYPE_CHECKING:
     from ..client import AsyncioDriver, BlockingDriver
@@ -32,9 +34,9 @@ class PerProcess(Generic[_Calls]):
         self._timeout = timeout
         self._address: str | None = None
         """That of the only member to ask, if there is one."""
-        self._connections: dict[Process, ClusterCalls] = {}
+        self._connections: ByProcess[ClusterCalls] = ByProcess()
         """Shared with the clients that :meth:`at` returns."""
-        self._by_process: dict[Process, tuple[ClusterCalls, _Calls]] = {}
+        self._by_process: ByProcess[tuple[ClusterCalls, _Calls]] = ByProcess()
         self._parts()  # now, so that an invalid token is reported now
 
     @property
@@ -48,7 +50,7 @@ class PerProcess(Generic[_Calls]):
         Both clients share their connections and their cluster id, and closing one closes the other.
         """
         client = copy(self)
-        client._address, client._by_process = address, {}
+        client._address, client._by_process = address, ByProcess()
         client._parts()  # now, so that an invalid address is reported now
         return client
 
@@ -92,6 +94,7 @@ class BaseApplicationClient(PerProcess[ApplicationCalls], Generic[Request, Respo
         token: str | Callable[[], str] = "",
         timeout: float = 10.0,
     ) -> None:
-        description = described(application)
+        whole = described(application)
+        description: Any = SimpleNamespace(name=whole.name, types=whole.types)  # its functions may not be picklable
         settings = complete_settings(addresses, discover, cluster_id, tls, token)
-        super().__init__(lambda cluster: ApplicationCalls(cluster, description), settings, timeout)
+        super().__init__(partial(ApplicationCalls, application=description), settings, timeout)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import atexit
 import os
 import threading
-from typing import Any
+from typing import Any, TypeVar
+
+_T = TypeVar("_T")
 
 
 class Process:
@@ -22,6 +24,13 @@ class Process:
             raise RuntimeError(
                 "a function that a node or a client runs cannot make a blocking call: it would block its own thread"
             )
+
+
+class ByProcess(dict[Process, _T]):
+    """What each process makes for itself. So a pickle leaves it out."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ByProcess, ()
 
 
 _processes: dict[int, Process] = {}

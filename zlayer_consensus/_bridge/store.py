@@ -12,7 +12,7 @@ import attrs
 from ..client import complete_settings
 from ..kv import Keys, RemoteKeys
 from .client import PerProcess
-from .process import Process, this_process
+from .process import ByProcess, this_process
 
 if TYPE_CHECKING:
     from ..kv import BaseKeyValueClient, KeyValueClient
@@ -62,7 +62,7 @@ class BaseClient(PerProcess[RemoteKeys]):
     ) -> None:
         super().__init__(RemoteKeys, complete_settings(addresses, discover, cluster_id, tls, token), timeout)
         self._max_watches = max_watches
-        self._in_background: dict[Process, tuple[PrivateReactor, KeyValueClient]] = {}
+        self._in_background: ByProcess[tuple[PrivateReactor, KeyValueClient]] = ByProcess()
 
     def _background(self) -> tuple[PrivateReactor, KeyValueClient]:
         if (process := this_process()) not in self._in_background:

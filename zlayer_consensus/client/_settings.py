@@ -70,7 +70,7 @@ def complete_settings(
         found = settings_from_environment()
         addresses, discover = found.addresses, discover and found.discover
         cluster_id, tls, token = cluster_id or found.cluster_id, tls or found.tls, token or found.token
-    return Settings(tuple(addresses), tls, token if callable(token) else lambda: token, discover, cluster_id)
+    return Settings(tuple(addresses), tls, token if callable(token) else _Token(token), discover, cluster_id)
 
 
 def settings_from_environment() -> Settings:
@@ -129,21 +129,25 @@ def find_settings(
         own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]
         # The configured revocation list belongs to the configured CA, so it is not used with another one.
         tls = ClientTls(authority or configured[0], *own, crl=crl or ("" if authority else configured[3]))
-    return Settings(tuple(addresses), tls, _token_reader(token_file), not only_endpoints, cluster_id or "")
+    token = _Token(_token(token_file), token_file)
+    return Settings(tuple(addresses), tls, token, not only_endpoints, cluster_id or "")
 
 
-def _token_reader(path: str | None) -> Callable[[], str]:
-    """Return a function that reads a token file each time, so that a client survives the token's rotation."""
-    token = _token(path)
+class _Token:
+    """Returns a token. Unlike a closure, it can be pickled.
 
-    def read() -> str:
-        nonlocal token
-        if path is not None and os.path.isfile(path):  # a pipe can be read only once
+    :param path: of a file that is read each time, so that a client survives the token's rotation.
+    """
+
+    def __init__(self, token: str, path: str | None = None) -> None:
+        self._token = token
+        self._path = path
+
+    def __call__(self) -> str:
+        if self._path is not None and os.path.isfile(self._path):  # a pipe can be read only once
             with suppress(OSError, ValueError):  # the file is being replaced
-                token = _token(path) or token
-        return token
-
-    return read
+                self._token = _token(self._path) or self._token
+        return self._token
 
 
 def _token(path: str | None) -> str:

@@ -41,6 +41,9 @@ class ClientTls:
         self._context = WatchedFiles((authority, certificate, key), self._load)
         self._revocations = Revocations(crl, lambda: read_certificates("authority", authority), [authority])
 
+    def __reduce__(self) -> tuple[type[ClientTls], tuple[str, ...]]:
+        return type(self), self.files
+
     def connect(self, endpoint: IStreamClientEndpoint, host: str, reactor: IReactorTime) -> IStreamClientEndpoint:
         """Return an endpoint for TLS connections through ``endpoint`` to a host.
 

@@ -1,0 +1,81 @@
+"""Tests for clients that are passed to another process, as ``multiprocessing`` does unless it forks."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import pickle
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zlayer_consensus as zc
+from tests.kits.classes import Ledger
+from tests.kits.pki import issue, write
+from tests.kits.served_node import served
+from zlayer_consensus import aio, blocking
+from zlayer_consensus.tls import ClientTls
+
+
+def copied(client: Any) -> Any:
+    return pickle.loads(pickle.dumps(client))
+
+
+def test_copy_of_a_used_client_has_its_cluster_and_connections_of_its_own(client: blocking.KeyValueClient) -> None:
+    with client.lease(), copied(client) as copy:
+        assert copy.cluster_id == client.cluster_id != ""
+        with copy.lock("lock"):
+            copy.put("key", "value")
+    assert client.range("key").count == 1
+
+
+def test_client_for_asyncio_can_be_pickled(address: str) -> None:
+    async def run() -> None:
+        async with aio.KeyValueClient([address], timeout=60) as client:
+            first = await client.put("key", "1")
+            async with copied(client) as copy:
+                assert (await copy.put("key", "2")).revision == first.revision + 1
+
+    asyncio.run(run())
+
+
+def add(state: list[int], number: int) -> int:
+    state.append(number)
+    return sum(state)
+
+
+@pytest.mark.parametrize("is_class", [True, False])
+def test_copy_of_an_application_client_has_a_session_of_its_own(is_class: bool) -> None:
+    types = zc.declare_raft_types(int, int, client_commands=int)
+    application: Any = (
+        zc.Application(Ledger, check_client=lambda _client, _command: None)
+        if is_class
+        else zc.Application(lambda: zc.FunctionStateMachine([], add), types=types)
+    )
+    call: Any = Ledger.add(1) if is_class else 1
+    with served(application) as address, blocking.ApplicationClient(application, [address], timeout=60) as client:
+        assert client.propose(call) == 1
+        with copied(client.at(address)) as copy:
+            assert [each.propose(call) for each in (copy, client)] == [2, 3]
+
+
+def test_copy_has_the_credentials_and_follows_the_token_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority = issue("authority", None)
+    certificate, key, trusted = write(tmp_path, [issue("client", authority)], [authority])
+    (token := tmp_path / "token").write_text("first")
+    monkeypatch.setenv("ZCONSENSUS_TOKEN_FILE", str(token))
+    with blocking.KeyValueClient(tls=ClientTls(trusted, certificate, key)) as client:
+        monkeypatch.delenv("ZCONSENSUS_TOKEN_FILE")
+        with copied(client) as copy:
+            token.write_text("second")
+            settings = copy._known.settings
+            assert (settings.token(), settings.tls.files) == ("second", (trusted, certificate, key, ""))
+
+
+@pytest.mark.slow
+def test_spawned_process_can_use_the_client_of_its_parent(client: blocking.KeyValueClient) -> None:
+    process = multiprocessing.get_context("spawn").Process(target=client.put, args=("by", "child"))
+    process.start()
+    process.join(120)
+    assert (process.exitcode, client.range("by").count) == (0, 1)
