@@ -150,13 +150,18 @@ def test_argument_in_json_that_python_cannot_convert_is_refused(address: str, bo
     assert (status, error["code"]) == (400, zc.ConversionError.code)
 
 
+def test_large_result_that_a_client_can_get_is_also_sent_in_json(address: str) -> None:
+    status, body = post(address, "calls/rows", {"count": 10_000})
+    assert (status, len(body.get("result", ()))) == (200, 10_000)
+
+
 @dataclass
 class Numbers(zc.Replicated):
     cards: dict[int, Card] = field(default_factory=dict)
 
     @zc.command
     def put(self, number: int, cards: dict[int, Card]) -> None:
-        self.cards[number] = cards.get(number, "none")  # type: ignore[assignment]
+        self.cards[number] = cards.get(number, "none")  # type: ignore[arg-type]
 
     @zc.command
     def later(self, seconds: int) -> None:

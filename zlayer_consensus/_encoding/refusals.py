@@ -51,7 +51,7 @@ def as_subclass(kind: type[DomainError], error: DomainError) -> DomainError:
         made: DomainError = base.__new__(kind)
     except TypeError:  # its other base is written in C, and needs its own constructor
         return error
-    attributes = {"args": error.args, "reason": error.reason, "message": error.message, "details": error.details}
+    attributes = {name: getattr(error, name) for name in ("args", "reason", "message", "details")}
     for name in _fields_of(kind):
         attributes[name] = error.details.get(name, getattr(made, name, None))
         with suppress(Exception):  # another release may have given it another type

@@ -14,7 +14,7 @@ from functools import cache, cached_property
 from hashlib import sha256
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, cast
 from uuid import UUID
 
 import msgspec
@@ -227,7 +227,8 @@ def _converted(row: dict[str, Any], kind: type[_T]) -> _T:
     if not hasattr(kind, "_fields"):
         return msgspec.convert(row, kind, strict=False)
     # msgspec would fill a named tuple by position.
-    return kind(**msgspec.structs.asdict(msgspec.convert(row, _struct_like(kind), strict=False)))
+    struct = _struct_like(cast("Any", kind))
+    return kind(**msgspec.structs.asdict(msgspec.convert(row, struct, strict=False)))
 
 
 @cache

@@ -75,7 +75,7 @@ class JsonCalls:
         end = self._node.clock.seconds() + timeout
         query, data = await self._convert(client, data, timeout, is_query=True)
         result = await self._calls.query(client, data, timeout=self._calls.left(end))
-        return await self._as_json(self._types.result_codec(query), result)
+        return await self._as_json(self._types.result_codec(query, large=True), result)
 
     async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> tuple[Any, bytes]:
         """Return a call, and the encoding in which other clients would send it."""
