@@ -190,8 +190,8 @@ def error_after_a_short_timeout(call: Callable[..., object]) -> zc.ConsensusErro
         with pytest.raises(zc.ConsensusError) as raised:
             call(timeout=SHORT * factor)
         if not isinstance(raised.value, errors.ClusterUnreachable):
-            break
-    return raised.value
+            return raised.value
+    pytest.fail("no member has responded")
 
 
 @for_each(NODES + CLIENTS)

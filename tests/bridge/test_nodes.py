@@ -239,7 +239,7 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
         for n in (4, 5):
             nodes[n] = start(n, {n: addresses[n]}, join=[addresses[1]])
             assert nodes[n - 2].add_voter(n, addresses[n], timeout=TIMEOUT).all_voters == set(range(1, n + 1))
-        assert nodes[3].metrics().voter_ids == addresses.keys()
+        assert nodes[3].status().voter_ids == addresses.keys()
         assert nodes[1].transfer_leadership(5, timeout=TIMEOUT) == 5
         assert nodes[4].propose("b", timeout=TIMEOUT) == ["a", "b"]
         nodes[1].remove_voter(4, timeout=TIMEOUT)

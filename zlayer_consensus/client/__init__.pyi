@@ -4,6 +4,7 @@ from ._application import ApplicationClient as ApplicationClient
 from ._application_calls import ApplicationCalls as ApplicationCalls
 from ._application_calls import described as described
 from ._asyncio import AsyncioDriver as AsyncioDriver
+from ._asyncio import AsyncioLoop as AsyncioLoop
 from ._blocking import BlockingDriver as BlockingDriver
 from ._blocking import run_blocking as run_blocking
 from ._calls import Calls as Calls

@@ -64,10 +64,13 @@ class _Waiter:
             self._woken.set_result(None)
 
 
-class _Loop(NamedTuple):
+class AsyncioLoop(NamedTuple):
+    """A :class:`~._driver.Loop`."""
+
     loop: asyncio.AbstractEventLoop
 
     def spawn(self, work: Coroutine[Any, Any, None], ended: Callable[[], object]) -> None:
+        """See :meth:`Loop.spawn`."""
         if self.loop.is_closed():  # an abandoned call is being collected
             work.close()
         else:  # the task is referred to by the timer or the socket for which it waits
@@ -79,9 +82,9 @@ class AsyncioDriver(SocketDriver):
 
     blocks = False
 
-    def loop(self) -> _Loop:
+    def loop(self) -> AsyncioLoop:
         """Return the running loop."""
-        return _Loop(asyncio.get_running_loop())
+        return AsyncioLoop(asyncio.get_running_loop())
 
     def waiter(self) -> _Waiter:
         """Return a waiter on the running loop."""

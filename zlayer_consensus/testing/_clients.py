@@ -21,7 +21,7 @@ from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response
 from .._http import LimitedSite
 from .._util.waiting import Event, wait
-from ..client import ClusterCalls, Exchange, TreqDriver
+from ..client import AsyncioLoop, ClusterCalls, Exchange, TreqDriver
 from ..client import Response as HttpResponse
 from ..errors import ClientClosed
 from ..node import Application, ConsensusNode
@@ -116,7 +116,7 @@ class _Waiter:
 
 
 class _Driver:
-    """A :class:`~zlayer_consensus.client._driver.Driver` that sends with treq. Calls share no batch."""
+    """A :class:`~zlayer_consensus.client._driver.Driver` that sends with treq."""
 
     background = None
 
@@ -133,8 +133,8 @@ class _Driver:
     def waiter(self) -> _Waiter:
         return _Waiter(self._network, self._blocks)
 
-    def loop(self) -> None:
-        return None
+    def loop(self) -> AsyncioLoop | None:
+        return None if self._blocks else AsyncioLoop(asyncio.get_running_loop())
 
     async def exchange(self, exchange: Exchange) -> HttpResponse:
         ended = Event[Any]()
