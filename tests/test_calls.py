@@ -314,6 +314,7 @@ class TestInSimulatedTime:
         with Cluster(APPLICATION) as cluster:
             yield cluster
 
+    @pytest.mark.slow
     def test_calls_without_a_majority_end_within_their_timeouts(self, cluster: Cluster, name: str) -> None:
         calls, query = simulated_subject(cluster, name), Seats.customer("A1")
         cluster.partition([1], [2])

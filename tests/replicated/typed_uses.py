@@ -111,3 +111,24 @@ async def call_with_await(reactor: Any) -> None:
     assert_type(await aio.ApplicationClient(Seats).wait_until(Seats.customer("A1")), str)
     assert_type(blocking.ApplicationClient(Seats).wait_until(Seats.customer("A1")), str)
     assert_type(await aio.Node(1, [], "data", application).propose(Seats.hold("A1")), int)
+
+
+def take_any(reactor: Any, node: zc.ConsensusNode[Seats]) -> None:
+    def hold(seats: blocking.Calls[Seats]) -> int:
+        seats.propose(Jobs.add())  # type: ignore[arg-type]
+        return seats.propose(Seats.hold("A1"))
+
+    async def hold_later(seats: aio.Calls[Seats] | zc.Calls[Seats]) -> str:
+        return await seats.wait_until(Seats.customer("A1"))
+
+    cluster = Cluster(Seats)
+    hold(cluster)
+    hold(cluster.at(1))
+    hold(cluster.client())
+    hold(blocking.ApplicationClient(Seats))
+    hold(blocking.Node(1, [], "data", Seats))
+    hold(Cluster(Jobs))  # type: ignore[arg-type]
+    hold(node)  # type: ignore[arg-type]
+    _ = hold_later(node), hold_later(client.ApplicationClient(reactor, Seats)), hold_later(cluster.aio_client())
+    _ = hold_later(aio.ApplicationClient(Seats)), hold_later(aio.Node(1, [], "data", Seats))
+    assert_type(cluster.client(Jobs).query(Jobs.count()), int)

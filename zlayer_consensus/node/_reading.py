@@ -10,9 +10,7 @@ from twisted.internet.defer import Deferred, fail, maybeDeferred
 
 from .._encoding.raft_types import Query
 from .._util.timeouts import check_timeout
-from ..errors import (
-    ConsensusError,
-)
+from ..errors import ConsensusError, DomainError
 from ..raft import Role
 from ._commands._queries import QueryCall
 from ._parts import Parts
@@ -90,7 +88,11 @@ class Reading:
         query = self._types.own_query(query)
         codec = self._types.result_codec(query, large=True)
         await parts.waiting.catch_up()
-        return codec.decode(await self.wait_encoded(query, self._types.query_key(query)))
+        try:
+            return codec.decode(await self.wait_encoded(query, self._types.query_key(query)))
+        except DomainError as error:  # it is in the form for clients, who may share the evaluation
+            own = self._types.own_refusal(error)
+            raise own from error.__cause__
 
     def wait_encoded(self, query: Query[Any], key: Hashable) -> Deferred[bytes]:
         """Wait until a query is true in this node's own state; fires with the encoded result."""
