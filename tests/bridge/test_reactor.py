@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python import threadable
+from twisted.python.failure import Failure
 
 from zlayer_consensus._bridge.reactor import private_reactor
 
@@ -69,6 +70,14 @@ class PrivateReactorCallTests(TestCase):
             private_reactor().call(lambda: log.warn("{share} % full", share=90))
             log.warn("from the program's own reactor")
         self.assertEqual(logs.output, ["WARNING:zlayer_consensus.example:90 % full"])
+
+    def test_exception_reaches_logging_as_printable_text_of_limited_length(self) -> None:
+        error = ValueError("\x1b[2J" + "a" * 150_000)
+        log = partial(Logger("zlayer_consensus.example").warn, "{error}", error=error, log_failure=Failure(error))
+        with self.assertLogs("zlayer_consensus") as logs:
+            private_reactor().call(log)
+        self.assertRegex(logs.output[0], r"\A[ -~]{,3000}\nValueError: \?\[2J[ -~]{,3000}\Z")
+        self.assertIn(error, logs.records[0].exc_info or ())
 
     def test_private_reactor_does_not_become_the_io_thread_of_twisted(self) -> None:
         self.assertFalse(private_reactor().call(threadable.isInIOThread))

@@ -17,6 +17,9 @@ from tests.kits.mailer import Mailer
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon import Principal, Right, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon._backups import BACKUP_FAILED
+from zlayer_consensus.errors import SnapshotFailed
+from zlayer_consensus.node import Found
 from zlayer_consensus.replicated._records import SCHEDULE, StoredCall
 
 READ, WRITE, ADMINISTER = ({each: (b"",)} for each in (Right.READ, Right.WRITE, Right.ADMINISTER))
@@ -31,7 +34,7 @@ RIGHTS = {
 
 
 class ServedTestCase(ClassTestCase):
-    def serve(self, kind: type) -> None:
+    def serve(self, kind: type | zc.Application) -> None:
         """Start a node, and its interface for the clients in ``RIGHTS``."""
         self.node = self.start(kind, 1)
         self.clients = Clients()
@@ -107,6 +110,40 @@ class MonitoringTests(ServedTestCase):
             bodies = [self.get(path, name) for name in ("reader", "nobody")]
             shown = [(b'"exception":"KeyError"' in each, b'"text":"7007"' in each) for each in bodies]
             self.assertEqual(shown, [(True, True), (True, False)], path)
+
+    def test_texts_of_other_exceptions_are_shown_only_to_a_client_that_may_read(self) -> None:
+        def fail(*_: object) -> None:
+            raise KeyError("secret")
+
+        self.node.on_state_change(fail)
+        self.propose(Ledger.add(1))
+        self.patch(self.node.machine, "snapshot", fail)
+        self.cluster.error(self.node.trigger("snapshot"), SnapshotFailed)
+        self.node.serving.add_check(lambda _status: [Found(BACKUP_FAILED, "has no new backup: secret")])
+        self.assertEqual(self.get("/v1/status", "reader").count(b"secret"), 3)
+        for path in ("/v1/status", "/v1/cluster", "/v1/events"):
+            self.assertRegex(body := self.get(path, "nobody"), b"task_failed")
+            self.assertNotIn(b"secret", body)
+
+    def test_events_about_an_exception_do_not_have_its_text(self) -> None:
+        def fail(*_: object) -> None:
+            raise KeyError("secret")
+
+        self.cluster.stop(1)
+        self.serve(zc.Application(Ledger, check_command=fail))
+        self.cluster.error(self.node.propose(Ledger.add(1)), zc.DomainError)
+        self.node.serving.add_check(lambda _status: [Found(BACKUP_FAILED, "has no new backup: secret")])
+        self.cluster.run(2)
+        events = self.node._runtime.node.events
+        self.patch(self.node.machine, "snapshot", fail)
+        self.cluster.stop(1)
+        self.node._lifecycle._log_cause(KeyError("secret"))
+        texts = " ".join(each.text for each in events.since(0))
+        self.assertRegex(texts, "refuses a command.*has no new backup.*stops without.*1 stops: ")
+        self.assertNotIn("secret", texts)
+        self.assertRegex(
+            " ".join(self.lines), "(?s)a command.*secret.*backup: secret.*without.*secret.*stops: .*secret"
+        )
 
     def test_metrics_count_calls_and_failures_by_method(self) -> None:
         self.query(Ledger.last())

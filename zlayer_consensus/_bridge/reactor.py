@@ -24,6 +24,7 @@ from twisted.python.failure import Failure
 
 from .._util.clock import install_monotonic_clock
 from .._util.descriptors import identity_of
+from .._util.text import safe_text
 from .process import this_process
 
 if TYPE_CHECKING or hasattr(select, "poll"):
@@ -216,7 +217,10 @@ class PrivateReactor(_Reactor):
         logger, failure = logging.getLogger(name), event.get("log_failure")
         if logger.isEnabledFor(level):
             error = None if failure is None else (failure.type, failure.value, failure.getTracebackObject())
-            logger.log(level, "%s", formatEvent(event), exc_info=error)
+            record = logger.makeRecord(name, level, __file__, 0, "%s", (safe_text(formatEvent(event)),), error)
+            if error is not None:  # formatters use this, and handlers that want the exception still get it
+                record.exc_text = safe_text(logging.Formatter().formatException(error))
+            logger.handle(record)
 
     def exit(self) -> None:
         """Stop, so that the thread is not in a library or in the log while the interpreter is taken down."""

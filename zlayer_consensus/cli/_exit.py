@@ -12,6 +12,7 @@ from contextlib import contextmanager
 
 import click
 
+from .._util.text import safe_text
 from ..errors import ConsensusError, ExitCode, exit_code_for
 from ._output import printable
 
@@ -55,7 +56,7 @@ def exit_codes() -> Iterator[None]:
         if isinstance(error, ConsensusError | OSError):
             _say(error)
         else:
-            traceback.print_exc()
+            click.echo(safe_text(traceback.format_exc()), err=True, nl=False)
         raise click.exceptions.Exit(exit_code_for(error)) from None
 
 
@@ -74,4 +75,4 @@ def _terminable() -> Iterator[None]:
 
 def _say(error: Exception) -> None:
     # Some errors have several lines, and file names may contain line breaks.
-    click.echo("\n".join(map(printable, f"error: {error}".split("\n"))), err=True)
+    click.echo(safe_text("\n".join(map(printable, f"error: {error}".split("\n")))), err=True)

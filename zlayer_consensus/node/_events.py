@@ -11,8 +11,12 @@ from zope.interface import implementer
 from ..network import MAX_EVENTS, Event
 
 _MAX_TEXT: Final = 1000
-_DETAILS_AFTER: Final = {"unfit": ": ", "slow_method": "; "}
-"""The problems whose texts may contain data, such as an SQL statement, and what precedes that part."""
+_DETAILS_AFTER: Final = {"slow_method": "; "} | dict.fromkeys(
+    ["unfit", "task_failed", "snapshot_failed", "backup_failed"], ": "
+)
+"""The problems whose texts may contain data, as an exception or an SQL statement does, and what precedes that part."""
+_HIDDEN: Final = dict.fromkeys(["traceback", "details"], "see the node's log")
+"""The fields of log messages that may contain data. Clients that may not read get events, too."""
 
 
 @implementer(ILogObserver)
@@ -27,7 +31,7 @@ class RecentEvents:
         if event["log_level"] is not LogLevel.debug:
             newest = self._events[-1].at_ms if self._events else 0
             at = max(int(event["log_time"] * 1000), newest + 1)
-            shown = event | {"traceback": "see the node's log"}  # clients that may not read get events, too
+            shown = event | _HIDDEN
             if "problem" in event and "text" in event:
                 shown["text"] = without_details(event["problem"], event["text"])
             self._events.append(Event(at, event["log_level"].name, one_line(formatEvent(shown))))

@@ -268,7 +268,7 @@ class Lifecycle:
         text = str(error) if isinstance(error, ConsensusError) else f"{type(error).__name__}: {error}"
         if isinstance(error, ConsensusError) and error.advice:
             text += f"; {error.advice}"
-        self._log.critical("node {node} stops: {text}", node=self._me.node_id, text=text)
+        self._log.critical("node {node} stops: {details}", node=self._me.node_id, details=text)
 
     def shutdown(self) -> Deferred[None]:
         """Stop the node gracefully; fires when it has stopped."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import shutil
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import redirect_stderr
 from dataclasses import replace
 from io import StringIO
 from pathlib import Path
@@ -594,6 +596,13 @@ class InterruptTests(SynchronousTestCase):
                 _remote.run(command)
                 signal.raise_signal(number)
             self.assertEqual(raised.exception.exit_code, ExitCode.CANCELLED)
+
+    def test_error_reaches_the_terminal_as_printable_text_of_limited_length(self) -> None:
+        for kind in (ValueError, OSError):
+            with redirect_stderr(io.StringIO()) as shown, self.assertRaises(Exit), exit_codes():
+                raise kind("\x1b[2J" + "a" * 150_000)
+            self.assertLess(len(shown.getvalue()), 10_000)
+            self.assertNotIn("\x1b", shown.getvalue())
 
     def test_signal_without_an_event_loop_exits_as_cancelled(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM):

@@ -11,7 +11,8 @@ from twisted.python import log as legacy
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.daemon._process._log import as_json, level_filter
+from zlayer_consensus.daemon._process._failure import explain
+from zlayer_consensus.daemon._process._log import as_json, as_text, level_filter
 
 
 class LogLevelTests(SynchronousTestCase):
@@ -31,6 +32,19 @@ class LogLevelTests(SynchronousTestCase):
 
     def test_info_events_of_the_application_are_kept(self) -> None:
         self.assertTrue(self.passes("info", LogLevel.info, Logger("shop.app").namespace))
+
+
+class HostileTextTests(SynchronousTestCase):
+    """An exception often repeats what a client has sent."""
+
+    def test_texts_are_printable_and_bounded_and_keep_their_start_and_end(self) -> None:
+        for text in ("\x1b[2J\x9b" + "a" * 150_000 + "end", "\x1b[2J\r" + "a\n" * 75_000 + "end"):
+            event = {"log_time": 0, "log_format": "{text}", "text": text, "log_failure": Failure(ValueError(text))}
+            fields = json.loads(as_json(event))
+            lines = [as_text(event), fields["message"], fields["traceback"], fields["fields"]["text"]]
+            for shown in (*lines, explain(ValueError(text))[1]):
+                self.assertLess(len(shown), 21_000)
+                self.assertRegex(shown, r"(?s)\A[ -~\n\t]*\?\[2J[ -~\n\t]*end\s*\Z")
 
 
 class JsonFormatTests(SynchronousTestCase):
@@ -66,7 +80,7 @@ class JsonFormatTests(SynchronousTestCase):
         fields = found["fields"]
         self.assertEqual((fields["data"], fields["wait"], fields["error"]), ("ab", "inf", "'k'"))
         self.assertIn("Odd", fields["odd"])
-        self.assertEqual(fields["broken"], "\udc80")
+        self.assertEqual(fields["broken"], "?")
 
     def test_failure_adds_a_traceback_field(self) -> None:
         found = self.line(log_format="it failed", log_failure=Failure(ValueError("wrong")))

@@ -126,7 +126,8 @@ class Host(Generic[Request, Response, State]):
     def add_problems(self, find: Callable[[State, Status], Iterable[Found]]) -> None:
         """Add what ``find(state, status)`` yields to the problems in the log, ``status`` and ``doctor``.
 
-        It is called for every status, and at least once a second.
+        It is called for every status, and at least once a second. Every client sees the texts, also one that may not
+        read, so put no data of the state into them.
         """
         self._check(find)
         self.listener.reports.checks.append(find)

@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from twisted.internet.error import CannotListenError
 
+from ..._util.text import safe_text
 from ...errors import ConsensusError, ExitCode, NodeStopped, exit_code_for
 from ._log_writer import BackgroundWriter
 
@@ -27,7 +28,7 @@ def explain(error: BaseException) -> tuple[ExitCode, str]:
     else:
         code = error.exit_code
         text = f"{error}; {error.advice}" if error.advice else str(error)
-    return code, " ".join(text.split())
+    return code, safe_text(" ".join(text.split()))
 
 
 def print_error(line: str) -> None:

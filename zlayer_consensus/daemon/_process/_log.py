@@ -29,6 +29,7 @@ from twisted.python.logfile import LogFile
 from twisted.python.reflect import safe_str
 
 from ..._config.tables import LogConfig
+from ..._util.text import safe_text
 from ._log_writer import BackgroundWriter
 
 _LEGACY: Final = frozenset({"format", "isError", "message", "system", "time", "why"})
@@ -48,6 +49,11 @@ def level_filter(level: str) -> LogLevelFilterPredicate:
     return predicate
 
 
+def as_text(event: LogEvent) -> str:
+    """Return an event as a line of text, followed by its traceback if it has one."""
+    return safe_text(formatEventAsClassicLogText(event) or "")
+
+
 def as_json(event: LogEvent) -> str:
     """Return an event as one line with a JSON object.
 
@@ -58,19 +64,19 @@ def as_json(event: LogEvent) -> str:
         "time": datetime.fromtimestamp(event["log_time"], UTC).isoformat(timespec="milliseconds"),
         "level": "info" if level is None else level.name,
         "namespace": event.get("log_namespace"),
-        "message": formatEvent(event),
+        "message": safe_text(formatEvent(event)),
         "fields": {
             name: _plain(field) for name, field in event.items() if not name.startswith("log_") and name not in _LEGACY
         },
     }
     if isinstance(failure, Failure):
-        value["traceback"] = failure.getTraceback()
+        value["traceback"] = safe_text(failure.getTraceback())
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")) + "\n"
 
 
 def _plain(value: object) -> object:
     known = value is None or isinstance(value, bool | int) or (isinstance(value, float) and math.isfinite(value))
-    return value if known else safe_str(value)
+    return value if known else safe_text(safe_str(value))
 
 
 def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: Any) -> ILogObserver | None:
@@ -90,7 +96,7 @@ def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: A
         return None
     else:
         file = LogFile.fromFullPath(name or "twistd.log")
-    show = as_json if config.format == "json" else formatEventAsClassicLogText
+    show = as_json if config.format == "json" else as_text
     writer: Any = BackgroundWriter(file, show)
     reactor.addSystemEventTrigger("after", "shutdown", writer.drain)
     observer: ILogObserver = FilteringLogObserver(FileLogObserver(writer, show), [level_filter(config.level)])

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from ..._encoding.raft_types import Call
 from ..._util.admission import RefusalLog
+from ..._util.text import safe_text
 from ..._util.threads import application_frames
 from ...errors import CallFailed, DomainError
 from ...status import MethodStatus, Status
@@ -23,8 +24,6 @@ SLOW_SECONDS: Final = 0.5
 _SHOWN_SECONDS: Final = 600.0
 """For so long after its last exception, a method is reported as a problem."""
 _SLOW_SHOWN_SECONDS: Final = 60.0
-_MAX_LINE: Final = 1000
-"""The most characters of a line in a traceback. The text of an exception may have a client's whole input."""
 
 
 def method_name(call: Any) -> str:
@@ -42,8 +41,7 @@ def traceback_of(error: BaseException, stack: list[FrameSummary] | None = None) 
     except BaseException:  # Python uses the exception's attributes, and those of ``self`` to suggest a name
         frames = stack or application_frames(extract_tb(error.__traceback__))
         text = "".join(["Traceback (most recent call last):\n", *format_list(frames), describe(error)])
-    lines = text.splitlines()
-    return "\n".join("".join(each if each.isprintable() else "?" for each in line[:_MAX_LINE]) for line in lines)
+    return safe_text(text.rstrip("\n"))
 
 
 def _formatted(error: BaseException, stack: list[FrameSummary] | None) -> str:

@@ -179,9 +179,9 @@ class SnapshotBuilder(Part):
             else:
                 return
         self._log.warn(
-            "node {node} stops without a new snapshot: {reason}. Its next start replays the log after entry {index}",
+            "node {node} stops without a new snapshot: {details}. Its next start replays the log after entry {index}",
             node=self._me.node_id,
-            reason=reason,
+            details=reason,
             index=self._published(),
         )
 
