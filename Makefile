@@ -135,7 +135,7 @@ compat: venv ## Run programs that were written for etcd, and compare the results
 
 # Some parts only, or quickly and without a change of the documentation: make bench ONLY="requests idle" QUICK=1
 # Beside the nodes of another checkout: make bench ONLY=classes AGAINST=../other
-bench: venv ## Measure clusters beside etcd and PySyncObj, for docs/performance.rst
+bench: venv ## Measure clusters beside etcd and PySyncObj, for docs/concepts/performance.rst
 	@$(BIN)/python -m tests.bench $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
 demo: venv ## Start a cluster on this machine and show it at work

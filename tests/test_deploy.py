@@ -27,13 +27,13 @@ LANGUAGES = {"prometheus.yml": "yaml", "patroni.yml": "yaml"}
 
 class DeployTests(SynchronousTestCase):
     def test_documentation_quotes_or_links_each_deployment_file(self) -> None:
-        names = ("deploy.rst", "metrics.rst", "postgresql.rst")
+        names = ("howto/deploy.rst", "reference/metrics.rst", "howto/postgresql.rst")
         pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in names)
         texts = {name: (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES}
         for name, text in texts.items():
             self.assertIn(f".. code-block:: {LANGUAGES[name]}\n\n{textwrap.indent(text, '   ')}", pages, name)
         for name in ("Containerfile", "compose.yaml", "kubernetes.yaml"):
-            self.assertIn(f":download:`deploy/{name}`", pages)
+            self.assertIn(f":download:`{name} <../deploy/{name}>`", pages)
 
     @pytest.mark.slow
     def test_compose_file_matches_the_compose_schema(self) -> None:

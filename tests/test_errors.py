@@ -1,6 +1,6 @@
 """Every error declares how it is treated, and the documentation lists all errors and exit codes.
 
-``python -m tests.test_errors`` writes the tables of errors into ``docs/errors.rst``.
+``python -m tests.test_errors`` writes the tables of errors into ``docs/reference/errors.rst``.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from zlayer_consensus.errors import (
 
 from . import DOCS
 
-PAGE = DOCS / "errors.rst"
+PAGE = DOCS / "reference" / "errors.rst"
 _HEAD = """\
 .. list-table::
    :header-rows: 1
@@ -184,7 +184,9 @@ class ErrorTests(SynchronousTestCase):
 class DocumentationTests(SynchronousTestCase):
     def test_table_of_errors_is_up_to_date(self) -> None:
         text = PAGE.read_text(encoding="utf-8")
-        self.assertTrue(text.endswith(tables()), "docs/errors.rst is out of date: run python -m tests.test_errors")
+        self.assertTrue(
+            text.endswith(tables()), "docs/reference/errors.rst is out of date: run python -m tests.test_errors"
+        )
 
     def test_page_gives_each_error_the_code_and_the_status_of_its_http_response(self) -> None:
         rows = re.findall(r":exc:`(\w+)`\n +- (.*)\n +- (.*)\n", PAGE.read_text(encoding="utf-8"))
@@ -197,7 +199,7 @@ class DocumentationTests(SynchronousTestCase):
             self.assertEqual((json.loads(response.body)["code"], response.status), (code, int(statuses)), kind)
 
     def test_http_api_page_gives_each_error_the_status_that_its_class_declares(self) -> None:
-        text = (DOCS / "http-api.rst").read_text(encoding="utf-8")
+        text = (DOCS / "reference" / "http-api.rst").read_text(encoding="utf-8")
         known = {kind.code: kind.http_status for kind in error_classes()}
         rows = re.findall(r"   \* - ([0-9, ]+)\n     - (``.*)\n", text)
         self.assertTrue(rows)
@@ -207,7 +209,7 @@ class DocumentationTests(SynchronousTestCase):
                     self.assertIn(str(known[code]), statuses.split(", "), code)
 
     def test_troubleshooting_page_lists_every_exit_code(self) -> None:
-        text = " ".join((DOCS / "troubleshooting.rst").read_text(encoding="utf-8").split())
+        text = " ".join((DOCS / "howto" / "troubleshooting.rst").read_text(encoding="utf-8").split())
         for code in ExitCode:
             self.assertIn(f"* - {int(code)} - {code.meaning[0].upper()}{code.meaning[1:]}. - ", text)
 

@@ -1,4 +1,4 @@
-"""Tests of the programs that docs/examples.rst describes, including their behaviour when machines fail."""
+"""Tests of the programs that docs/howto/examples.rst describes, including their behaviour when machines fail."""
 
 from __future__ import annotations
 

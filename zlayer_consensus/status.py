@@ -147,7 +147,7 @@ class LoopStatus(Struct, frozen=True):
 
 
 class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
-    """How the class that a member runs relates to its state; see :doc:`/upgrades`.
+    """How the class that a member runs relates to its state; see :doc:`/howto/upgrades`.
 
     :param id: a hash of what the class declares: its methods with their types, its fields and its migrations.
     :param number: releases are numbered in the order in which they first lead; 0 if this one has not led yet.
@@ -357,7 +357,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param application_status: the fields that the application adds; none while a snapshot replaces the state.
     :param collector: None if the node is embedded in another program.
     :param clients: None if the node has no listener for clients.
-    :param open: whether the node serves all clients without authentication; see :doc:`/security`.
+    :param open: whether the node serves all clients without authentication; see :doc:`/howto/security`.
     :param rights: the rights of each configured client, by name; None unless the caller may administer.
     :param certificates: for each listener with TLS, ``peer`` and ``client``.
     :param backup: the newest scheduled backup; None without a schedule.

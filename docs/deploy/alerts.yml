@@ -9,7 +9,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The cluster {{ $labels.job }} has no quorum, and refuses writes"
-          runbook: "What the log says (docs/troubleshooting.rst)"
+          runbook: "What the log says (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusMemberDown
         expr: up{job=~"zconsensus.*"} == 0
@@ -17,7 +17,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} does not respond"
-          runbook: "Exit codes (docs/troubleshooting.rst)"
+          runbook: "Exit codes (docs/howto/troubleshooting.rst)"
 
       # Unlike the rule above, these two also see a member that Prometheus no longer looks for, as after scaling down.
       - alert: ZconsensusNoSpareVoter
@@ -26,7 +26,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The cluster {{ $labels.job }} stops if it loses another voter; start the missing ones, or remove them"
-          runbook: "Replace a machine (docs/running.rst)"
+          runbook: "Replace a machine (docs/howto/running.rst)"
 
       - alert: ZconsensusUpgradeHeldBack
         expr: >-
@@ -36,7 +36,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "An absent member holds back the upgrade of {{ $labels.job }}; start it, or remove it"
-          runbook: "Replace a machine (docs/running.rst)"
+          runbook: "Replace a machine (docs/howto/running.rst)"
 
       - alert: ZconsensusNoLeader
         expr: etcd_server_has_leader{job=~"zconsensus.*"} == 0
@@ -44,14 +44,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} knows no leader"
-          runbook: "What the log says (docs/troubleshooting.rst)"
+          runbook: "What the log says (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusManyLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total{job=~"zconsensus.*"}[15m]) > 4
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has seen {{ $value | printf \"%.0f\" }} new leaders in 15 minutes"
-          runbook: "What the log says (docs/troubleshooting.rst)"
+          runbook: "What the log says (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusMemberLags
         expr: zconsensus_peer_lag_entries > 10000 and deriv(zconsensus_peer_lag_entries[5m]) > 0
@@ -59,7 +59,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Member {{ $labels.To }} of {{ $labels.job }} lacks {{ $value }} entries, and more and more"
-          runbook: "What the log says (docs/troubleshooting.rst)"
+          runbook: "What the log says (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusMemberExcluded
         expr: zconsensus_problem{kind="peer_lost_entries"} == 1
@@ -67,14 +67,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Member {{ $labels.subject }} of {{ $labels.job }} has lost entries, and does not count towards a quorum"
-          runbook: "A node that lost its data (docs/disaster.rst)"
+          runbook: "A node that lost its data (docs/howto/disaster.rst)"
 
       - alert: ZconsensusDiskFull
         expr: zconsensus_problem{kind="disk_full"} == 1
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full; the node accepts only deletions"
-          runbook: "When a disk is full (docs/troubleshooting.rst)"
+          runbook: "When a disk is full (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusDiskNearlyFull
         expr: >-
@@ -84,14 +84,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be in four hours"
-          runbook: "When a disk is full (docs/troubleshooting.rst)"
+          runbook: "When a disk is full (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusStoreFull
         expr: zconsensus_store_memory_bytes >= zconsensus_store_quota_bytes
         labels: { severity: critical }
         annotations:
           summary: "The store of {{ $labels.instance }} has reached its quota; as leader, the node refuses puts"
-          runbook: "When the store is full (docs/troubleshooting.rst)"
+          runbook: "When the store is full (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusStoreNearlyFull
         expr: zconsensus_store_memory_bytes / zconsensus_store_quota_bytes > 0.8
@@ -99,7 +99,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The store of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its quota"
-          runbook: "When the store is full (docs/troubleshooting.rst)"
+          runbook: "When the store is full (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusSharedLimit
         expr: zconsensus_problem{kind=~"leases_near|leases_reached|many_watches|many_connections|overloaded"} == 1
@@ -107,7 +107,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clients of {{ $labels.instance }} are at or near a limit that they share: {{ $labels.kind }}"
-          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusSlowDisk
         expr: >-
@@ -116,7 +116,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} needs {{ $value | humanizeDuration }} to make a write durable"
-          runbook: "What the log says (docs/troubleshooting.rst)"
+          runbook: "What the log says (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusSlowNetwork
         expr: >-
@@ -126,7 +126,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Member {{ $labels.To }} responds to {{ $labels.instance }} after {{ $value | humanizeDuration }}"
-          runbook: "[raft] (docs/configuration.rst)"
+          runbook: "[raft] (docs/reference/configuration.rst)"
 
       - alert: ZconsensusEventLoopBlocked
         expr: zconsensus_loop_longest_delay_seconds > 0.5
@@ -134,7 +134,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} pauses for {{ $value | humanizeDuration }} again and again"
-          runbook: "Overload (docs/troubleshooting.rst)"
+          runbook: "Overload (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusRequestsFail
         expr: >-
@@ -144,7 +144,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "More than 5 % of the requests to {{ $labels.job }} fail"
-          runbook: "Errors (docs/errors.rst)"
+          runbook: "Errors (docs/reference/errors.rst)"
 
       - alert: ZconsensusOverloaded
         expr: rate(zconsensus_overload_refusals_total[5m]) > 0
@@ -152,7 +152,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has more requests than it can take"
-          runbook: "Overload (docs/troubleshooting.rst)"
+          runbook: "Overload (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusFewDescriptorsLeft
         expr: process_open_fds{job=~"zconsensus.*"} > 0.8 * process_max_fds{job=~"zconsensus.*"}
@@ -160,14 +160,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has nearly as many files and connections open as the system allows"
-          runbook: "Files and connections (docs/troubleshooting.rst)"
+          runbook: "Files and connections (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusCertificateExpires
         expr: zconsensus_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
           summary: "The {{ $labels.listener }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          runbook: "Renewal (docs/security.rst)"
+          runbook: "Renewal (docs/howto/security.rst)"
 
       - alert: ZconsensusBackgroundTaskFails
         expr: zconsensus_problem{kind=~"task_failed|link_failing|link_slow"} == 1
@@ -175,7 +175,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A background task of {{ $labels.instance }} keeps failing, such as reloading its certificates"
-          runbook: "When a background task fails (docs/troubleshooting.rst)"
+          runbook: "When a background task fails (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusSnapshotsFail
         expr: zconsensus_problem{kind="snapshot_failed"} == 1
@@ -183,7 +183,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot take snapshots, and its log grows"
-          runbook: "When the state cannot be saved (docs/troubleshooting.rst)"
+          runbook: "When the state cannot be saved (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusBackupsFail
         expr: zconsensus_problem{kind="backup_failed"} == 1
@@ -191,7 +191,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot take its scheduled backups"
-          runbook: "Scheduled backups (docs/backup.rst)"
+          runbook: "Scheduled backups (docs/howto/backup.rst)"
 
       - alert: ZconsensusBackupTooOld
         expr: time() - zconsensus_backup_timestamp_seconds > zconsensus_backup_interval_seconds + 3600
@@ -199,14 +199,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The next scheduled backup of {{ $labels.instance }} is more than an hour late"
-          runbook: "Scheduled backups (docs/backup.rst)"
+          runbook: "Scheduled backups (docs/howto/backup.rst)"
 
       - alert: ZconsensusCallsFail
         expr: max by (job, subject) (zconsensus_problem{kind=~"calls_fail|timers_fail|schedule_fails"}) == 1
         labels: { severity: warning }
         annotations:
           summary: "The method {{ $labels.subject }} of {{ $labels.job }} raises exceptions"
-          runbook: "An exception in the application (docs/troubleshooting.rst)"
+          runbook: "An exception in the application (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusTasksStuck
         expr: max by (job, subject) (zconsensus_problem{kind=~"tasks_fail|task_hangs"}) == 1
@@ -214,14 +214,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Tasks of {{ $labels.subject }} of {{ $labels.job }} keep failing, or hang"
-          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusScheduleAhead
         expr: max by (job, subject) (zconsensus_problem{kind="schedule_ahead"}) == 1
         labels: { severity: warning }
         annotations:
           summary: "The schedule {{ $labels.subject }} of {{ $labels.job }} waits, as its last run is in the future"
-          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusSlowMethod
         expr: max by (job, subject) (zconsensus_problem{kind="slow_method"}) == 1
@@ -229,28 +229,28 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The method {{ $labels.subject }} of {{ $labels.job }} keeps holding up other calls"
-          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusMethodHangs
         expr: zconsensus_problem{kind="method_hangs"} == 1
         labels: { severity: critical }
         annotations:
           summary: "A call of {{ $labels.subject }} hangs at {{ $labels.instance }}, where its other calls fail"
-          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusMemberUnfit
         expr: zconsensus_problem{kind="unfit"} == 1
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} runs no methods, for example because its migration has failed"
-          runbook: "A member is unfit (docs/troubleshooting.rst)"
+          runbook: "A member is unfit (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusVoidEntry
         expr: max by (job) (zconsensus_problem{kind="void_entry"}) == 1
         labels: { severity: critical }
         annotations:
           summary: "The members of {{ $labels.job }} have skipped an entry, because of a defect of zlayer-consensus"
-          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusStatesDiffer
         expr: >-
@@ -259,4 +259,4 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The members of {{ $labels.job }} have different states"
-          runbook: "Members whose states differ (docs/troubleshooting.rst)"
+          runbook: "Members whose states differ (docs/howto/troubleshooting.rst)"

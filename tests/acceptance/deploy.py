@@ -112,7 +112,7 @@ def compose(image: Image) -> None:
 def kubernetes(image: Image) -> None:
     """Run the pods of the StatefulSet with the documented Secrets. One pod is added later, and one loses its volume."""
     objects = {each["kind"]: each for each in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text("utf-8"))}
-    page = (SOURCE / "docs" / "deploy.rst").read_text(encoding="utf-8")
+    page = (SOURCE / "docs" / "howto" / "deploy.rst").read_text(encoding="utf-8")
     certificates, tokens = (
         next(block for block in re.findall(r"(?:^    .*\n)+", page, re.MULTILINE) if mark in block)
         for mark in ("zconsensus certs members", "mkdir -m 700 tokens")

@@ -1,6 +1,6 @@
 """``python -m tests.bench [PART ...]``: measure clusters of real nodes on this machine; ``make bench`` does it.
 
-Each part is described in ``docs/performance.rst``, and ``wan`` in ``docs/regions.rst``.
+Each part is described in ``docs/concepts/performance.rst``, and ``wan`` in ``docs/howto/regions.rst``.
 """
 
 from __future__ import annotations

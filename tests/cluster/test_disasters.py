@@ -177,7 +177,13 @@ class DamagedNodeTests(DisasterTestCase):
         while process.poll() is None:
             await cluster.sleep(0.05)
         self.assertEqual(5, process.returncode)
-        for advice in ("have a leader", "aside (never delete it)", "member replace", "last copy", "docs/disaster.rst"):
+        for advice in (
+            "have a leader",
+            "aside (never delete it)",
+            "member replace",
+            "last copy",
+            "docs/howto/disaster.rst",
+        ):
             self.assertIn(advice, cluster.nodes[victim].last_log_line())
         return victim
 

@@ -54,7 +54,7 @@ def _run(commands: list[str], directory: Path) -> str:
 
 
 def follow_postgresql(directory: Path) -> str:
-    """Run the section "On one machine" of ``docs/postgresql.rst``.
+    """Run the section "On one machine" of ``docs/howto/postgresql.rst``.
 
     :raises Failed: if a command fails, or a row is missing after the failover.
     """
@@ -73,7 +73,7 @@ def follow_postgresql(directory: Path) -> str:
 
 
 def follow_etcd(directory: Path) -> str:
-    """Run the commands of ``docs/etcd.rst`` for Kubernetes and for moving keys, except those that install programs.
+    """Run the commands of ``docs/howto/etcd.rst`` for Kubernetes and for moving keys, but install no programs.
 
     :raises Failed: if a command fails, or the output lacks an object or a key.
     """

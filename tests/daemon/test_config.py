@@ -653,10 +653,10 @@ class FuzzTests(DirectoryTestCase):
 
 
 class DocumentationTests(SynchronousTestCase):
-    """docs/configuration.rst lists every key, with the right default."""
+    """docs/reference/configuration.rst lists every key, with the right default."""
 
     def test_every_raft_key_is_documented_with_its_default(self) -> None:
-        text = (DOCS / "configuration.rst").read_text(encoding="utf-8")
+        text = (DOCS / "reference" / "configuration.rst").read_text(encoding="utf-8")
         for field in attrs.fields(ConsensusConfig):
             if field.alias != field.name:
                 self.assertNotIn(field.name, text + sample_config(), "internal settings are not documented")
@@ -665,7 +665,7 @@ class DocumentationTests(SynchronousTestCase):
                 self.assertIn(row, text, f"{field.name} or its default differs from the code")
 
     def test_settings_outside_the_raft_table_are_documented(self) -> None:
-        text = (DOCS / "configuration.rst").read_text(encoding="utf-8")
+        text = (DOCS / "reference" / "configuration.rst").read_text(encoding="utf-8")
         keys = ["id", "data_dir", "cluster_name", "application", "peer", "client", "members", "join", "level"]
         keys += StorageConfig.__struct_fields__
         for key in keys:

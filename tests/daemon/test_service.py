@@ -248,7 +248,7 @@ class OptionsTests(SynchronousTestCase):
 
 class ExitCodeTests(SynchronousTestCase):
     def test_explain_maps_each_error_to_its_exit_code(self) -> None:
-        """The project's errors declare their codes (docs/errors.rst), and other errors are mapped to one."""
+        """The project's errors declare their codes (docs/reference/errors.rst), and other errors are mapped to one."""
         expected: list[tuple[BaseException, int]] = [
             (ConfigFileError("f", "k", 1, "rule"), 2),
             (CannotListenError("127.0.0.1", 1, OSError(98, "in use")), 3),

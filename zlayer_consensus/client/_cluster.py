@@ -28,9 +28,9 @@ class ClusterClient:
     A single call is sent at once, and calls that wait meanwhile share a request. Each has its own result, error and
     timeout. Calls that overlap in time have no order.
 
-    Errors are those of :doc:`errors`, with the text and attributes that the node gave them. A request that a node
-    refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member responds, the
-    error is :exc:`~zlayer_consensus.errors.ClusterUnreachable`.
+    Errors are those of :doc:`/reference/errors`, with the text and attributes that the node gave them. A request that a
+    node refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member responds,
+    the error is :exc:`~zlayer_consensus.errors.ClusterUnreachable`.
 
     :param reactor: for connections.
     :param addresses: client addresses of one or more members, as ``host:port`` or as URLs. The client discovers the

@@ -82,7 +82,7 @@ class ClusterCalls:
         :param voter: promote it to voter as soon as it has caught up, and wait for that.
         :param auto_promote: the same, without waiting.
         :param wait: for a learner: whether to wait until it has caught up.
-        :raises MembershipRefused: for a reason that :doc:`http-api` explains.
+        :raises MembershipRefused: for a reason that :doc:`/reference/http-api` explains.
         """
         body: dict[str, Any] = {"name" if isinstance(node_id, str) else "id": node_id}
         body |= {"peer_address": peer_address, "client_address": client_address}
@@ -171,7 +171,7 @@ class ClusterCalls:
     ) -> int:
         """Save the state of the cluster, with every write that was acknowledged before.
 
-        :param on_chunk: called with each chunk of the file that :doc:`backup` describes.
+        :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes.
         :param stale: save the state of the member instead, which needs no leader.
         :param timeout: seconds without data after which the backup fails.
         :return: the log index of the state.

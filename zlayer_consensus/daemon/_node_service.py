@@ -114,7 +114,7 @@ def node_service(
 
     Once started, the node listens for peers and clients, and stores its log and snapshots in files. It creates the
     cluster together with the other members, or joins it. Clients find the application's resource under ``/app``, and
-    status, metrics and administration as :doc:`/http-api` describes them.
+    status, metrics and administration as :doc:`/reference/http-api` describes them.
 
     This call creates the application's state machine, calls its ``setup``, and reads certificates, tokens and the data
     directory's identity. It writes no file, binds no port and starts no thread. Relative paths refer to the current
@@ -132,17 +132,17 @@ def node_service(
     :param existing: whether a node without data waits until ``zconsensus bootstrap`` creates the cluster. Set it on
         real machines: otherwise members that have all lost their data start an empty one (:ref:`bootstrap`).
     :param listen: Twisted endpoints for ``peer`` and ``client``, by default the member's addresses, and
-        ``allowed_hosts`` and ``allow_anonymous``, as in a configuration file (:doc:`/configuration`).
+        ``allowed_hosts`` and ``allow_anonymous``, as in a configuration file (:doc:`/reference/configuration`).
     :param tls: certificates for ``peer`` and ``client``, as in the tables ``[tls.peer]`` and ``[tls.client]`` of a
-        configuration file (:doc:`/security`). Only nodes that are all on one machine may omit them.
+        configuration file (:doc:`/howto/security`). Only nodes that are all on one machine may omit them.
     :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. Without any, everybody may do
         anything; a listener that other machines can reach then needs ``allow_anonymous`` in ``listen``.
-    :param backup: the schedule of backups, as in the table ``[backup]`` (:doc:`/backup`).
-    :param transport: how the node calls its peers: ``stream``, ``http`` or ``quic`` (:doc:`/regions`). Or
+    :param backup: the schedule of backups, as in the table ``[backup]`` (:doc:`/howto/backup`).
+    :param transport: how the node calls its peers: ``stream``, ``http`` or ``quic`` (:doc:`/howto/regions`). Or
         ``transport(reactor)`` returns an :class:`~zlayer_consensus.network.ITransport` of your own
-        (:doc:`/transports`). It has to authenticate the peers itself, and ``tls`` must have no ``peer``.
+        (:doc:`/howto/transports`). It has to authenticate the peers itself, and ``tls`` must have no ``peer``.
     :param log_store: ``log_store(directory, node_id, reactor=reactor)`` returns a log store of your own
-        (:doc:`/storage`). By default it is a :class:`~zlayer_consensus.FileLogStore`.
+        (:doc:`/howto/storage`). By default it is a :class:`~zlayer_consensus.FileLogStore`.
     :param state_machine: ``state_machine(directory, machine, reactor=reactor)`` returns a store of your own for the
         snapshots of ``machine``. By default it is a :class:`~zlayer_consensus.FileStateMachine`.
     :param exit_on_failure: whether the process ends if a setting is wrong, or the node stops by itself. It prints the

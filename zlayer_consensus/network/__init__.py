@@ -9,7 +9,7 @@
 ``http``
     the transport over HTTP: one request per call, or a stream that is upgraded from a request.
 
-To add a transport, add a package next to ``http``. ``docs/transports.rst`` shows how to write one.
+To add a transport, add a package next to ``http``. ``docs/howto/transports.rst`` shows how to write one.
 """
 
 from .._util.exports import lazy_exports

@@ -49,7 +49,8 @@ class Application(Generic[Request, Response, State]):
     in a node's configuration file. A class that needs none of the other arguments can be passed there itself.
 
     :param state: a subclass of :class:`~zlayer_consensus.Replicated`. Or, at the lower level, a class or a function
-        without arguments that makes an :class:`~zlayer_consensus.storage.IStateMachine`; see :doc:`/state-machines`.
+        without arguments that makes an :class:`~zlayer_consensus.storage.IStateMachine`; see
+        :doc:`/howto/state-machines`.
     :param check_client: ``check_client(client, command)`` is called with a client's name and its command, at the node
         that receives it. To keep the command from being proposed, it raises a ``DomainError``, which the client gets
         as ``CommandRefused``. Otherwise it must return None.
@@ -58,7 +59,7 @@ class Application(Generic[Request, Response, State]):
         gets as ``CommandRefused``. Otherwise it must return None. Unlike a command, it may depend on the settings of
         its node, such as ``quota_bytes``. The state does not include commands in progress, so limits are approximate.
     :param setup: ``setup(host)`` is called once for each node that runs as a service, before it starts. It can add
-        routes, status fields and metrics to the :class:`~zlayer_consensus.daemon.Host`; see :doc:`/extending`.
+        routes, status fields and metrics to the :class:`~zlayer_consensus.daemon.Host`; see :doc:`/howto/extending`.
     :param resource: a function that is called with the node, and returns the web resource to serve under ``/app``. If
         the resource raises a :class:`~zlayer_consensus.ConsensusError`, the client gets the same response as from the
         node's own interface.

@@ -22,7 +22,7 @@ _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 class FunctionStateMachine:
     """A state machine that consists of a state and a function, which changes the state in place.
 
-    A node encodes the state in slices, and applies no commands meanwhile; see :doc:`/state-machines`. A
+    A node encodes the state in slices, and applies no commands meanwhile; see :doc:`/howto/state-machines`. A
     mutable object may appear only once in the state: a snapshot would restore it as two objects, which could then
     diverge.
 

@@ -37,7 +37,7 @@ from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
 
 from ... import DOCS
 
-DOCUMENT = DOCS / "log-tool.rst"
+DOCUMENT = DOCS / "reference" / "log-tool.rst"
 
 
 class DiffTests(CliTestCase):

@@ -297,7 +297,7 @@ class DumpTests(CliTestCase):
         self.run_log("dump", self.data)
 
     def test_filtered_dump_reports_damage_only_in_segments_that_it_reads(self) -> None:
-        """Only ``verify`` reads everything, as docs/log-tool.rst says."""
+        """Only ``verify`` reads everything, as docs/reference/log-tool.rst says."""
         make_log(self.data, 120)
         path = segments(self.data)[1]
         record = records(path)[2]

@@ -1,6 +1,6 @@
 """Tests for a node's Prometheus metrics, and for their list in the documentation.
 
-``python -m tests.daemon.api.test_metrics`` writes the list into ``docs/metrics.rst``.
+``python -m tests.daemon.api.test_metrics`` writes the list into ``docs/reference/metrics.rst``.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from zlayer_consensus.status import (
     TaskStatus,
 )
 
-PAGE = DOCS / "metrics.rst"
+PAGE = DOCS / "reference" / "metrics.rst"
 TABLE = """\
 .. list-table::
    :header-rows: 1
@@ -265,7 +265,8 @@ class DocumentationTests(SynchronousTestCase):
     def test_documented_metrics_are_up_to_date(self) -> None:
         text = PAGE.read_text(encoding="utf-8")
         self.assertTrue(
-            text.endswith(table()), "docs/metrics.rst is out of date: run python -m tests.daemon.api.test_metrics"
+            text.endswith(table()),
+            "docs/reference/metrics.rst is out of date: run python -m tests.daemon.api.test_metrics",
         )
 
 

@@ -19,7 +19,7 @@ from zlayer_consensus.kv import _reports
 from zlayer_consensus.node import _problems
 from zlayer_consensus.status import Problem, Status
 
-TROUBLESHOOTING = Path(__file__).absolute().parents[3] / "docs" / "troubleshooting.rst"
+TROUBLESHOOTING = Path(__file__).absolute().parents[3] / "docs" / "howto" / "troubleshooting.rst"
 
 
 def problems(**components: Any) -> list[Problem]:

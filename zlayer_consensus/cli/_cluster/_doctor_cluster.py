@@ -155,7 +155,9 @@ def _unavailable(cluster: _ClusterState) -> Iterator[Finding]:
     elif cluster.spare < 0:
         missing = sorted(cluster.voters - cluster.alive)
         problem = f"has no majority: {voters - len(missing)} of {voters} voters respond"
-        remedy = "start the others; only if their data is lost permanently: zconsensus restore (docs/disaster.rst)"
+        remedy = (
+            "start the others; only if their data is lost permanently: zconsensus restore (docs/howto/disaster.rst)"
+        )
     else:
         problem = "has no leader, although a majority responds"
         remedy = (

@@ -1,1 +1,1 @@
-"""The HTTP interface for clients and administrators; docs/http-api.rst describes it."""
+"""The HTTP interface for clients and administrators; docs/reference/http-api.rst describes it."""

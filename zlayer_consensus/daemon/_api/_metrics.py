@@ -1,7 +1,7 @@
 """The metrics of a node for Prometheus.
 
 Values are read at scrape time; the node's components only maintain cheap plain counters. Where etcd has a metric with
-the same meaning, ours has the same name, so that existing dashboards work. ``docs/metrics.rst`` repeats the
+the same meaning, ours has the same name, so that existing dashboards work. ``docs/reference/metrics.rst`` repeats the
 descriptions.
 """
 

@@ -174,7 +174,7 @@ class Lock:
 
         :param work: a coroutine function for Twisted, or one that returns a Deferred. It is cancelled as soon as the
             lock is lost, or this call is cancelled. That does not stop a thread that it has started, so it has to wait
-            for the thread itself; see :doc:`/coordination`.
+            for the thread itself; see :doc:`/howto/coordination`.
         :raises LockLost: if the lock was lost before the work had ended.
         """
 

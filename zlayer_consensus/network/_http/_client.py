@@ -97,8 +97,8 @@ class HttpNetwork:
         the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes first.
     :param tls: enables TLS for all calls, with this node's certificate. A call then reaches the intended member or
         fails. With None, calls are neither encrypted nor authenticated.
-    :param wan: for long links, together with ``profile = "wan"``; see :doc:`/regions`. Connections ask for BBR as their
-        congestion control. If the system refuses, that is logged once, and they use its default.
+    :param wan: for long links, together with ``profile = "wan"``; see :doc:`/howto/regions`. Connections ask for BBR as
+        their congestion control. If the system refuses, that is logged once, and they use its default.
     :param agent_factory: returns the agent for a kind of traffic (``control``, ``append``, ``snapshot``, ``forward``,
         ``probe``),
         instead of the default with a connection pool.

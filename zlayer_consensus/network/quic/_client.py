@@ -30,7 +30,7 @@ _LANES: Final = ("control", "append", "forward")
 
 @implementer(INetwork)
 class QuicNetwork(StreamNetwork):
-    """Calls peers over QUIC, and over TCP whenever that is not possible. See :doc:`/regions`.
+    """Calls peers over QUIC, and over TCP whenever that is not possible. See :doc:`/howto/regions`.
 
     A peer is first called as by a :class:`~zlayer_consensus.network.StreamNetwork`. Once it has replied, a QUIC
     connection for that kind of traffic is opened to its :class:`QuicListener`, at the same IP address and port number.
