@@ -50,8 +50,12 @@ class PrivateReactorCallTests(TestCase):
     def test_many_calls_wake_the_busy_thread_only_once(self) -> None:
         reactor, is_busy, resume = private_reactor(), threading.Event(), threading.Event()
 
+        def keep_busy() -> None:
+            is_busy.set()
+            resume.wait(60)
+
         async def main() -> None:
-            busy = asyncio.create_task(reactor.acall(lambda: (is_busy.set(), resume.wait(60))))
+            busy = asyncio.create_task(reactor.acall(keep_busy))
             await asyncio.sleep(0)
             is_busy.wait(60)
             with patch.object(reactor.waker, "wakeUp", wraps=reactor.waker.wakeUp) as wake_reactor:

@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 Parse: TypeAlias = Callable[["Response"], _T]
 """Returns what a successful response says. If it raises one of :data:`MALFORMED`, the response was not from a node."""
 
-_KINDS: Final = {**{kind.code: kind for kind in error_classes()}, "no_leader": NotLeader}
+_KINDS: Final[dict[str, Any]] = {**{kind.code: kind for kind in error_classes()}, "no_leader": NotLeader}
 _CALL_HEADERS: Final = {b"retry-after": b"1"}
 
 
@@ -90,7 +90,8 @@ def _construct(code: str, attributes: dict[str, Any]) -> ConsensusError:
         raise TypeError("an attribute is not text")
     if not isinstance(attributes.get("details") or {}, dict):
         raise TypeError("the details are not a mapping")
-    return _KINDS[code](**attributes)
+    error: ConsensusError = _KINDS[code](**attributes)
+    return error
 
 
 @cache
