@@ -9,7 +9,7 @@ from zlayer_consensus.testing import Cluster
 def test_seat_stays_held_when_the_leader_crashes():
     with Cluster(Seats) as cluster:
         cluster.propose(Seats.hold("A1", "anna"))
-        cluster.crash(cluster.leader())
+        cluster.crash(cluster.wait_for_leader())
         with pytest.raises(SeatTaken):
             cluster.propose(Seats.hold("A1", "bert"))
 

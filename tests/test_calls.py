@@ -332,7 +332,7 @@ class TestInSimulatedTime:
             assert seconds - 1 <= cluster.clock.seconds() - started <= seconds + 0.01
 
     def test_command_is_applied_once_although_the_leader_is_cut_off(self, cluster: Cluster, name: str) -> None:
-        leader = cluster.leader()
+        leader = cluster.wait_for_leader()
         calls = cluster.at(leader % 3 + 1) if name == "Cluster" else simulated_subject(cluster, name)
         calls.propose(Seats.hold("A1", "anna"))
         cluster.partition([leader])

@@ -140,7 +140,7 @@ class RemindersExampleTests(SynchronousTestCase):
         program = example("reminders")
         with Cluster(program.reminders) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
             cluster.propose(program.Reminders.remind("tea", 5))
-            cluster.crash(cluster.leader())
+            cluster.crash(cluster.wait_for_leader())
             cluster.advance(20.0)
             with patch("subprocess.run") as run:
                 cluster.run_tasks()

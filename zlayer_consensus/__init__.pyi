@@ -54,3 +54,4 @@ from .storage import IStateMachine as IStateMachine
 from .storage import MemLogStore as MemLogStore
 from .storage import MemStateMachine as MemStateMachine
 from ._calls import Calls as Calls
+from ._member_calls import MemberCalls as MemberCalls

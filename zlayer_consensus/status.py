@@ -55,9 +55,10 @@ class LogPosition(Struct, frozen=True, order=True):
     index: int
 
 
-class MemberStatus(Struct, frozen=True):
+class MemberStatus(Struct, frozen=True, rename={"node_id": "id"}):
     """A member of the cluster, as recorded in the configuration.
 
+    :param node_id: in JSON its name is ``id``.
     :param role: ``voter`` or ``learner``.
     :param auto_promote: whether a learner becomes a voter once it has caught up.
     :param former_address: its previous peer address, or empty.
@@ -65,7 +66,7 @@ class MemberStatus(Struct, frozen=True):
     :param incarnation: the id of its data directory, in hexadecimal.
     """
 
-    id: int
+    node_id: int
     name: str
     role: str
     auto_promote: bool
@@ -81,6 +82,20 @@ class MembershipStatus(Struct, frozen=True):
 
     members: tuple[MemberStatus, ...]
     joint: bool
+
+    def member(self, member: int | str) -> MemberStatus | None:
+        """Return the member with this id or name, or None."""
+        return next((each for each in self.members if member in (each.node_id, each.name)), None)
+
+    @property
+    def voter_ids(self) -> frozenset[int]:
+        """The ids of the voters; both old and new while the configuration is joint."""
+        return frozenset(each.node_id for each in self.members if each.role == "voter")
+
+    @property
+    def learner_ids(self) -> frozenset[int]:
+        """The ids of the members without a vote."""
+        return frozenset(each.node_id for each in self.members) - self.voter_ids
 
 
 class PeerStatus(Struct, frozen=True):
@@ -434,17 +449,17 @@ class Status(Struct, frozen=True, kw_only=True):
     certificates: dict[str, CertificateStatus] = field(default_factory=dict)
     backup: BackupStatus | None = None
 
-    def member(self, node_id: int) -> MemberStatus | None:
-        """Return the member with this id, or None."""
-        return next((each for each in self.members if each.id == node_id), None)
+    def member(self, member: int | str) -> MemberStatus | None:
+        """Return the member with this id or name, or None."""
+        return MembershipStatus(self.members, self.joint).member(member)
 
     @property
     def voter_ids(self) -> frozenset[int]:
         """The ids of the voters; both old and new while the configuration is joint."""
-        return frozenset(each.id for each in self.members if each.role == "voter")
+        return MembershipStatus(self.members, self.joint).voter_ids
 
 
-class MemberReport(Struct, frozen=True, kw_only=True):
+class MemberReport(Struct, frozen=True, kw_only=True, rename={"node_id": "id"}):
     """A member, as another member finds it at its peer address.
 
     :param votes: whether it is a voter.
@@ -454,7 +469,7 @@ class MemberReport(Struct, frozen=True, kw_only=True):
     :param data_lost: whether it runs with another data directory than the cluster knows.
     """
 
-    id: int
+    node_id: int
     name: str
     votes: bool
     peer_address: str

@@ -238,12 +238,12 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
         nodes[1].propose("a", timeout=TIMEOUT)
         for n in (4, 5):
             nodes[n] = start(n, {n: addresses[n]}, join=[addresses[1]])
-            assert nodes[n - 2].add_voter(n, addresses[n], timeout=TIMEOUT).all_voters == set(range(1, n + 1))
-        assert nodes[3].status().voter_ids == addresses.keys()
+            assert nodes[n - 2].add_member(n, addresses[n], timeout=TIMEOUT).voter_ids == set(range(1, n + 1))
+        assert nodes[3].members().voter_ids == addresses.keys()
         assert nodes[1].transfer_leadership(5, timeout=TIMEOUT) == 5
         assert nodes[4].propose("b", timeout=TIMEOUT) == ["a", "b"]
-        nodes[1].remove_voter(4, timeout=TIMEOUT)
-        assert nodes[1].change_membership(first.keys(), timeout=TIMEOUT).all_voters == set(first)
+        nodes[1].remove_member(4, timeout=TIMEOUT)
+        assert nodes[1].change_membership(first.keys(), timeout=TIMEOUT).voter_ids == set(first)
         assert nodes[2].propose("c", timeout=TIMEOUT) == ["a", "b", "c"]  # through the election that follows
         assert all(isinstance(nodes[n].when_stopped(), NodeRemoved) for n in (4, 5))
 

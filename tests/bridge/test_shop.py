@@ -28,7 +28,7 @@ def test_unpaid_reservation_expires_and_paid_one_is_shipped_once_and_reported() 
             cluster.propose(Shop.reserve("tea", "carl"))
         for _ in range(2):
             cluster.propose(Shop.pay(paid))
-        cluster.crash(cluster.leader())
+        cluster.crash(cluster.wait_for_leader())
         cluster.skip(15 * 60)
         with pytest.raises(DomainError, match="expired"):
             cluster.propose(Shop.pay(unpaid))

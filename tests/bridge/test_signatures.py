@@ -5,11 +5,12 @@ from typing import Any, Unpack, get_type_hints
 
 import pytest
 
-from zlayer_consensus import ConsensusNode, Leadership, aio, blocking, client, kv, node_service
+from zlayer_consensus import ConsensusNode, Leadership, MemberCalls, aio, blocking, client, kv, node_service
 from zlayer_consensus.node import ProposeOptions
 
-ADMINISTRATION = {"backup", "check_writes", "cluster", "create_cluster", "snapshot"}
+ADMINISTRATION = {"check_writes", "cluster", "create_cluster"}
 CLASSES: dict[str, tuple[type, set[str]]] = {
+    "MemberCalls": (MemberCalls, set()),
     "ApplicationClient": (client.ApplicationClient, ADMINISTRATION),
     "KeyValueClient": (kv.KeyValueClient, ADMINISTRATION),
     "LocalClient": (kv.LocalClient, set()),
@@ -37,7 +38,8 @@ def test_wrapper_class_has_same_methods_and_parameters_as_twisted_class(module: 
     assert names - set(dir(ours)) == left_out
     for each in names - left_out:
         if inspect.isfunction(getattr(original, each)):
-            assert parameters(getattr(ours, each)) == parameters(getattr(original, each)), each
+            only_twisted = ("node_id",) if each == "snapshot" else ()
+            assert parameters(getattr(ours, each)) == parameters(getattr(original, each), only_twisted), each
 
 
 @pytest.mark.parametrize("module", [blocking, aio])
@@ -50,15 +52,17 @@ def test_client_takes_the_same_arguments_as_the_twisted_client(module: Any, name
 @pytest.mark.parametrize("module", [blocking, aio])
 def test_node_takes_the_same_arguments_as_the_twisted_node(module: Any) -> None:
     assert parameters(module.Node, without=("wait",)) == parameters(node_service, without=("reactor",))
-    for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - {
-        "changes",
-        "from_environment",
-        "propose",
-        "wait_for_leader",
-    }:
+    contract = set(dir(blocking.MemberCalls))
+    own = {"changes", "from_environment", "propose", *contract}
+    for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - own:
         ours, original = getattr(module.Node, name), getattr(ConsensusNode, name)
         if inspect.isfunction(original):
             assert parameters(ours) == parameters(original), name
+
+
+def test_twisted_node_only_adds_forward_to_the_calls_for_members() -> None:
+    for name, declared in inspect.getmembers(MemberCalls, inspect.isfunction):
+        assert parameters(getattr(ConsensusNode, name), without=("forward",)) == parameters(declared), name
 
 
 @pytest.mark.parametrize("module", [blocking, aio])

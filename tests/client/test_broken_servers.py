@@ -39,7 +39,7 @@ READS: dict[str, Callable[[KeyValueClient], Deferred[Any]]] = {
 WRITES: dict[str, Callable[[KeyValueClient], Deferred[Any]]] = {
     "put": lambda client: client.put("a", ""),
     "move_member": lambda client: client.move_member(2, "10.0.0.5:7000"),
-    "transfer": lambda client: client.transfer(2),
+    "transfer": lambda client: client.transfer_leadership(2),
 }
 
 

@@ -62,23 +62,23 @@ class AdministrationTests(ClientTestCase):
 
     def test_membership_calls_reach_the_node_and_return_the_members(self) -> None:
         def ids(waiting: Deferred[Any]) -> list[tuple[int, str]]:
-            return [(each.id, each.role) for each in self.result(waiting).members]
+            return [(each.node_id, each.role) for each in self.result(waiting).members]
 
         voters = [(each, "voter") for each in (1, 2, 3)]
         self.assertEqual(ids(self.client.members()), voters)
-        self.assertEqual(ids(self.client.add_member(4, "10.0.0.4:7000", wait=True)), [*voters, (4, "learner")])
+        self.assertEqual(ids(self.client.add_member(4, "10.0.0.4:7000", role="learner")), [*voters, (4, "learner")])
         self.assertIn(("add_learner", 4, True, False, 9.7), self.node.calls)
         self.assertEqual(ids(self.client.promote_member(4)), [*voters, (4, "voter")])
         self.result(self.client.move_member(4, "10.0.0.5:7000", force=True))
-        self.assertIn(("change_address", 4, True), self.node.calls)
+        self.assertIn(("move_member", 4, True), self.node.calls)
         self.assertEqual(ids(self.client.remove_member(4, force=True)), voters)
-        self.assertIn(("remove_voter", 4, False, True), self.node.calls)
+        self.assertIn(("remove_member", 4, False, True), self.node.calls)
         error = self.error(MembershipRefused, self.client.remove_member(9))
         self.assertEqual(error.reason, "unknown_member")
 
     def test_leadership_transfer_returns_new_leader_or_raises_an_error(self) -> None:
-        self.assertEqual(self.result(self.client.transfer(2)), 2)
-        error = self.error(TransferFailed, self.client.transfer(3))
+        self.assertEqual(self.result(self.client.transfer_leadership(2)), 2)
+        error = self.error(TransferFailed, self.client.transfer_leadership(3))
         self.assertEqual((error.target, error.reason), (3, "it lags behind"))
 
 
@@ -330,14 +330,14 @@ class SlowClusterTests(ClientTestCase):
     def test_call_with_long_timeout_fails_over_early_from_unresponsive_member(self) -> None:
         self.result(self.client.get(b"a"))
         self.cluster.silent = {ONE}
-        self.assertEqual(self.result(self.client.transfer(2, timeout=300), 4), 2)
+        self.assertEqual(self.result(self.client.transfer_leadership(2, timeout=300), 4), 2)
 
     def test_leadership_transfer_that_hangs_fails_at_its_timeout(self) -> None:
         self.node.hold = True
-        self.error(OutcomeUnknown, self.client.transfer(2, timeout=2), 2.05)
+        self.error(OutcomeUnknown, self.client.transfer_leadership(2, timeout=2), 2.05)
 
     def test_call_succeeds_if_its_timeout_exceeds_the_maximum_that_nodes_accept(self) -> None:
-        self.assertEqual(self.result(self.client.transfer(2, timeout=3600)), 2)
+        self.assertEqual(self.result(self.client.transfer_leadership(2, timeout=3600)), 2)
 
 
 class CloseTests(ClientTestCase):
@@ -362,7 +362,7 @@ class CloseTests(ClientTestCase):
         self.result(self.client.put(b"a", b""))
         self.cluster.silent = {ONE, TWO, THREE}
         writes = [self.client.put(b"a", b"") for _ in range(2000)]
-        others: list[Any] = [self.client.get(b"a"), self.client.at(TWO).status(), self.client.transfer()]
+        others: list[Any] = [self.client.get(b"a"), self.client.at(TWO).status(), self.client.transfer_leadership()]
         count = len(self.addresses())
         self.close()
         for each in writes[:64]:

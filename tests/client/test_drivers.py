@@ -144,7 +144,7 @@ def test_write_without_any_response_has_an_unknown_outcome_and_is_applied_once(c
 
 def test_change_of_members_is_not_repeated_once_it_was_sent(connect: Connect, relay: Relay) -> None:
     client = connect(relay.address)
-    assert [each.id for each in client.members().members] == [client.status().leader_id]
+    assert [each.node_id for each in client.members().members] == [client.status().leader_id]
     with pytest.raises(MembershipRefused):
         client.remove_member(9)
     relay.requests.clear()

@@ -101,7 +101,7 @@ class DeployTests(ProcessesTestCase):
         await self.stop_nodes(signal.SIGKILL, 4)
         self.start("careless_2", 4)
         await self.cluster.wait_live([4], timeout=WAIT_TIMEOUT)
-        await self.cluster.client().add_member(4, new.peer_address, new.client_address)
+        await self.cluster.client().add_member(4, new.peer_address, new.client_address, role="learner", wait=False)
         await self.assert_ann_has_the_seat()
 
     async def test_incompatible_release_is_refused_after_sigkill_but_starts_after_sigterm(self) -> None:

@@ -132,7 +132,7 @@ class MemberTests(ProcessesTestCase):
         added = cluster.add_node()
         await cluster.wait_live([added.node_id], timeout=WAIT_TIMEOUT)
         client = cluster.client()
-        await client.add_member(added.node_id, added.peer_address, wait=True)
+        await client.add_member(added.node_id, added.peer_address, role="learner")
         await client.promote_member(added.node_id)
         await client.remove_member(gone.node_id)
         assert gone.process is not None

@@ -28,7 +28,7 @@ class TransportTests(ProcessesTestCase):
 
         for leader, transport in transports.items():
             while await cluster.leader(WAIT_TIMEOUT) != leader:
-                await client.transfer(leader)
+                await client.transfer_leadership(leader)
             follower = leader % 3 + 1
             before = await self.traffic(cluster, leader, follower)
             self.assertEqual((await cluster.request(follower, "PUT", f"/v1/kv/{leader}", body=VALUE))[0], 200)

@@ -24,7 +24,7 @@ def verified(data: bytes) -> BackupFile:
 
 def back_up(cluster: DiskCluster, node: ConsensusNode) -> bytes:
     """Return a backup of a running node's state."""
-    cluster.result(node.trigger("snapshot"))
+    cluster.result(node.snapshot())
     return backup_of(node)
 
 

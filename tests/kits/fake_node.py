@@ -28,13 +28,12 @@ from zlayer_consensus.raft import (
     AddLearner,
     ChangeAddress,
     ChangeVoters,
-    LogId,
     Member,
     Membership,
     RemoveLearner,
     ReplaceMember,
 )
-from zlayer_consensus.status import DigestStatus, LogPosition, LoopStatus, PeerStatus, Problem, Status
+from zlayer_consensus.status import DigestStatus, LogPosition, LoopStatus, MembershipStatus, PeerStatus, Problem, Status
 from zlayer_consensus.storage import ApplyContext
 
 MAX_PROPOSAL = 1 << 20
@@ -69,7 +68,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         self.stopped_by: BaseException | None = None
         self.failure: BaseException | None = None
         self.applied = 0
-        self.snapshot: LogId | None = None
+        self.newest_snapshot: LogPosition | None = None
         self.loop: LoopStatus | None = None
         self.digest: DigestStatus | None = None
         self.sessions: dict[int, dict[int, tuple[bytes, Any]]] = {}
@@ -140,7 +139,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
             last_applied=self.applied,
             last=LogPosition(3, self.applied),
             durable=self.applied,
-            snapshot=self.snapshot and LogPosition(*self.snapshot),
+            snapshot=self.newest_snapshot,
             members=members_of(self.membership),
             joint=self.membership.joint,
             replication={
@@ -165,30 +164,31 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
 
     def propose_with_index(
         self,
-        request: Any,
+        command: Any,
+        /,
         *,
         session: int = 0,
         sequence: int = 0,
         timeout: float | None = None,
         forward: bool | None = None,
         frees_space: bool = False,
-        retry: bool = False,
+        retry: bool = True,
     ) -> Deferred[Applied]:
         self.calls.append(("propose", session, sequence, timeout, forward))
-        if len(request) > MAX_PROPOSAL:
-            return fail(ProposalTooLarge(len(request), MAX_PROPOSAL))
+        if len(command) > MAX_PROPOSAL:
+            return fail(ProposalTooLarge(len(command), MAX_PROPOSAL))
 
         def act() -> Applied:
             self.applied += 1
             if not session:
-                return Applied(self.applied, self.machine.apply(request, ApplyContext(self.applied, 0, 0)))
+                return Applied(self.applied, self.machine.apply(command, ApplyContext(self.applied, 0, 0)))
             if session not in self.sessions:
                 raise SessionExpired(session)
             replies = self.sessions[session]
             if sequence not in replies:
-                replies[sequence] = (request, self._outcome(request))
+                replies[sequence] = (command, self._outcome(command))
             payload, outcome = replies[sequence]
-            if payload != request:
+            if payload != command:
                 raise SessionSequenceReused(session, sequence)
             if isinstance(outcome, DomainError):
                 raise outcome
@@ -222,6 +222,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     def read_state(
         self,
         read: Callable[[Any], Any],
+        /,
         *,
         stale: bool = False,
         timeout: float | None = None,
@@ -243,99 +244,113 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     def when_stopped(self) -> Deferred[BaseException | None]:
         return Deferred()
 
-    def _change(self, forward: bool | None, *changes: Any) -> Deferred[Membership]:
-        def act() -> Membership:
+    def members(self) -> Deferred[MembershipStatus]:
+        return succeed(self._members())
+
+    def _members(self) -> MembershipStatus:
+        return MembershipStatus(members_of(self.membership), self.membership.joint)
+
+    def _find(self, member: int | str) -> Member:
+        if (found := self._members().member(member)) is None:
+            raise MembershipRefused("unknown_member", f"node {member} is not a member")
+        return self.membership.members[found.node_id]
+
+    def _change(self, forward: bool | None, changes: Callable[[], list[Any]]) -> Deferred[MembershipStatus]:
+        def act() -> MembershipStatus:
             membership = self.membership
-            for change in changes:
+            for change in changes():
                 membership = membership.after(change)
                 membership = membership.left_joint() if membership.joint else membership
             self.membership = membership
-            return membership
+            return self._members()
 
         return self._do(act, forward)
 
     def add_learner(
         self,
         node_id: int | str,
-        address: str,
+        peer_address: str,
         client_address: str = "",
         *,
         blocking: bool = True,
         auto_promote: bool = False,
         timeout: float | None = None,
         forward: bool | None = None,
-    ) -> Deferred[Membership]:
+    ) -> Deferred[MembershipStatus]:
         self.calls.append(("add_learner", node_id, blocking, auto_promote, timeout))
-        node_id = int(str(node_id).removeprefix("node-"))
-        return self._change(
-            forward, AddLearner(Member(node_id, bytes([node_id]) * 16, address, client_address), auto_promote)
-        )
+        return self._change(forward, lambda: [AddLearner(_new(node_id, peer_address, client_address), auto_promote)])
 
-    def add_voter(
+    def add_member(
         self,
-        node_id: int | str,
-        address: str | None = None,
+        member: int | str,
+        peer_address: str,
         client_address: str = "",
         *,
+        wait: bool = True,
         timeout: float | None = None,
         forward: bool | None = None,
-    ) -> Deferred[Membership]:
-        node_id = int(str(node_id).removeprefix("node-"))
-        changes: list[Any] = []
-        if address is not None:
-            member = Member(node_id, bytes([node_id]) * 16, address, client_address)
-            changes += [] if member == self._member(node_id) else [AddLearner(member)]
-        if node_id not in self.voter_ids:
-            changes.append(ChangeVoters(self.voter_ids | {node_id}))
-        return self._change(forward, *changes)
+    ) -> Deferred[MembershipStatus]:
+        self.calls.append(("add_member", member, wait))
+        new = _new(member, peer_address, client_address)
+        changes: list[Any] = [] if new == self._member(new.node_id) else [AddLearner(new)]
+        return self._change(forward, lambda: [*changes, *self._promotion(new.node_id)])
 
-    def remove_voter(
+    def _promotion(self, node_id: int) -> list[Any]:
+        return [] if node_id in self.voter_ids else [ChangeVoters(self.voter_ids | {node_id})]
+
+    def promote_member(
+        self, member: int | str, *, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[MembershipStatus]:
+        return self._change(forward, lambda: self._promotion(self._find(member).node_id))
+
+    def remove_member(
         self,
-        node_id: int,
+        member: int | str,
         *,
         retain: bool = False,
         force: bool = False,
         timeout: float | None = None,
         forward: bool | None = None,
-    ) -> Deferred[Membership]:
-        self.calls.append(("remove_voter", node_id, retain, force))
-        if node_id not in self.voter_ids:
-            return fail(MembershipRefused("unknown_member", f"node {node_id} is not a voter"))
-        return self._change(forward, ChangeVoters(self.voter_ids - {node_id}, retain, force))
+    ) -> Deferred[MembershipStatus]:
+        def changes() -> list[Any]:
+            node_id = self._find(member).node_id
+            is_voter = node_id in self.voter_ids
+            return [ChangeVoters(self.voter_ids - {node_id}, retain, force) if is_voter else RemoveLearner(node_id)]
 
-    def remove_learner(
-        self, node_id: int, *, timeout: float | None = None, forward: bool | None = None
-    ) -> Deferred[Membership]:
-        return self._change(forward, RemoveLearner(node_id))
+        self.calls.append(("remove_member", member, retain, force))
+        return self._change(forward, changes)
 
     def replace_member(
-        self, node_id: int, peer_address: str = "", *, timeout: float | None = None, forward: bool | None = None
-    ) -> Deferred[Membership]:
-        known = self._member(node_id)
-        if known is None:
-            return fail(MembershipRefused("unknown_member", f"node {node_id} is not a member"))
-        return self._change(forward, ReplaceMember(node_id, replace(known, node_id=node_id + 1000)))
+        self, member: int | str, peer_address: str = "", *, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[MembershipStatus]:
+        def changes() -> list[Any]:
+            known = self._find(member)
+            return [ReplaceMember(known.node_id, replace(known, node_id=known.node_id + 1000))]
 
-    def change_address(
+        return self._change(forward, changes)
+
+    def move_member(
         self,
-        node_id: int,
+        member: int | str,
         peer_address: str,
         client_address: str = "",
         *,
         force: bool = False,
         timeout: float | None = None,
         forward: bool | None = None,
-    ) -> Deferred[Membership]:
-        self.calls.append(("change_address", node_id, force))
-        known = self._member(node_id)
-        clients = client_address or (known.client_address if known else "")
-        return self._change(forward, ChangeAddress(node_id, peer_address, clients, planned=force))
+    ) -> Deferred[MembershipStatus]:
+        def changes() -> list[Any]:
+            known = self._find(member)
+            return [ChangeAddress(known.node_id, peer_address, client_address or known.client_address, planned=force)]
+
+        self.calls.append(("move_member", member, force))
+        return self._change(forward, changes)
 
     def transfer_leadership(
-        self, target: int | None = None, *, timeout: float | None = None, forward: bool | None = None
+        self, member: int | str | None = None, *, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[int]:
         def act() -> int:
-            wanted = target or min(self.voter_ids - {self.leader_id or 0})
+            wanted = self._find(member).node_id if member else min(self.voter_ids - {self.leader_id or 0})
             if wanted == 3:
                 raise TransferFailed(3, "it lags behind")
             if wanted not in self.voter_ids:
@@ -346,15 +361,20 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         return self._do(act, forward)
 
     def backup(
-        self, timeout: float | None = None, *, forward: bool | None = None, linearizable: bool = True
+        self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[Any]:
-        self.calls.append(("backup", timeout, forward, linearizable))
+        self.calls.append(("backup", timeout, forward, stale))
         return self._do(lambda: self.readers.pop(0), forward)
 
-    def trigger(self, what: str) -> Deferred[None]:
-        self.calls.append(("trigger", what))
-        self.snapshot = LogId(3, self.applied)
-        return succeed(None)
+    def snapshot(self) -> Deferred[LogPosition]:
+        self.calls.append(("snapshot",))
+        self.newest_snapshot = LogPosition(3, self.applied)
+        return succeed(self.newest_snapshot)
+
+
+def _new(member: int | str, peer_address: str, client_address: str) -> Member:
+    node_id = int(str(member).removeprefix("node-"))
+    return Member(node_id, bytes([node_id]) * 16, peer_address, client_address)
 
 
 def _fire(waiting: Deferred[Any], act: Callable[[], Any]) -> None:

@@ -309,7 +309,7 @@ class ServiceTestCase(SynchronousTestCase):
 
     def follower(self) -> int:
         """Return the id of a follower in a cluster of three."""
-        return self.cluster.leader() % 3 + 1
+        return self.cluster.wait_for_leader() % 3 + 1
 
     def result(self, work: Deferred[Any]) -> Any:
         """Wait for a result; return its reason if it is a refusal."""

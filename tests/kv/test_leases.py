@@ -117,7 +117,7 @@ class LeaseClusterTests(ServiceTestCase):
     def test_partitioned_old_leader_does_not_expire_a_lease_that_is_renewed_at_the_new_leader(self) -> None:
         self.start(3)
         self.grant_with_key(4)
-        old = self.cluster.leader()
+        old = self.cluster.wait_for_leader()
         self.cluster.partition([old])
         for _ in range(6):
             self.assertEqual(self.execute(KeepAlive(1)).ttl, 4)
@@ -132,7 +132,7 @@ class LeaseClusterTests(ServiceTestCase):
     def test_lease_expires_even_if_the_cluster_restarts_more_often_than_its_ttl(self) -> None:
         self.start(3)
         self.grant_with_key(6)
-        self.cluster.wait(self.cluster.node().trigger("snapshot"))
+        self.cluster.wait(self.cluster.node().snapshot())
         alive = []
         for _ in range(5):
             self.cluster.advance(2)
@@ -140,7 +140,7 @@ class LeaseClusterTests(ServiceTestCase):
             for action in (self.cluster.crash, self.cluster.restart):
                 for node_id in (1, 2, 3):
                     action(node_id)
-            self.cluster.leader()
+            self.cluster.wait_for_leader()
         self.assertEqual((alive[:3], self.keys()), ([1, 1, 1], []))
 
     def test_leases_can_be_renewed_revoked_and_expired_while_the_store_is_over_its_quota(self) -> None:

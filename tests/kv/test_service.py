@@ -77,7 +77,7 @@ class RightsTests(ServiceTestCase):
 
     def test_lease_can_be_used_only_by_its_owner_or_an_administrator(self) -> None:
         lease = self.execute(Grant(60), ALICE).lease
-        self.cluster.wait(self.cluster.node().trigger("snapshot"))
+        self.cluster.wait(self.cluster.node().snapshot())
         self.cluster.restart(1)
         attach = Put(b"w/k", lease=lease)
         for command in (KeepAlive(lease), Revoke(lease), attach, Txn((), (Txn((), (attach,)),))):

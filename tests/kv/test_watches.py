@@ -136,7 +136,7 @@ class WatchTests(ServiceTestCase):
         self.start()
         for command in (Put(b"k"), Delete(b"k"), Compact(3)):
             self.execute(command)
-        self.cluster.wait(self.cluster.node().trigger("snapshot"))
+        self.cluster.wait(self.cluster.node().snapshot())
         self.cluster.restart(1)
         self.assertEqual(self.oldest(self.watch(Watch(b"k", start_revision=2)).read()), 3)
         [event] = self.cluster.wait(self.watch(Watch(b"k", start_revision=3, prev_kv=True)).read()).events
@@ -209,7 +209,7 @@ class WatchTests(ServiceTestCase):
         for key in (b"a", b"b", b"a", b"b", b"b", b"b"):
             self.execute(Put(key))
         self.cluster.advance(5)
-        self.cluster.wait(self.cluster.node().trigger("snapshot"))
+        self.cluster.wait(self.cluster.node().snapshot())
         self.cluster.wait(self.cluster.node().trigger("purge"))
         changes: list[object] = []
         self.cluster.node(follower).on_state_change(changes.append)

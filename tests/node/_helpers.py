@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import Application, ConsensusNode
+from zlayer_consensus.status import MembershipStatus, MemberStatus
 from zlayer_consensus.storage import MemStateMachine
 
 from ..kits.node_cluster import NodeCluster
@@ -22,14 +23,20 @@ OPERATIONS_WITH_TIMEOUT: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]
     "ensure_linearizable": lambda node, timeout: node.ensure_linearizable(timeout=timeout),
     "add_learner": lambda node, timeout: node.add_learner(9, "node9:7000", timeout=timeout),
     "add_voter": lambda node, timeout: node.add_voter(9, "node9:7000", timeout=timeout),
-    "remove_voter": lambda node, timeout: node.remove_voter(3, timeout=timeout),
-    "remove_learner": lambda node, timeout: node.remove_learner(3, timeout=timeout),
+    "add_member": lambda node, timeout: node.add_member(9, "node9:7000", wait=False, timeout=timeout),
+    "remove_member": lambda node, timeout: node.remove_member(3, timeout=timeout),
     "change_membership": lambda node, timeout: node.change_membership([1, 2], timeout=timeout),
-    "change_address": lambda node, timeout: node.change_address(3, "elsewhere:7000", timeout=timeout),
+    "move_member": lambda node, timeout: node.move_member(3, "elsewhere:7000", timeout=timeout),
     "transfer_leadership": lambda node, timeout: node.transfer_leadership(timeout=timeout),
     "wait.metrics": lambda node, timeout: node.wait.metrics(lambda metrics: False, timeout=timeout),
     "wait.applied_index_at_least": lambda node, timeout: node.wait.applied_index_at_least(1000, timeout=timeout),
 }
+
+
+def member_in(membership: MembershipStatus, node_id: int) -> MemberStatus:
+    member = membership.member(node_id)
+    assert member is not None
+    return member
 
 
 class UpgradeTestCase(SynchronousTestCase):

@@ -178,7 +178,7 @@ class DamageTests(SynchronousTestCase):
         cluster = ChainCluster(self, 1, snapshot_policy="never", max_in_snapshot_log_to_keep=kept)
         for first in (1, 21):
             cluster.propose(numbered(first, first + 19))
-            cluster.result(cluster.nodes[1].trigger("snapshot"))
+            cluster.result(cluster.nodes[1].snapshot())
         cluster.propose(numbered(41, 45))
         cluster.stop(1)
         disk = cluster.disks[1]
@@ -275,7 +275,7 @@ class SnapshotPositionTests(SynchronousTestCase):
             cluster.result(node.propose(["set", "big", "x" * 60_000], session=session, sequence=n))
         cluster.result(node.propose_many([["add", key, 1] for key in keys]))
         snapshot_index = node.metrics().last_applied
-        taking = node.trigger("snapshot")
+        taking = node.snapshot()
         for _ in range(5):
             cluster.result(node.propose_many([["add", key, 1] for key in keys]))
         self.assertNoResult(taking)
@@ -389,7 +389,7 @@ class RestartTests(SynchronousTestCase):
         node = self.cluster.bootstrap(1)
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(20)]))
         membership = node.serving.membership
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         self.cluster.stop(1)
         machine = self.cluster.state_machine(1)
         self.successResultOf(machine.open())
@@ -420,7 +420,7 @@ class RestartTests(SynchronousTestCase):
         stopped = node.when_stopped()
         self.cluster.result(node.propose(["time"]))
         self.cluster.disks[1].fail("rename")
-        self.cluster.error(node.trigger("snapshot"), ConsensusError)
+        self.cluster.error(node.snapshot(), ConsensusError)
         self.assertIsInstance(self.cluster.result(stopped), StorageFailed)
         self.flushLoggedErrors()
 
@@ -437,11 +437,11 @@ class RestartTests(SynchronousTestCase):
 
                 self.cluster.disks[1].before = no_space
                 before = node.metrics().snapshot
-                self.cluster.error(node.trigger("snapshot"), StorageFull)
+                self.cluster.error(node.snapshot(), StorageFull)
                 self.cluster.disks[1].before = None
                 self.assertEqual(node.metrics().snapshot, before)
                 self.assertEqual(self.cluster.result(node.propose(["set", "a", 1])), 1)
-                self.cluster.result(node.trigger("snapshot"))
+                self.cluster.result(node.snapshot())
                 self.assertEqual(node.metrics().snapshot, node.metrics().last)
                 self.cluster.result(node.propose(["set", "a", 1]))
         self.assertFalse(node.metrics().stopped)

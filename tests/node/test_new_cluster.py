@@ -43,7 +43,7 @@ class NewClusterTests(SynchronousTestCase):
         expected = {"a": 1, "starts": [77]}
         for node_id in (1, 2, 3):
             self.assertEqual(self.state(self.cluster.make(node_id), stale=True), expected)
-        self.cluster.result(self.cluster.nodes[1].trigger("snapshot"))
+        self.cluster.result(self.cluster.nodes[1].snapshot())
         self.cluster.power_failure(1, 2, 3)
         for node in [self.cluster.make(node_id) for node_id in (1, 2, 3)]:
             self.assertEqual(self.state(node), expected)

@@ -42,7 +42,7 @@ OPERATIONS: dict[str, Callable[[ConsensusNode], Deferred[Any]]] = {
     "trigger elect": lambda node: node.trigger("elect"),
     "trigger heartbeat": lambda node: node.trigger("heartbeat"),
     "trigger purge": lambda node: node.trigger("purge"),
-    "trigger snapshot": lambda node: node.trigger("snapshot"),
+    "snapshot": lambda node: node.snapshot(),
     "bootstrap": lambda node: node.bootstrap(),
     "join": lambda node: node.join(["node9:7000"]),
 }
@@ -370,7 +370,7 @@ class StopTests(SynchronousTestCase):
         leader = cluster.bootstrap(1, 2, 3)
         node, other = cluster.followers()
         cluster.network.cut(leader.address, node.address)
-        removing = node.remove_voter(other.node_id)
+        removing = node.remove_member(other.node_id)
         adding = node.propose(["add", "n", 1])
         cluster.clock.advance(0)
         cluster.result(node.shutdown())

@@ -36,7 +36,7 @@ class ReactingTestCase(NodeTestCase):
         """Set ``n`` to 3 while a node is cut off, so that it needs a snapshot; return the snapshot's index."""
         self.cluster.isolate(node)
         self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 3))
-        self.cluster.result(self.leader.trigger("snapshot"))
+        self.cluster.result(self.leader.snapshot())
         self.cluster.run(1.0)
         self.cluster.network.heal()
         return self.leader.metrics().last_applied
@@ -104,7 +104,7 @@ class SubscriptionTests(ReactingTestCase):
         node, changes = self.follower, list[Change]()
         index, _ = self.cluster.result(self.leader.propose_with_index(["add", "n", 1]))
         self.cluster.settle()
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         self.cluster.result(self.leader.propose(["add", "n", 1]))
         self.cluster.settle()
         self.restart(node, lambda new: new.on_state_change(changes.append))
@@ -158,7 +158,7 @@ class SubscriptionTests(ReactingTestCase):
         """Loading the snapshot at startup calls the subscriber. The cluster's cleanup checks that no timer is left."""
         self.cluster = NodeCluster(self)
         node = self.cluster.bootstrap(1)
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         node = self.restart(node, lambda new: new.on_state_change(lambda _: new.shutdown()))
         self.assertIsNone(self.cluster.result(node.when_stopped()))
 
@@ -217,7 +217,7 @@ class WaitUntilTests(ReactingTestCase):
         waits: list[Deferred[Any]] = []
         self.cluster.result(self.leader.propose(["add", "n", 1]))
         self.cluster.settle()
-        self.cluster.result(self.follower.trigger("snapshot"))
+        self.cluster.result(self.follower.snapshot())
         self.restart(self.follower, lambda new: waits.append(new.wait_until(lambda state: state["n"])))
         self.assertEqual(self.successResultOf(waits[0]), 1)
 

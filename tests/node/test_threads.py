@@ -18,7 +18,7 @@ from zlayer_consensus.cli._demo._local_cluster import child_environment, free_po
 
 LOOKUPS = {"leader_member"}
 """Like the properties, these methods only return an immutable value, so any thread may call them."""
-ARGUMENTS = {"what": "snapshot", "commands": [1], "voters": [1]}
+ARGUMENTS = {"what": "elect", "commands": [1], "voters": [1]}
 IN_BACKGROUND = """
 import threading
 from twisted.internet import reactor
@@ -47,7 +47,7 @@ class WrongThreadTests(NodeTestCase):
     def assert_refused(self, call: Callable[..., object], *args: object, **options: object) -> None:
         with ThreadPoolExecutor(1) as pool:
             error = pool.submit(call, *args, **options).exception()
-        self.assertIsInstance(error, RuntimeError, call)
+        self.assertIsInstance(error, RuntimeError, repr(call))
         self.assertIn("blockingCallFromThread", str(error))
 
     def test_every_method_raises_in_wrong_thread_and_has_no_effect(self) -> None:

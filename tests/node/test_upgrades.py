@@ -106,12 +106,12 @@ class UpgradeTests(UpgradeTestCase):
     def test_upgraded_member_writes_snapshots_in_old_version_until_all_are_upgraded(self) -> None:
         node = self.restart(1, 2)
         self.cluster.result(self.propose(1, "add", 1))
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         self.restart(2, 2)
         self.restart(3, 2)
         self.cluster.until(lambda: self.versions() == {2})
         self.cluster.settle()
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         self.assertEqual(node.machine.snapshot_versions, [1, 2])
 
     def test_status_names_member_that_blocks_upgrade(self) -> None:
@@ -122,7 +122,7 @@ class UpgradeTests(UpgradeTestCase):
         leader = self.cluster.leader()
         self.assertEqual(leader.metrics().held_back_by, (3,))
         self.assertEqual((leader.metrics().toolkit_level, leader.metrics().application_version), (3, 2))
-        self.cluster.result(leader.remove_voter(3))
+        self.cluster.result(leader.remove_member(3))
         self.cluster.until(lambda: self.versions() == {2})
         self.assertEqual(leader.metrics().held_back_by, ())
 
@@ -148,7 +148,7 @@ class UpgradeTests(UpgradeTestCase):
         error = self.refusal(2, counter(1), VersionTooOld)
         self.assertEqual((error.needed, error.understood), (2, 1))
         self.assertIn("works at application version 2, and this node has application version 1", str(error))
-        self.cluster.result(self.restart(3, 2).trigger("snapshot"))
+        self.cluster.result(self.restart(3, 2).snapshot())
         self.refusal(3, counter(1), VersionTooOld)
 
     def test_node_with_old_release_cannot_be_added(self) -> None:
@@ -212,7 +212,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         new = self.replace(1, limiter(2, (KEY, COST), (COUNT, ("denied", list[str], field(default_factory=list)))))
         self.cluster.result(self.take(new))
         self.cluster.settle()
-        self.cluster.result(new.trigger("snapshot"))
+        self.cluster.result(new.snapshot())
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
 
     def test_snapshot_fails_if_old_version_could_not_read_it(self) -> None:
@@ -221,7 +221,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.result(self.take(new))
         self.cluster.settle()
         new.machine.state.denied = 1  # like an apply function that ignores the version
-        self.assertIn("state.denied", str(self.cluster.error(new.trigger("snapshot"), SnapshotFailed)))
+        self.assertIn("state.denied", str(self.cluster.error(new.snapshot(), SnapshotFailed)))
         self.flushLoggedErrors()
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
 
@@ -263,7 +263,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         node = self.replace(1, release(3))
         self.cluster.settle()
         self.assertEqual(seen, [1, 3])
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         node = self.replace(1, release(4))
         seen.clear()
         self.cluster.result(node.propose(None))
@@ -296,7 +296,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.start_cluster(limiter(1))
         for snapshot in (False, True):
             if snapshot:
-                self.cluster.result(self.replace(1, limiter(1)).trigger("snapshot"))
+                self.cluster.result(self.replace(1, limiter(1)).snapshot())
             error = self.refusal(1, limiter(1, (KEY, COST)), TypesChanged)
             for part in ("request.Take.cost is new", "version=2", "delete the data directories"):
                 self.assertIn(part, str(error))
@@ -337,9 +337,9 @@ class DeclaredTypesTests(UpgradeTestCase):
             self.cluster.result(leader.add_learner(node_id, node.address, blocking=False))
             self.assertIn("request.Take.key", str(self.cluster.result(node.when_stopped())))
             self.assertEqual(node.machine.state.count, 0)
-            self.cluster.result(leader.remove_learner(node_id))
+            self.cluster.result(leader.remove_member(node_id))
             self.cluster.run(5.0)
-            self.cluster.result(leader.trigger("snapshot"))
+            self.cluster.result(leader.snapshot())
             self.cluster.result(leader.trigger("purge"))
 
     def test_members_with_different_releases_do_not_bootstrap(self) -> None:
@@ -397,7 +397,7 @@ class ApplicationNameTests(UpgradeTestCase):
     def test_member_does_not_start_with_another_application(self) -> None:
         self.cluster.bootstrap(1, 2, 3)
         self.cluster.settle()
-        self.cluster.result(self.cluster.nodes[1].trigger("snapshot"))
+        self.cluster.result(self.cluster.nodes[1].snapshot())
         for node_id in (1, 2):
             self.cluster.crash(node_id)
             error = self.refusal(node_id, self.other, WrongApplication)
@@ -429,7 +429,7 @@ class GuardTests(UpgradeTestCase):
         self.assertEqual(allowed, [True] * 10 + [False] * 2)
         for command in (new["Take"]("a", cost=5), new["Reset"]("a")):
             self.cluster.error(nodes[1].propose(command), CommandTooNew)
-        result(nodes[1].trigger("snapshot"))
+        result(nodes[1].snapshot())
         self.assertFalse(result(self.replace(1, old["limiter"]).propose(old["Take"]("a"))))
         for node_id in (1, 2, 3):
             self.replace(node_id, new["limiter"])

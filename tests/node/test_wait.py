@@ -28,11 +28,11 @@ class WaitTests(NodeTestCase):
     def test_waits_for_leader_and_role_fire_when_leadership_moves(self) -> None:
         node = self.follower
         term = node.metrics().term + 1
-        waiting = [node.wait.current_leader(node.node_id), node.wait.state("leader")]
+        waiting = [node.wait.metrics(lambda status: status.leader_id == node.node_id), node.wait.state("leader")]
         self.cluster.result(self.leader.transfer_leadership(node.node_id))
         for each in waiting:
             self.assertEqual(self.cluster.result(each).term, term)
-        self.cluster.result(self.leader.wait.current_leader(timeout=5.0))
+        self.assertEqual(self.cluster.result(self.leader.wait_for_leader(timeout=5.0)), node.node_id)
 
     def test_wait_for_voter_ids_requires_an_exact_match(self) -> None:
         self.cluster.result(self.leader.wait.voter_ids({1, 2, 3}, timeout=1.0))

@@ -133,16 +133,16 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
     def read() -> Any:
         return client.range() if name == "kv" else client.query(case.query)
 
-    await admin.transfer(2)  # so that node 1 forwards
+    await admin.transfer_leadership(2)  # so that node 1 forwards
     for command in case.in_snapshot:
         await propose(command)
     await read()
     await second.snapshot()
-    await admin.add_member(3, relays[2].address, voter=False)
+    await admin.add_member(3, relays[2].address, role="learner", wait=False)
     await admin.cluster()
     relays[0].disconnect()  # node 1 probes its leader
     await deferLater(reactor, 2)
-    await second.transfer(1)
+    await second.transfer_leadership(1)
     await admin.remove_member(2)
     await admin.snapshot()
     for command in case.in_log:

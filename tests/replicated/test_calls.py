@@ -103,7 +103,7 @@ class Running:
 
     def __init__(self, cluster: Cluster, kind: Any) -> None:
         self.cluster, self.kind = cluster, kind
-        self.follower = cluster.leader() % 3 + 1
+        self.follower = cluster.wait_for_leader() % 3 + 1
         self.entries: list[list[Any]] = []
         cluster.node(self.follower).on_state_change(self.changed)
 

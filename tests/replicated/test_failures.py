@@ -272,7 +272,7 @@ class FieldsTests(ClassTestCase):
         self.cluster.run(0.1)
         for node in self.cluster.nodes.values():
             self.cluster.result(node.wait_until(Methods.all()), 1)
-            self.cluster.result(node.trigger("snapshot"), 1)
+            self.cluster.result(node.snapshot(), 1)
         is_over = True
 
 
@@ -283,7 +283,7 @@ class DatabaseTests(FieldsTests):
 @pytest.mark.parametrize("kind", [Notes, NotesInTable])
 def test_cluster_for_tests_raises_a_bug_with_its_traceback_even_from_a_timer(kind: Any) -> None:
     with Cluster(kind) as cluster:
-        follower = cluster.leader() % 3 + 1
+        follower = cluster.wait_for_leader() % 3 + 1
         with pytest.raises(zc.CallFailed) as raised:
             cluster.at(follower).propose(Methods.add("KeyError"))
         assert isinstance(raised.value.__cause__, KeyError)

@@ -198,7 +198,7 @@ class FieldsTests(ClassTestCase):
         self.propose(Methods.pay(["a"]))
         self.cluster.settle()
         for node in self.cluster.nodes.values():
-            self.cluster.result(node.trigger("snapshot"))
+            self.cluster.result(node.snapshot())
         for node_id in (1, 2, 3):
             self.kill(node_id)
         for node_id in (1, 2, 3):
@@ -241,7 +241,7 @@ class DatabaseTests(FieldsTests):
 def test_cluster_for_tests_lists_tasks_and_runs_them_only_when_asked(kind: Any) -> None:
     with Cluster(kind) as cluster:
         cluster.propose(Methods.pay(["b", "a"], "mail"))
-        cluster.restart(cluster.leader())
+        cluster.restart(cluster.wait_for_leader())
         cluster.advance(5)
         pending = [(each.name, each.arguments) for each in cluster.pending_tasks()]
         assert (pending, ATTEMPTS) == ([("_ship", {"address": "b"}), ("_ship", {"address": "a"}), ("_mail", {})], [])

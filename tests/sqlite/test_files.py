@@ -213,7 +213,7 @@ class TimerTests(FileTestCase):
                 cluster.propose(jobs.add(body))
             cluster.skip(365 * 24 * 3600)
             soon, later = cluster.propose(jobs.claim(2)), cluster.propose(jobs.claim(3600))
-            cluster.wait(cluster.node().trigger("snapshot"))
+            cluster.wait(cluster.node().snapshot())
             backup.write_bytes(backup_of(cluster.node()))
         self.run_program("export", backup, self.file)
         self.restore(name="jobs:Jobs")

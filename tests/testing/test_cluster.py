@@ -13,7 +13,14 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.functions import function_application
 from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadership, kv
-from zlayer_consensus.errors import ConsensusError, DomainError, OutcomeUnknown, TypesChanged, VersionTooOld
+from zlayer_consensus.errors import (
+    ConsensusError,
+    DeadlineExceeded,
+    DomainError,
+    OutcomeUnknown,
+    TypesChanged,
+    VersionTooOld,
+)
 from zlayer_consensus.testing import Cluster
 
 from .. import ROOT
@@ -76,13 +83,13 @@ class ClientTests(ClusterTestCase):
         self.assertRaises(TimeoutError, cluster.advance_until, lambda: False, 1)
         cluster.crash(1)
         cluster.partition([2])
-        error = self.assertRaises(TimeoutError, cluster.leader)
-        self.assertEqual(str(error), "no node leads a majority after 60 s; the running nodes are [2] | [3]")
+        error = self.assertRaises(DeadlineExceeded, cluster.wait_for_leader)
+        self.assertEqual(error.operation, "waiting for a leader of the running nodes [2] | [3]")
 
     def test_same_seed_gives_the_same_cluster_run(self) -> None:
         def run(seed: int) -> tuple[int, float]:
             cluster = self.cluster(seed=seed)
-            return cluster.leader(), cluster.clock.seconds()
+            return cluster.wait_for_leader(), cluster.clock.seconds()
 
         self.assertEqual(run(1), run(1))
         self.assertNotEqual(run(1), run(2))
@@ -122,7 +129,7 @@ class SimulatedTimeTests(ClusterTestCase):
         cluster.skip(year)
         self.assertEqual(cluster.read_state(list), ["later"])
         cluster.skip(year - 60)
-        cluster.crash(cluster.leader())
+        cluster.crash(cluster.wait_for_leader())
         self.assertEqual(cluster.read_state(list), ["later"])
         cluster.advance(70)
         self.assertEqual(cluster.read_state(list), [])
@@ -141,17 +148,17 @@ class FaultTests(ClusterTestCase):
     def test_leader_returns_the_new_leader_when_the_old_one_is_partitioned_off(self) -> None:
         """The old leader still believes that it leads, but it has no majority and cannot commit."""
         cluster = self.cluster()
-        old = cluster.leader()
+        old = cluster.wait_for_leader()
         cluster.partition([old])
         self.assertTrue(cluster.node(old).is_leader)
         lost = cluster.node(old).propose(1)
-        new = cluster.leader()
+        new = cluster.wait_for_leader()
         self.assertNotEqual(new, old)
         self.assertEqual(cluster.at(6 - old - new).propose(100), 1)
         self.assertEqual(cluster.at(old).read_state(count, stale=True), 0)
         self.assertRaises(ConsensusError, cluster.wait, lost)
         cluster.heal()
-        self.assertEqual((cluster.leader(), cluster.at(old).read_state(count)), (new, 1))
+        self.assertEqual((cluster.wait_for_leader(), cluster.at(old).read_state(count)), (new, 1))
 
     def test_new_partition_replaces_the_previous_one(self) -> None:
         cluster = self.cluster()
@@ -162,13 +169,13 @@ class FaultTests(ClusterTestCase):
     def test_log_and_snapshots_survive_a_crash_of_all_nodes(self) -> None:
         cluster = self.cluster()
         cluster.propose(100)
-        cluster.wait(cluster.node().trigger("snapshot"))
+        cluster.wait(cluster.node().snapshot())
         cluster.wait(cluster.node().trigger("purge"))
         cluster.propose(100)
         for step in (cluster.crash, cluster.restart):
             for node_id in (1, 2, 3):
                 step(node_id)
-        cluster.leader()
+        cluster.wait_for_leader()
         self.assertEqual([cluster.at(node_id).read_state(count) for node_id in (1, 2, 3)], [2, 2, 2])
 
     def test_crash_fails_pending_proposals_with_outcome_unknown(self) -> None:
@@ -182,8 +189,8 @@ class FaultTests(ClusterTestCase):
 
     def test_cluster_accepts_commands_after_its_leader_is_removed(self) -> None:
         cluster = self.cluster()
-        old = cluster.leader()
-        cluster.wait(cluster.node().remove_voter(old))
+        old = cluster.wait_for_leader()
+        cluster.wait(cluster.node().remove_member(old))
         cluster.advance(10)
         self.assertEqual(cluster.propose(100), 1)
         self.assertRaises(ValueError, cluster.node, old)
@@ -213,11 +220,11 @@ class BackgroundWorkTests(ClusterTestCase):
         cluster = self.cluster(
             function_application({}, add, main=partial(run, "main"), while_leader=partial(run, "lead"))
         )
-        old = cluster.leader()
+        old = cluster.wait_for_leader()
         self.assertEqual(running, {("main", 1), ("main", 2), ("main", 3), ("lead", old)})
         cluster.crash(old)
         self.assertEqual(running, {("main", node_id) for node_id in {1, 2, 3} - {old}})
-        new = cluster.leader()
+        new = cluster.wait_for_leader()
         cluster.restart(old)
         cluster.advance(3)
         self.assertEqual(running, {("main", 1), ("main", 2), ("main", 3), ("lead", new)})

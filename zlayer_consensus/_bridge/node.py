@@ -175,11 +175,6 @@ class BaseNode(Generic[Request, Response, State]):
             return bind(node.wait_until, condition, timeout=timeout)
         return lambda: node.wait_until(condition, timeout=timeout).addCallback(deepcopy)
 
-    async def _wait_for_leader(self, timeout: float | None) -> int:
-        leader = (await self._target.wait.current_leader(timeout=timeout)).leader_id
-        assert leader is not None
-        return leader
-
     def _subscribe(self, subscribe: Callable[[ConsensusNode], Callable[[], None]]) -> Callable[[], None]:
         """Subscribe without waiting, but before the start and all later calls; return a function that unsubscribes."""
         if self._started is not None:

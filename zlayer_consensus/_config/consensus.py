@@ -52,8 +52,7 @@ class ConsensusConfig:
     :param session_ttl_ms: idle time after which a session expires. Time in which no client can write does not count.
     :param max_sessions: maximum number of sessions; a new one replaces the least recently used.
     :param replace_lost: whether this node, while it leads, replaces a member that comes back with an empty data
-        directory. The member gets a new id. See :meth:`ConsensusNode.replace_member
-        <zlayer_consensus.node.ConsensusNode.replace_member>`.
+        directory. The member gets a new id. See :meth:`~zlayer_consensus.MemberCalls.replace_member`.
     :param hold_feature_levels: report the cluster's current feature levels, even if this node supports higher ones. The
         new commands of an upgrade are then not used, so the upgrade can be undone.
     :param low_space_bytes: free space below which the disk counts as full, in addition to room for the next snapshot

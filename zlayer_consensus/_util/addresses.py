@@ -7,6 +7,8 @@ from ipaddress import ip_address
 from urllib.parse import quote, urlsplit
 
 NAME = re.compile(r"[A-Za-z0-9._-]{1,80}", re.ASCII)
+MEMBER_NAME = re.compile(NAME.pattern + "(~[0-9]{1,19})?", re.ASCII)
+"""A member whose name has passed to a successor has its id as a suffix."""
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_]([A-Za-z0-9._-]*[A-Za-z0-9_])?):([0-9]{1,5})")
 _PATH_CHARACTERS = "%!$&'()*+,;=:@"
 _WILDCARDS = frozenset({"0.0.0.0", "[::]", "[0:0:0:0:0:0:0:0]"})

@@ -8,6 +8,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from .._bridge.client import PerProcess
 from .._util.functions import named_like
 from ..client import AsyncioDriver, ClusterCalls
+from ._member_calls import MemberCalls
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -36,19 +37,16 @@ def async_generator(
     return named_like(original, method, "{}")
 
 
-class ClusterMethods(PerProcess[Any]):
+class ClusterMethods(PerProcess[Any], MemberCalls):
     """The driver, the calls for members, and closing."""
 
     _driver = AsyncioDriver
 
     status = async_call(ClusterCalls.status, "_cluster")
-    members = async_call(ClusterCalls.members, "_cluster")
-    add_member = async_call(ClusterCalls.add_member, "_cluster")
-    promote_member = async_call(ClusterCalls.promote_member, "_cluster")
-    move_member = async_call(ClusterCalls.move_member, "_cluster")
-    replace_member = async_call(ClusterCalls.replace_member, "_cluster")
-    remove_member = async_call(ClusterCalls.remove_member, "_cluster")
-    transfer = async_call(ClusterCalls.transfer, "_cluster")
+    backup = async_call(ClusterCalls.backup, "_cluster")
+
+    async def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return await getattr(self._cluster, name)(*args, **kwargs)
 
     async def close(self) -> None:
         """End all calls, and close all connections; see :meth:`zlayer_consensus.client.ClusterClient.close`."""

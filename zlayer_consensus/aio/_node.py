@@ -12,6 +12,7 @@ from .._bridge.node import BaseChanges, BaseNode, Report
 from .._encoding.raft_types import Command, Query, Request, Response, State
 from ..node import Change, ConsensusNode, ProposeOptions
 from ._calls import Calls
+from ._member_calls import MemberCalls
 
 _T = TypeVar("_T")
 
@@ -48,21 +49,14 @@ class _Changes(BaseChanges[Request, Response]):
         return self._buffer.changes.popleft()
 
 
-class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
+class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberCalls):
     """A :class:`zlayer_consensus.blocking.Node` for asyncio. ``async with`` starts it and shuts it down.
 
     Cancelling a call ends the wait, but a command may still be applied.
     """
 
     register_session = async_method(ConsensusNode.register_session)
-    add_learner = async_method(ConsensusNode.add_learner)
-    add_voter = async_method(ConsensusNode.add_voter)
-    remove_learner = async_method(ConsensusNode.remove_learner)
-    remove_voter = async_method(ConsensusNode.remove_voter)
-    replace_member = async_method(ConsensusNode.replace_member)
     change_membership = async_method(ConsensusNode.change_membership)
-    change_address = async_method(ConsensusNode.change_address)
-    transfer_leadership = async_method(ConsensusNode.transfer_leadership)
 
     async def start(self) -> Self:
         """Start the node; see :meth:`zlayer_consensus.blocking.Node.start`."""
@@ -120,14 +114,6 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
         """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
         return await self._reactor.acall(self._wait_until(condition, timeout))
 
-    async def wait_for_leader(self, *, timeout: float | None = None) -> int:
-        """Wait until this node knows a leader, and return its id.
-
-        :param timeout: seconds; by default there is no limit.
-        :raises DeadlineExceeded: if there was none in time.
-        """
-        return await self._reactor.acall(lambda: self._wait_for_leader(timeout))
-
     def changes(self) -> AsyncIterator[Change[Request, Response]]:
         """Return an iterator over the changes from now on; see :meth:`zlayer_consensus.blocking.Node.changes`."""
         return _Changes(self)
@@ -160,6 +146,8 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
 
     async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         return await self._reactor.acall(bind(getattr(self._target, name), *args, **kwargs))
+
+    _administer = _call
 
     async def __aenter__(self) -> Self:
         return await self.start()

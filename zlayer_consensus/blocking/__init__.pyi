@@ -8,5 +8,6 @@ from ._coordination import Election as Election
 from ._coordination import Lease as Lease
 from ._coordination import Lock as Lock
 from ._coordination import WatchStream as WatchStream
+from ._member_calls import MemberCalls as MemberCalls
 from ._node import Leadership as Leadership
 from ._node import Node as Node

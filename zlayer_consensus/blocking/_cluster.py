@@ -8,6 +8,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from .._bridge.client import PerProcess
 from .._util.functions import named_like
 from ..client import BlockingDriver, ClusterCalls, run_blocking
+from ._member_calls import MemberCalls
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -42,19 +43,16 @@ def blocking_generator(
     return named_like(original, method)
 
 
-class ClusterMethods(PerProcess[Any]):
+class ClusterMethods(PerProcess[Any], MemberCalls):
     """The driver, the calls for members, and closing."""
 
     _driver = BlockingDriver
 
     status = blocking_call(ClusterCalls.status, "_cluster")
-    members = blocking_call(ClusterCalls.members, "_cluster")
-    add_member = blocking_call(ClusterCalls.add_member, "_cluster")
-    promote_member = blocking_call(ClusterCalls.promote_member, "_cluster")
-    move_member = blocking_call(ClusterCalls.move_member, "_cluster")
-    replace_member = blocking_call(ClusterCalls.replace_member, "_cluster")
-    remove_member = blocking_call(ClusterCalls.remove_member, "_cluster")
-    transfer = blocking_call(ClusterCalls.transfer, "_cluster")
+    backup = blocking_call(ClusterCalls.backup, "_cluster")
+
+    def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return run_blocking(getattr(self._cluster, name)(*args, **kwargs))
 
     def close(self) -> None:
         """End all calls, and close all connections; see :meth:`zlayer_consensus.client.ClusterClient.close`."""

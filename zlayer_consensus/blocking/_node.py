@@ -14,6 +14,7 @@ from .._bridge.reactor import PrivateReactor
 from .._encoding.raft_types import Command, Query, Request, Response, State
 from ..node import Change, ConsensusNode, ProposeOptions
 from ._calls import Calls
+from ._member_calls import MemberCalls
 
 _T = TypeVar("_T")
 
@@ -54,7 +55,7 @@ class _Changes(BaseChanges[Request, Response]):
         return self._buffer.changes.popleft()
 
 
-class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
+class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberCalls):
     """A member of a cluster inside your program. ``with`` starts it and shuts it down. Threads can share it.
 
     The parameters are those of :func:`~zlayer_consensus.node_service`, and are checked at the start. The application's
@@ -65,14 +66,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
     """
 
     register_session = blocking_method(ConsensusNode.register_session)
-    add_learner = blocking_method(ConsensusNode.add_learner)
-    add_voter = blocking_method(ConsensusNode.add_voter)
-    remove_learner = blocking_method(ConsensusNode.remove_learner)
-    remove_voter = blocking_method(ConsensusNode.remove_voter)
-    replace_member = blocking_method(ConsensusNode.replace_member)
     change_membership = blocking_method(ConsensusNode.change_membership)
-    change_address = blocking_method(ConsensusNode.change_address)
-    transfer_leadership = blocking_method(ConsensusNode.transfer_leadership)
 
     def start(self) -> Self:
         """Start the node, and wait as ``wait`` says, without a time limit. If that is interrupted, the node stops.
@@ -137,14 +131,6 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
         """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
         return self._reactor.call(self._wait_until(condition, timeout))
 
-    def wait_for_leader(self, *, timeout: float | None = None) -> int:
-        """Wait until this node knows a leader, and return its id.
-
-        :param timeout: seconds; by default there is no limit.
-        :raises DeadlineExceeded: if there was none in time.
-        """
-        return self._reactor.call(lambda: self._wait_for_leader(timeout))
-
     def changes(self) -> Iterator[Change[Request, Response]]:
         """Return an iterator over copies of the changes of this node's state from now on, in log order, for one reader.
 
@@ -184,6 +170,8 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response]):
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         return self._reactor.call(bind(getattr(self._target, name), *args, **kwargs))
+
+    _administer = _call
 
     def __enter__(self) -> Self:
         return self.start()

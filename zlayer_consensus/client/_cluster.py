@@ -6,9 +6,11 @@ from collections.abc import Callable, Iterable
 from copy import copy
 from typing import TYPE_CHECKING, Any, Self
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
+from .._member_calls import MemberCalls
 from .._util.clock import monotonic
 from ._cluster_calls import ClusterCalls
 from ._deferreds import ReactorThread, deferred_method
@@ -19,8 +21,10 @@ if TYPE_CHECKING:
     from ..tls import ClientTls
 
 
-class ClusterClient:
+class ClusterClient(MemberCalls):
     """Asks a cluster for its status, and administers it, whichever application it runs.
+
+    It also has the methods of :class:`~zlayer_consensus.MemberCalls`.
 
     The client finds and follows the leader, and fails over to another member when one fails. A call from another
     thread than the reactor's, or from an asyncio task, fails with ``RuntimeError`` and does nothing.
@@ -80,16 +84,12 @@ class ClusterClient:
         client._cluster = self._cluster.at(address)
         return client
 
+    def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Deferred[Any]:
+        return Deferred.fromCoroutine(getattr(self._cluster, name)(*args, **kwargs))
+
     close = deferred_method(ClusterCalls.close, "_cluster")
     status = deferred_method(ClusterCalls.status, "_cluster")
     cluster = deferred_method(ClusterCalls.cluster, "_cluster")
-    members = deferred_method(ClusterCalls.members, "_cluster")
-    add_member = deferred_method(ClusterCalls.add_member, "_cluster")
-    promote_member = deferred_method(ClusterCalls.promote_member, "_cluster")
-    move_member = deferred_method(ClusterCalls.move_member, "_cluster")
-    replace_member = deferred_method(ClusterCalls.replace_member, "_cluster")
-    remove_member = deferred_method(ClusterCalls.remove_member, "_cluster")
-    transfer = deferred_method(ClusterCalls.transfer, "_cluster")
     snapshot = deferred_method(ClusterCalls.snapshot, "_cluster")
     create_cluster = deferred_method(ClusterCalls.create_cluster, "_cluster")
     check_writes = deferred_method(ClusterCalls.check_writes, "_cluster")

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
+from .._member_calls import check_member, check_role
+from .._util import waiting
+from .._util.retries import is_temporary, pauses
 from .._util.timeouts import check_timeout
+from ..errors import ConsensusError, DeadlineExceeded
 from ..status import ClusterStatus, LogPosition, MembershipStatus, Status
 from ._caller import Caller
 from ._driver import JSON, Driver, Request
@@ -59,86 +64,75 @@ class ClusterCalls:
         """Return the status of all members, as collected by one of them."""
         return await self.send(Request("GET", "/v1/cluster"), timeout, Retry.ALWAYS, json_as(ClusterStatus))
 
-    async def members(self, *, timeout: float | None = None) -> MembershipStatus:
+    # The calls for members. ``MemberCalls`` has their defaults, and says what they promise.
+
+    async def members(self, *, timeout: float | None) -> MembershipStatus:
         """Return the members of the cluster."""
         return await self.send(Request("GET", "/v1/members"), timeout, Retry.ALWAYS, _MEMBERSHIP)
 
     async def add_member(
-        self,
-        node_id: int | str,
-        peer_address: str,
-        client_address: str = "",
-        *,
-        voter: bool = False,
-        auto_promote: bool = False,
-        wait: bool = False,
-        timeout: float | None = None,
+        self, member: int | str, peer_address: str, client_address: str, *, role: str, wait: bool, timeout: float | None
     ) -> MembershipStatus:
-        """Add a node, which must already run.
-
-        :param node_id: the node's id, or its name.
-        :param peer_address: where the other members reach it.
-        :param client_address: where clients reach it; by default the address that the node advertises.
-        :param voter: promote it to voter as soon as it has caught up, and wait for that.
-        :param auto_promote: the same, without waiting.
-        :param wait: for a learner: whether to wait until it has caught up.
-        :raises MembershipRefused: for a reason that :doc:`/reference/http-api` explains.
-        """
-        body: dict[str, Any] = {"name" if isinstance(node_id, str) else "id": node_id}
+        """Add a node, in a request that nodes of 0.2.0 understand, too."""
+        check_member(member, is_new=True)
+        check_role(role)
+        body: dict[str, Any] = {"name" if isinstance(member, str) else "id": member}
         body |= {"peer_address": peer_address, "client_address": client_address}
-        body |= {"role": "voter"} if voter else {"auto_promote": auto_promote, "wait": wait}
+        body |= {"role": role} if role == "voter" and wait else {"auto_promote": role == "voter", "wait": wait}
         return await self._post("/v1/members", body, timeout, _MEMBERSHIP)
 
-    async def promote_member(self, node_id: int, *, timeout: float | None = None) -> MembershipStatus:
-        """Promote a learner to voter once it has caught up."""
-        return await self._post(f"/v1/members/{node_id}/promote", {}, timeout, _MEMBERSHIP)
+    async def promote_member(self, member: int | str, *, timeout: float | None) -> MembershipStatus:
+        """Give a learner a vote."""
+        return await self._post(f"{_path(member)}/promote", {}, timeout, _MEMBERSHIP)
 
     async def move_member(
-        self,
-        node_id: int,
-        peer_address: str,
-        client_address: str = "",
-        *,
-        force: bool = False,
-        timeout: float | None = None,
+        self, member: int | str, peer_address: str, client_address: str, *, force: bool, timeout: float | None
     ) -> MembershipStatus:
-        """Change the address of a member.
-
-        :param force: whether to change the address before the member has moved.
-        """
+        """Change the addresses of a member."""
         body = {"peer_address": peer_address, "client_address": client_address}
         options = {"force": "yes" if force else None}
-        return await self._post(
-            f"/v1/members/{node_id}/address", body, timeout, _MEMBERSHIP, method="PUT", options=options
-        )
+        return await self._post(f"{_path(member)}/address", body, timeout, _MEMBERSHIP, method="PUT", options=options)
 
-    async def replace_member(
-        self, node_id: int, peer_address: str = "", *, timeout: float | None = None
-    ) -> MembershipStatus:
-        """Give a new id to a member that has lost its data.
-
-        The member then receives the data from the others and becomes a voter again. To wait for that, call
-        :meth:`promote_member` with the new id.
-
-        :param peer_address: where it runs now, if that is not its address in the cluster.
-        """
-        return await self._post(f"/v1/members/{node_id}/replace", {"peer_address": peer_address}, timeout, _MEMBERSHIP)
+    async def replace_member(self, member: int | str, peer_address: str, *, timeout: float | None) -> MembershipStatus:
+        """Give a new id to a member that has lost its data."""
+        return await self._post(f"{_path(member)}/replace", {"peer_address": peer_address}, timeout, _MEMBERSHIP)
 
     async def remove_member(
-        self, node_id: int, *, retain: bool = False, force: bool = False, timeout: float | None = None
+        self, member: int | str, *, retain: bool, force: bool, timeout: float | None
     ) -> MembershipStatus:
-        """Remove a member permanently.
-
-        :param retain: whether it stays as a learner.
-        :param force: whether to remove it even if no majority of the remaining voters can be reached.
-        """
+        """Remove a member, or its vote."""
         options = {"retain": "yes" if retain else None, "force": "yes" if force else None}
-        return await self._post(f"/v1/members/{node_id}", None, timeout, _MEMBERSHIP, method="DELETE", options=options)
+        return await self._post(_path(member), None, timeout, _MEMBERSHIP, method="DELETE", options=options)
 
-    async def transfer(self, target: int | None = None, *, timeout: float | None = None) -> int:
-        """Transfer leadership to a voter, by default the most up-to-date one; return the new leader's id."""
-        body = {} if target is None else {"target": target}
+    async def transfer_leadership(self, member: int | str | None, *, timeout: float | None) -> int:
+        """Transfer leadership; return the new leader's id."""
+        if member is not None:
+            check_member(member)
+        body = {} if member is None else {"target": member}
         return await self._post("/v1/transfer", body, timeout, json_field("leader_id", int))
+
+    async def wait_for_leader(self, *, timeout: float | None) -> int:
+        """Ask one member after another until one knows a leader; return its id."""
+        self.check()
+        check_timeout(timeout, is_wait=True)
+        driver, delays = self.connection.caller.driver, pauses()
+        end = math.inf if timeout is None else driver.seconds() + timeout
+        while True:
+            seconds = min(self.timeout, end - driver.seconds()) if timeout else self.timeout
+            failure = None
+            try:
+                status = await self.connection.send(STATUS, seconds, Retry.NEVER, json_as(Status))
+            except ConsensusError as error:
+                if not is_temporary(error):
+                    raise
+                failure = error
+            else:
+                if status.leader_id is not None:
+                    return status.leader_id
+                self.connection.try_another()  # this one may be cut off
+            await waiting.wait(driver, min(next(delays), end - driver.seconds()), driver.closed)
+            if driver.seconds() >= end:
+                raise DeadlineExceeded("waiting for a leader", timeout or 0) from failure
 
     async def snapshot(self, node_id: int | None = None, *, timeout: float | None = None) -> LogPosition:
         """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member.
@@ -148,6 +142,8 @@ class ClusterCalls:
         body = json.dumps({} if node_id is None else {"id": node_id}).encode()
         request = Request("POST", "/v1/snapshot", body, JSON, is_long=True)
         return await self.send(request, timeout, Retry.NEVER, json_field("snapshot", LogPosition))
+
+    # Other administration
 
     async def create_cluster(self, *, timeout: float | None = None) -> str:
         """Create the cluster for which the nodes wait, as ``zconsensus bootstrap`` does; return its id.
@@ -214,6 +210,11 @@ class ClusterCalls:
         body = b"" if value is None else json.dumps(value).encode()
         request = Request(method, path + _query(**(options or {})), body, JSON, waits=True, is_long=True)
         return await self.send(request, timeout, Retry.UNLESS_DONE, parse)
+
+
+def _path(member: int | str) -> str:
+    check_member(member)
+    return f"/v1/members/{member}"
 
 
 def _query(**options: str | bytes | int | None) -> str:

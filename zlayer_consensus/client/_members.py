@@ -249,6 +249,10 @@ class Members:
         if url == self._cluster.current:
             self._discovered_at = -math.inf  # it may have been the leader
 
+    def try_another(self) -> None:
+        """Avoid the member that requests go to."""
+        self.avoid(self._cluster.current)
+
     def _order(self) -> list[str]:
         """Return the members to ask, the best one first."""
         now = self._driver.seconds()

@@ -180,7 +180,7 @@ class ScheduledBackups:
         now = self._clock.seconds()
         if due != self._due:
             self._due, self._due_since = due, now
-        turn = [each.id for each in metrics.members].index(metrics.node_id)
+        turn = [each.node_id for each in metrics.members].index(metrics.node_id)
         if self._skip:
             self._skip -= 1
         elif now - self._due_since >= turn * min(_STAGGER_SECONDS, period / 10):

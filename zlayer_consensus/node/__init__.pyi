@@ -10,6 +10,7 @@ from ._health._status import members_of as members_of
 from ._initial_members import decode_members as decode_members
 from ._initial_members import encode_members as encode_members
 from ._initial_members import InitialMember as InitialMember
+from ._members._operations import RemoveLearner as RemoveLearner
 from ._members._self_check import until_right as until_right
 from ._node import ConsensusNode as ConsensusNode
 from ._problems import Found as Found

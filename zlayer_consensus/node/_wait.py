@@ -56,12 +56,6 @@ class Wait:
         """
         return wait_at_most(timeout, self._clock, what, lambda: self._observers.until(predicate))
 
-    def current_leader(self, leader_id: int | None = None, *, timeout: float | None = None) -> Deferred[Status]:
-        """Wait until this node knows a leader; with ``leader_id``, until it is that one."""
-        if leader_id is None:
-            return self.metrics(lambda m: m.leader_id is not None, timeout=timeout, what="a leader")
-        return self.metrics(lambda m: m.leader_id == leader_id, timeout=timeout, what=f"node {leader_id} to lead")
-
     def applied_index_at_least(self, index: int, *, timeout: float | None = None) -> Deferred[Status]:
         """Wait until ``index`` is applied."""
         return self.metrics(lambda m: m.last_applied >= index, timeout=timeout, what=f"{index} to be applied")

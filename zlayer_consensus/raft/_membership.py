@@ -16,11 +16,10 @@ from msgspec import Meta, Struct, structs
 
 from .._encoding import cbor
 from .._encoding.validation import validate
-from .._util.addresses import NAME, name_rule
+from .._util.addresses import MEMBER_NAME, name_rule
 from ..errors import MembershipRefused
 from ._types import FIRST_LEVELS, FeatureLevels, NodeId
 
-_MEMBERS_NAME = re.compile(NAME.pattern + "(~[0-9]{1,19})?", re.ASCII)
 _DEFAULT_NAME = re.compile(r"node-[0-9]+", re.ASCII)
 
 
@@ -388,7 +387,7 @@ def _check_member(member: Member) -> None:
     if not isinstance(incarnation, bytes) or len(incarnation) != 16:
         raise MembershipRefused("invalid", f"node {member.node_id}: an incarnation has 16 bytes")
     name: object = member.name
-    if not isinstance(name, str) or not _MEMBERS_NAME.fullmatch(name):
+    if not isinstance(name, str) or not MEMBER_NAME.fullmatch(name):
         raise MembershipRefused("invalid", f"node {member.node_id}: the name {name_rule(name)}")
     for name in ("peer_address", "client_address", "former_address"):
         address = getattr(member, name)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar, cast
 
 from .._encoding.raft_types import Request, Response, State
-from ..blocking import Calls
+from ..blocking import Calls, MemberCalls
 
 _T = TypeVar("_T")
 
@@ -14,7 +14,7 @@ WAIT_SECONDS: Final = 60.0
 """The default timeout of ``wait_until``. Without one, a failing test would never end."""
 
 
-class NodeCalls(Calls[Request, Response], Generic[Request, Response, State]):
+class NodeCalls(Calls[Request, Response], MemberCalls, Generic[Request, Response, State]):
     """The calls of one node of a ``Cluster``, or of its leader.
 
     :param call: executes a method of the node, given its name and its arguments.
@@ -29,3 +29,5 @@ class NodeCalls(Calls[Request, Response], Generic[Request, Response, State]):
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         return self._call_node(name, *args, **kwargs)
+
+    _administer = _call

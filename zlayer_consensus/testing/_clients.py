@@ -159,7 +159,8 @@ class _Driver:
 
 def _limited(name: str, options: dict[str, Any]) -> dict[str, Any]:
     """Return the options of a call, with a timeout if it would wait without any."""
-    return {**options, "timeout": WAIT_SECONDS} if name == "wait_until" and options["timeout"] is None else options
+    is_wait = name in ("wait_until", "wait_for_leader")
+    return {**options, "timeout": WAIT_SECONDS} if is_wait and options["timeout"] is None else options
 
 
 class BlockingClient(blocking.ApplicationClient[Request, Response]):
@@ -176,6 +177,10 @@ class BlockingClient(blocking.ApplicationClient[Request, Response]):
         with self._network.lock:
             return super()._call(name, *args, **_limited(name, kwargs))
 
+    def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        with self._network.lock:
+            return super()._administer(name, *args, **_limited(name, kwargs))
+
 
 class AsyncioClient(aio.ApplicationClient[Request, Response]):
     """Like :class:`BlockingClient`, for asyncio."""
@@ -189,3 +194,6 @@ class AsyncioClient(aio.ApplicationClient[Request, Response]):
 
     async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         return await super()._call(name, *args, **_limited(name, kwargs))
+
+    async def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return await super()._administer(name, *args, **_limited(name, kwargs))

@@ -124,7 +124,7 @@ class Socket:
 
     def write(self, data: bytes) -> None:
         """See ``ITransport``."""
-        if not self.closed:
+        if data and not self.closed:  # an empty packet would close the connection
             self._send(data)
             self._unread_bytes += len(data)
             if self._unread_bytes > _WINDOW_BYTES and self._producer is not None and not self._producer_paused:

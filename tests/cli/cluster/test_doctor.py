@@ -268,7 +268,9 @@ class ClusterTests(NodeTestCase):
         for voters in (1, 2):
             responses = self.responses(ids=(self.leader.node_id,))
             others = [
-                each for each in status_of(responses[self.leader.node_id]).members if each.id != self.leader.node_id
+                each
+                for each in status_of(responses[self.leader.node_id]).members
+                if each.node_id != self.leader.node_id
             ]
             own = status_of(responses[self.leader.node_id]).member(self.leader.node_id)
             change(responses, self.leader.node_id, members=(own, *others[: voters - 1]))

@@ -38,7 +38,7 @@ from zlayer_consensus.client._settings import settings_from_environment
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused, RequestRefused
 from zlayer_consensus.kv import KeyValueClient, Revoke, encode
-from zlayer_consensus.raft import LogId, Membership
+from zlayer_consensus.raft import Membership
 from zlayer_consensus.status import DigestStatus, LogPosition, Problem, ReleaseStatus, Status
 from zlayer_consensus.tls import CertificateAuthority
 
@@ -264,7 +264,7 @@ class LockCommandTests(RemoteTestCase):
 class ClusterCommandTests(RemoteTestCase):
     def test_status_lists_all_members_and_reports_the_one_that_is_down(self) -> None:
         self.node.applied = 1234
-        self.node.snapshot = LogId(3, 1000)
+        self.node.newest_snapshot = LogPosition(3, 1000)
         self.cluster.down = {TWO}
         shown = self.run_program("status", exit_code=14).stdout
         self.assertRegex(shown, r"(?m)^1 .* leader +3 +0 +1 to 1,234 +1,000 ")
@@ -437,7 +437,7 @@ class ClusterCommandTests(RemoteTestCase):
         added = self.run_program("member", "add", 4, "10.0.0.4:7000", "10.0.0.4:8000").stdout
         self.assertRegex(added, "(?m)^4 .* voter ")
         self.run_program("member", "move", 4, "10.0.0.5:7000", "--force")
-        self.assertIn(("change_address", 4, True), self.node.calls)
+        self.assertIn(("move_member", 4, True), self.node.calls)
         self.assertRegex(self.run_program("member", "replace", 3).stdout, "(?m)^1003 .* voter ")
         self.assertIn("there is no terminal", self.run_program("member", "remove", 4, exit_code=2).stderr)
         note = self.run_program("member", "remove", 4, "--yes").stderr
@@ -519,7 +519,7 @@ class TunnelTests(RemoteTestCase):
     def test_snapshot_command_skips_nodes_of_another_cluster(self) -> None:
         lines = self.run_program("snapshot", "--endpoints", TUNNEL, exit_code=14).stdout.splitlines()
         self.assertEqual(["another cluster" in line for line in lines], [False, True, True])
-        self.assertEqual((self.node.calls, self.cluster.other.calls), ([("trigger", "snapshot")], []))
+        self.assertEqual((self.node.calls, self.cluster.other.calls), ([("snapshot",)], []))
 
     def test_status_with_only_endpoints_contacts_no_other_member(self) -> None:
         options = "--endpoints", TUNNEL, "--only-endpoints"
@@ -633,14 +633,14 @@ class AdviceTests(RemoteTestCase):
     def test_member_add_waits_for_a_node_that_starts_late(self) -> None:
         """It does not wait if the error is one that waiting cannot fix."""
         attempts = iter(["Connection refused", "Connection refused", ""])
-        add = self.node.add_voter
+        add = self.node.add_member
 
-        def add_voter(*arguments: Any, **options: Any) -> Deferred[Any]:
+        def add_member(*arguments: Any, **options: Any) -> Deferred[Any]:
             if reason := next(attempts):
                 return fail(MembershipRefused("unreachable", f"node 4 does not respond at 10.0.0.4:7000: {reason}"))
             return add(*arguments, **options)
 
-        with patch.object(self.node, "add_voter", add_voter), patch.object(_member, "_RETRY_DELAY", 0.01):
+        with patch.object(self.node, "add_member", add_member), patch.object(_member, "_RETRY_DELAY", 0.01):
             found = self.run_program("member", "add", 4, "10.0.0.4:7000")
             self.assertEqual(found.stderr.count("Connection refused; waiting up to 30 s for it to start"), 1)
             attempts = iter(["the certificate of its authority is none of those that are trusted here"])

@@ -505,6 +505,9 @@ class MemberTests(ApiTestCase):
         self.assertEqual(self.roles(self.request("DELETE", "/v1/members/4")), three)
         body = {"id": 5, "peer_address": "10.0.0.5:7000", "role": "voter"}
         self.assertEqual(self.roles(self.request_json("POST", "/v1/members", body)), {**three, 5: "voter"})
+        self.assertEqual(self.node.calls[-1], ("add_member", 5, True))
+        self.request_json("POST", "/v1/members", {**body, "wait": False})
+        self.assertEqual(self.node.calls[-1], ("add_member", 5, False))
         body = {"id": 6, "peer_address": "10.0.0.6:7000"}
         self.assertEqual(
             self.roles(self.request_json("POST", "/v1/members", body)), {**three, 5: "voter", 6: "learner"}
@@ -522,18 +525,17 @@ class MemberTests(ApiTestCase):
     def test_member_removal_passes_retain_and_force_to_the_node(self) -> None:
         roles = self.roles(self.request("DELETE", "/v1/members/3?retain=yes&force=yes"))
         self.assertEqual(roles, {1: "voter", 2: "voter", 3: "learner"})
-        self.assertEqual(self.node.calls[-1], ("remove_voter", 3, True, True))
-        self.assert_error(self.request("DELETE", "/v1/members/3?retain=yes"), 400, "invalid_option")
+        self.assertEqual(self.node.calls[-1], ("remove_member", 3, True, True))
         self.request("DELETE", "/v1/members/2?force=no")
-        self.assertEqual(self.node.calls[-1], ("remove_voter", 2, False, False))
+        self.assertEqual(self.node.calls[-1], ("remove_member", 2, False, False))
 
     def test_member_address_can_be_changed(self) -> None:
         body = {"peer_address": "10.0.1.2:7000", "client_address": "10.0.1.2:8000"}
         members = self.request_json("PUT", "/v1/members/2/address", body).json["members"]
         self.assertEqual((members[1]["peer_address"], members[1]["client_address"]), tuple(body.values()))
-        self.assertEqual(self.node.calls[-1], ("change_address", 2, False))
+        self.assertEqual(self.node.calls[-1], ("move_member", 2, False))
         self.request_json("PUT", "/v1/members/2/address?force=yes", body)
-        self.assertEqual(self.node.calls[-1], ("change_address", 2, True))
+        self.assertEqual(self.node.calls[-1], ("move_member", 2, True))
         self.assert_error(self.request_json("PUT", "/v1/members/2/address?force=1", body), 400, "invalid_option")
 
     def test_unusable_member_addresses_are_refused(self) -> None:
@@ -592,7 +594,7 @@ class MemberTests(ApiTestCase):
             ({"client_address": 5}, "client_address"),
             ({"role": "observer"}, "role"),
             ({"auto_promote": 1}, "auto_promote"),
-            ({"role": "voter", "wait": True}, "wait"),
+            ({"role": "voter", "auto_promote": True}, "auto_promote"),
             ({"weight": 1}, "weight"),
             ({"name": "node-4"}, "id"),
             ({"id": None}, "id"),
@@ -604,7 +606,7 @@ class MemberTests(ApiTestCase):
             self.assert_error(self.request_json("POST", "/v1/members", {}), 400, "invalid_field")["field"],
             "peer_address",
         )
-        self.assert_error(self.request("DELETE", "/v1/members/x"), 400, "invalid_path")
+        self.assert_error(self.request("DELETE", "/v1/members/x%20y"), 400, "invalid_path")
         self.assert_error(self.request("DELETE", "/v1/members/" + "9" * 30), 400, "invalid_path")
         self.assertEqual(len(self.node.membership.members), 3)
 
@@ -617,7 +619,7 @@ class MemberTests(ApiTestCase):
     def test_snapshot_request_returns_the_snapshot_position(self) -> None:
         self.put(b"key", b"1")
         self.assertEqual(self.request("POST", "/v1/snapshot").json, {"snapshot": {"term": 3, "index": 1}})
-        self.assertEqual(self.node.calls[-1], ("trigger", "snapshot"))
+        self.assertEqual(self.node.calls[-1], ("snapshot",))
 
 
 class ErrorTests(ApiTestCase):

@@ -183,6 +183,6 @@ def test_corrupted_commands_that_are_accepted_survive_a_snapshot_and_restart(boa
             applied = board.propose(ANYBODY, bytes(data))
         except zc.ConversionError:
             continue
-    board.cluster.wait(board.cluster.node().trigger("snapshot"))
+    board.cluster.wait(board.cluster.node().snapshot())
     board.cluster.restart(1)
     assert 0 < applied == board.cluster.read_state(len) < 500

@@ -38,7 +38,7 @@ class HostTestCase(AccessTestCase):
         config = zc.ConsensusConfig(**settings)
         self.cluster = cluster = Cluster(application, config=config)
         self.addCleanup(cluster.close)
-        self.serve(cluster.leader() % 3 + 1, application, config)
+        self.serve(cluster.wait_for_leader() % 3 + 1, application, config)
 
     def serve(self, node_id: int, application: zc.Application, config: zc.ConsensusConfig) -> None:
         node = self.cluster.node(node_id)

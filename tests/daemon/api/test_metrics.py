@@ -169,7 +169,7 @@ class ClusterTests(SynchronousTestCase):
         """The time series must disappear even while the leader keeps trying to notify a removed member that is down."""
         removed = self.others[0]
         self.cluster.crash(removed)
-        self.cluster.result(self.leader.remove_voter(removed))
+        self.cluster.result(self.leader.remove_member(removed))
         self.cluster.run(1.0)
         peers = {value for _, labels in self.scrape().samples for name, value in labels if name in ("To", "From")}
         self.assertEqual(peers, {str(self.others[1])})

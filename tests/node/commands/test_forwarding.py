@@ -377,9 +377,9 @@ class ForwardingTests(NodeTestCase):
         cluster.settle()
         for voter in (each for each in cluster.followers() if each is not learner):
             cluster.isolate(voter)
-        removal = self.leader.remove_learner(4, timeout=20.0)  # the lost append is repeated after rpc_timeout
+        removal = self.leader.remove_member(4, timeout=20.0)  # the lost append is repeated after rpc_timeout
         cluster.run(0.02)
-        requests = [learner.propose(["set", "a", 1], timeout=0.05), learner.remove_learner(9, timeout=0.05)]
+        requests = [learner.propose(["set", "a", 1], timeout=0.05), learner.remove_member(9, timeout=0.05)]
         errors = outcomes(cluster, requests)
         self.assertEqual([type(each) for each in errors], [NotLeader, NotLeader])
         self.assertEqual([each.leader_id for each in errors], [self.leader.node_id] * 2)

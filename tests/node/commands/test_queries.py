@@ -47,7 +47,7 @@ def test_query_sees_acknowledged_writes_and_adds_no_entry() -> None:
 
 def test_isolated_node_serves_only_stale_queries() -> None:
     with Cluster(GROUPS) as cluster:
-        old = cluster.leader()
+        old = cluster.wait_for_leader()
         cluster.partition([old])
         cluster.propose("ann")
         assert cluster.at(old).query(Count(), stale=True) == 0

@@ -158,7 +158,7 @@ class ClusterFaultTests(TimersTestCase):
     def test_timer_restored_from_snapshot_fires_on_new_leader(self) -> None:
         leader = self.start_cluster(max_in_snapshot_log_to_keep=0)
         self.set("a", 20_000)
-        self.cluster.result(leader.trigger("snapshot"))
+        self.cluster.result(leader.snapshot())
         node = self.cluster.make(4)
         self.cluster.result(leader.add_voter(4, self.cluster.address(4)))
         self.assertIsNotNone(node.metrics().snapshot)

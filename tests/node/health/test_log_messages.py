@@ -51,7 +51,7 @@ class QuorumTests(LogTestCase):
     def test_quorum_message_names_both_majorities_of_joint_configuration(self) -> None:
         leader = self.leader
         stays, goes = sorted({1, 2, 3} - {leader.node_id})
-        _ = leader.remove_voter(goes).addErrback(lambda failure: failure.trap(OutcomeUnknown))
+        _ = leader.remove_member(goes).addErrback(lambda failure: failure.trap(OutcomeUnknown))
         self.lose_majority(leader)
         self.cluster.run(4.0)
         (message,) = self.logged(f"node {leader.node_id} has had no quorum")
@@ -195,7 +195,7 @@ class SteppingDownTests(LogTestCase):
         )
 
     def test_step_down_message_says_that_leader_was_removed(self) -> None:
-        self.cluster.result(self.leader.remove_voter(self.leader.node_id))
+        self.cluster.result(self.leader.remove_member(self.leader.node_id))
         self.cluster.run(2.0)
         self.assertEqual(
             self.logged("no longer leads"),
@@ -224,20 +224,20 @@ class MembershipTests(LogTestCase):
         self.cluster.result(self.leader.add_learner(4, node.address))
         self.assert_logged("node 4 (delta) at node4:7000 was added to the cluster as a learner. Voters: 1, 2, 3", 4)
         self.assert_logged("the members are node 1 at node1:7000, node 2 at node2:7000, node 3 at node3:7000", 1)
-        self.cluster.result(self.leader.add_voter(4))
+        self.cluster.result(self.leader.promote_member(4))
         self.assert_logged("node 4 (delta) at node4:7000 is a voter now. Voters: 1, 2, 3, 4", 4)
         gone = self.follower.node_id
         left = ", ".join(str(node_id) for node_id in (1, 2, 3, 4) if node_id != gone)
-        self.cluster.result(self.leader.remove_voter(gone))
+        self.cluster.result(self.leader.remove_member(gone))
         self.assert_logged(f"node {gone} at node{gone}:7000 was removed from the cluster. Voters: {left}", 4)
 
     def test_address_change_is_logged_with_previous_address(self) -> None:
         """An address that was only planned is never reported as the previous one."""
         node = self.follower
-        self.cluster.result(self.leader.change_address(node.node_id, "planned:7000", force=True))
+        self.cluster.result(self.leader.move_member(node.node_id, "planned:7000", force=True))
         self.assert_logged(f"node {node.node_id} at {node.address} is to move to planned:7000", 3)
         self.cluster.network.attach("elsewhere:7000", node)
-        self.cluster.result(self.leader.change_address(node.node_id, "elsewhere:7000"))
+        self.cluster.result(self.leader.move_member(node.node_id, "elsewhere:7000"))
         self.assert_logged(f"node {node.node_id} at elsewhere:7000 was at {node.address} before", 3)
 
     def test_restarted_node_logs_the_members(self) -> None:

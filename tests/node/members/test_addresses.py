@@ -7,6 +7,7 @@ from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemLogStore
 
 from ...kits.node_cluster import NodeTestCase
+from .._helpers import member_in
 
 
 class AddressTests(NodeTestCase):
@@ -33,7 +34,7 @@ class AddressTests(NodeTestCase):
     def refused(self, node: ConsensusNode, reason: str, address: str, client_address: str = "") -> str:
         """Check that a change of address is refused and has no effect, and return the error's detail."""
         before = self.leader.serving.membership
-        changing = self.follower.change_address(node.node_id, address, client_address)
+        changing = self.follower.move_member(node.node_id, address, client_address)
         error = self.cluster.error(changing, MembershipRefused)
         self.assertEqual(error.reason, reason)
         self.assertEqual(self.leader.serving.membership, before)
@@ -43,14 +44,14 @@ class AddressTests(NodeTestCase):
         """The client address comes from the member itself."""
         node = self.follower
         self.move(node, "elsewhere:1")
-        membership = self.cluster.result(self.leader.change_address(node.node_id, "elsewhere:1"))
-        member = membership.members[node.node_id]
+        membership = self.cluster.result(self.leader.move_member(node.node_id, "elsewhere:1"))
+        member = member_in(membership, node.node_id)
         self.assertEqual((member.peer_address, member.former_address), ("elsewhere:1", node.address))
         self.assertEqual((member.client_address, member.planned), (node.client_address, False))
         self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
         self.assertEqual(node.machine.state, {"a": 1})
-        error = self.cluster.error(self.leader.change_address(9, "elsewhere:2"), MembershipRefused)
+        error = self.cluster.error(self.leader.move_member(9, "elsewhere:2"), MembershipRefused)
         self.assertEqual(error.reason, "unknown_member")
 
     def test_address_change_is_refused_if_nothing_listens_there(self) -> None:
@@ -106,8 +107,8 @@ class AddressTests(NodeTestCase):
         """With ``force`` the address is not verified. The last working address survives any number of plans."""
         node = self.follower
         for address in ("planned:1", "elsewhere:1"):
-            changing = self.leader.change_address(node.node_id, address, "there:2", force=True)
-            member = self.cluster.result(changing).members[node.node_id]
+            changing = self.leader.move_member(node.node_id, address, "there:2", force=True)
+            member = member_in(self.cluster.result(changing), node.node_id)
             self.assertEqual((member.peer_address, member.client_address, member.planned), (address, "there:2", True))
             self.assertEqual(member.former_address, node.address)
         self.move(node, "elsewhere:1")
@@ -118,23 +119,23 @@ class AddressTests(NodeTestCase):
         """The leader still reaches the learner at its current address, so a planned move does not block promotion."""
         node = self.cluster.make(4)
         self.cluster.result(self.leader.add_learner(4, node.address))
-        self.cluster.result(self.leader.change_address(4, "planned:1", force=True))
+        self.cluster.result(self.leader.move_member(4, "planned:1", force=True))
         self.cluster.run(1.0)
-        membership = self.cluster.result(self.leader.add_voter(4))
-        self.assertIn(4, membership.voters)
-        self.assertEqual(membership.members[4].peer_address, "planned:1")
+        membership = self.cluster.result(self.leader.promote_member(4))
+        self.assertIn(4, membership.voter_ids)
+        self.assertEqual(member_in(membership, 4).peer_address, "planned:1")
 
     def test_forced_change_refuses_client_address_of_another_member(self) -> None:
         """If two members shared a client address, clients would be sent to the wrong node."""
         taken = self.leader.client_address
-        changing = self.leader.change_address(self.follower.node_id, "planned:1", taken, force=True)
+        changing = self.leader.move_member(self.follower.node_id, "planned:1", taken, force=True)
         error = self.cluster.error(changing, MembershipRefused)
         self.assertEqual((error.reason, taken in error.detail), ("duplicate", True))
 
     def test_changing_back_to_current_address_withdraws_planned_address(self) -> None:
         node = self.follower
-        self.cluster.result(self.leader.change_address(node.node_id, "planned:1", force=True))
-        member = self.cluster.result(self.leader.change_address(node.node_id, node.address)).members[node.node_id]
+        self.cluster.result(self.leader.move_member(node.node_id, "planned:1", force=True))
+        member = member_in(self.cluster.result(self.leader.move_member(node.node_id, node.address)), node.node_id)
         self.assertEqual((member.peer_address, member.former_address, member.planned), (node.address, "", False))
 
     def test_followers_still_forward_writes_if_they_cannot_reach_new_address_of_leader(self) -> None:
@@ -142,8 +143,8 @@ class AddressTests(NodeTestCase):
         self.cluster.network.attach("bridge:1", self.leader)
         for node in self.cluster.followers():
             self.cluster.network.cut(node.address, "bridge:1")
-        membership = self.cluster.result(self.leader.change_address(self.leader.node_id, "bridge:1"))
-        self.assertEqual(membership.members[self.leader.node_id].peer_address, "bridge:1")
+        membership = self.cluster.result(self.leader.move_member(self.leader.node_id, "bridge:1"))
+        self.assertEqual(member_in(membership, self.leader.node_id).peer_address, "bridge:1")
         self.cluster.run(10.0)
         for node in self.cluster.followers():
             self.cluster.result(node.propose(["set", "a", node.node_id]))

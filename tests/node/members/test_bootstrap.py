@@ -349,7 +349,7 @@ class EnvelopeTests(NodeTestCase):
         """A node that has committed a member's removal refuses its requests with ``NodeRemoved`` (H-47, J-65)."""
         gone = next(node for node in self.cluster.followers() if node is not self.node)
         incarnation = bytes.fromhex(gone.metrics().incarnation)
-        self.cluster.result(self.leader.remove_voter(gone.node_id))
+        self.cluster.result(self.leader.remove_member(gone.node_id))
         self.cluster.result(self.leader.propose(["time"]))
         self.cluster.run(1.0)
         error = self.refused(NodeRemoved, sender_id=gone.node_id, sender_incarnation=incarnation)

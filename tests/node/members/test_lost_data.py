@@ -31,7 +31,7 @@ class RemovedMemberTests(LostDataTestCase):
     """A node without data, under the name and the id of a removed member (H-49)."""
 
     def remove_and_restart_empty(self, configured_id: int, node_id: int) -> ConsensusNode:
-        self.cluster.result(self.leader.remove_voter(node_id))
+        self.cluster.result(self.leader.remove_member(node_id))
         self.assertIsInstance(self.cluster.result(self.cluster.nodes[configured_id].when_stopped()), NodeRemoved)
         return self.restart_empty(configured_id)
 
@@ -69,7 +69,7 @@ class RemovedMemberTests(LostDataTestCase):
         victim = self.follower.node_id
         name, address, old = f"node-{victim}", self.cluster.address(victim), self.cluster.logs[victim]
         self.cluster.crash(victim)  # so that it does not learn of its removal
-        self.cluster.result(self.leader.remove_voter(victim))
+        self.cluster.result(self.leader.remove_member(victim))
         self.bootstrap(self.restart_empty(victim))
         self.cluster.result(self.leader.add_voter(name, address))
         self.cluster.crash(victim)

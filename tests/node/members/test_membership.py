@@ -14,10 +14,11 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.network import ForwardedProposal, OperateRequest, ProposeRequest
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.raft import Membership
+from zlayer_consensus.status import MembershipStatus
 from zlayer_consensus.storage import MemLogStore
 
 from ...kits.node_cluster import NodeTestCase, envelope_from, parts
+from .._helpers import member_in
 
 
 class MembershipTests(NodeTestCase):
@@ -33,8 +34,8 @@ class MembershipTests(NodeTestCase):
         self.fill()
         node = self.blank()
         membership = self.cluster.result(self.leader.add_learner(4, node.address, "client4:8000"))
-        self.assertIsInstance(membership, Membership)
-        self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
+        self.assertIsInstance(membership, MembershipStatus)
+        self.assertEqual((membership.voter_ids, membership.learner_ids), ({1, 2, 3}, {4}))
         self.cluster.settle()
         self.assertEqual(node.machine.state, self.leader.machine.state)
         self.assertEqual(node.cluster_id, self.leader.cluster_id)
@@ -46,34 +47,36 @@ class MembershipTests(NodeTestCase):
         self.fill()
         node = self.blank()
         membership = self.cluster.result(self.leader.add_voter(4, node.address))
-        self.assertEqual((membership.voters, membership.joint), ({1, 2, 3, 4}, False))
+        self.assertEqual((membership.voter_ids, membership.joint), ({1, 2, 3, 4}, False))
         self.cluster.settle()
         self.assertEqual(node.metrics().role, "follower")
 
     def test_membership_changes_are_forwarded_to_leader(self) -> None:
         node = self.blank()
         membership = self.cluster.result(self.follower.add_voter(4, node.address))
-        self.assertEqual(membership.voters, {1, 2, 3, 4})
-        refused = self.cluster.error(self.follower.remove_voter(9), MembershipRefused)
+        self.assertEqual(membership.voter_ids, {1, 2, 3, 4})
+        refused = self.cluster.error(self.follower.remove_member(9), MembershipRefused)
         self.assertEqual(refused.reason, "unknown_member")
-        self.cluster.error(self.follower.remove_voter(4, forward=False), NotLeader)
-        membership = self.cluster.result(self.follower.remove_voter(4, retain=True))
-        self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
+        self.cluster.error(self.follower.remove_member(4, forward=False), NotLeader)
+        membership = self.cluster.result(self.follower.remove_member(4, retain=True))
+        self.assertEqual((membership.voter_ids, membership.learner_ids), ({1, 2, 3}, {4}))
 
     def test_node_can_be_added_by_name(self) -> None:
         """Adding a node by name is idempotent and can be requested at a follower, like adding it by id."""
         node = self.blank()
         for _ in range(2):
-            self.assertEqual(self.cluster.result(self.follower.add_learner("node-4", node.address)).learners, {4})
-        self.assertEqual(self.cluster.result(self.follower.add_voter("node-4")).voters, {1, 2, 3, 4})
-        self.assertIn(5, self.cluster.result(self.leader.add_voter("node-5", self.blank(5).address)).voters)
+            self.assertEqual(self.cluster.result(self.follower.add_learner("node-4", node.address)).learner_ids, {4})
+        self.assertEqual(self.cluster.result(self.follower.promote_member("node-4")).voter_ids, {1, 2, 3, 4})
+        self.assertIn(5, self.cluster.result(self.leader.add_voter("node-5", self.blank(5).address)).voter_ids)
 
     def test_node_is_not_added_if_its_name_differs_from_the_given_one(self) -> None:
         node = self.blank()
         refused = self.cluster.error(self.leader.add_voter("db-d", node.address), MembershipRefused)
         self.assertEqual(refused.reason, "wrong_node")
         self.assertEqual(refused.detail, f"node 4 (node-4) responds at {node.address}, not node db-d")
-        self.assertEqual(self.cluster.error(self.leader.add_voter("db-d"), MembershipRefused).reason, "unknown_member")
+        self.assertEqual(
+            self.cluster.error(self.leader.promote_member("db-d"), MembershipRefused).reason, "unknown_member"
+        )
         self.assertEqual(self.leader.learner_ids, set())
 
     def test_learner_can_be_promoted_through_follower_that_does_not_know_it(self) -> None:
@@ -84,26 +87,26 @@ class MembershipTests(NodeTestCase):
         self.cluster.result(self.leader.add_learner(4, node.address, "client4:8000"))
         self.assertNotIn(4, lagging.learner_ids)
         self.cluster.network.heal()
-        membership = self.cluster.result(lagging.add_voter(4))
-        self.assertEqual(membership.voters, {1, 2, 3, 4})
-        member = membership.members[4]
+        membership = self.cluster.result(lagging.promote_member(4))
+        self.assertEqual(membership.voter_ids, {1, 2, 3, 4})
+        member = member_in(membership, 4)
         self.assertEqual((member.peer_address, member.client_address), (node.address, "client4:8000"))
-        self.assertEqual(self.cluster.error(lagging.add_voter(9), MembershipRefused).reason, "unknown_member")
+        self.assertEqual(self.cluster.error(lagging.promote_member(9), MembershipRefused).reason, "unknown_member")
 
     def test_adding_a_member_is_idempotent(self) -> None:
         """A caller may retry after an unknown outcome."""
         node = self.blank()
         for _ in range(2):
-            self.assertEqual(self.cluster.result(self.leader.add_learner(4, node.address)).learners, {4})
+            self.assertEqual(self.cluster.result(self.leader.add_learner(4, node.address)).learner_ids, {4})
         for _ in range(2):
-            self.assertEqual(self.cluster.result(self.leader.add_voter(4, node.address)).voters, {1, 2, 3, 4})
+            self.assertEqual(self.cluster.result(self.leader.add_voter(4, node.address)).voter_ids, {1, 2, 3, 4})
 
     def test_non_blocking_add_learner_does_not_wait_for_catch_up(self) -> None:
         node = self.blank()
         adding = self.leader.add_learner(4, node.address, blocking=False)
         self.cluster.until(lambda: node.node_id in self.leader.learner_ids)
         self.cluster.network.partition([node.address], [self.leader.address])
-        self.assertEqual(self.cluster.result(adding).learners, {4})
+        self.assertEqual(self.cluster.result(adding).learner_ids, {4})
 
     def test_slowly_responding_node_can_be_added_and_moved(self) -> None:
         """A node that has just started may take longer to respond than the heartbeat timeout allows."""
@@ -111,19 +114,19 @@ class MembershipTests(NodeTestCase):
         self.cluster.network.link(self.leader.address, node.address).delay = (2.0, 2.0)
         for _ in range(2):
             adding = self.leader.add_learner(4, node.address, blocking=False)
-            self.assertEqual(self.cluster.result(adding).learners, {4})
-        self.cluster.result(self.leader.change_address(4, node.address))
+            self.assertEqual(self.cluster.result(adding).learner_ids, {4})
+        self.cluster.result(self.leader.move_member(4, node.address))
 
     def test_promotion_waits_for_unreachable_learner(self) -> None:
         node = self.blank()
         self.cluster.result(self.leader.add_learner(4, node.address))
         self.cluster.isolate(node)
         self.cluster.run(5.0)
-        promoting = self.leader.add_voter(4)
+        promoting = self.leader.promote_member(4)
         self.cluster.run(5.0)
         self.assertNoResult(promoting)
         self.cluster.network.heal()
-        self.assertEqual(self.cluster.result(promoting).voters, {1, 2, 3, 4})
+        self.assertEqual(self.cluster.result(promoting).voter_ids, {1, 2, 3, 4})
 
     def test_add_voter_times_out_but_promotes_learner_once_it_catches_up(self) -> None:
         """The error says that the promotion is still pending (J-47)."""
@@ -156,8 +159,8 @@ class MembershipTests(NodeTestCase):
         """The node stops with ``NodeRemoved`` as the cause (H-47, J-65, H-49)."""
         node = self.follower
         stopped = node.when_stopped()
-        membership = self.cluster.result(self.leader.remove_voter(node.node_id))
-        self.assertEqual(membership.voters, {1, 2, 3} - {node.node_id})
+        membership = self.cluster.result(self.leader.remove_member(node.node_id))
+        self.assertEqual(membership.voter_ids, {1, 2, 3} - {node.node_id})
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         del self.cluster.nodes[node.node_id]
         back = self.cluster.make(node.node_id, log=MemLogStore(node.node_id))
@@ -170,8 +173,8 @@ class MembershipTests(NodeTestCase):
     def test_removed_leader_commits_its_removal_and_then_stops(self) -> None:
         """A leader that removes itself leads until the change is committed, so that the caller gets a result (H-42)."""
         stopped = self.leader.when_stopped()
-        membership = self.cluster.result(self.leader.remove_voter(self.leader.node_id))
-        self.assertEqual(membership.voters, {1, 2, 3} - {self.leader.node_id})
+        membership = self.cluster.result(self.leader.remove_member(self.leader.node_id))
+        self.assertEqual(membership.voter_ids, {1, 2, 3} - {self.leader.node_id})
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         del self.cluster.nodes[self.leader.node_id]
         new = self.cluster.leader()
@@ -181,7 +184,7 @@ class MembershipTests(NodeTestCase):
         """Messages arrive in order, so the commit index comes before the request to campaign (H-42)."""
         self.cluster.network.default.delay = (0.002, 0.002)
         others = self.cluster.followers()
-        self.cluster.result(self.leader.remove_voter(self.leader.node_id))
+        self.cluster.result(self.leader.remove_member(self.leader.node_id))
         self.cluster.until(lambda: any(each.is_leader for each in others), 0.05)
 
     def test_member_removed_while_isolated_stops_when_it_reconnects(self) -> None:
@@ -189,7 +192,7 @@ class MembershipTests(NodeTestCase):
         node = self.follower
         self.cluster.isolate(node)
         stopped = node.when_stopped()
-        self.cluster.result(self.leader.remove_voter(node.node_id))
+        self.cluster.result(self.leader.remove_member(node.node_id))
         self.cluster.run(10.0)
         self.assertNoResult(stopped)
         self.cluster.network.heal()
@@ -199,10 +202,10 @@ class MembershipTests(NodeTestCase):
         """A node whose own snapshot records its removal fails to start, even if no peer reports it (H-47)."""
         node = self.follower
         stopped = node.when_stopped()
-        removing = self.leader.remove_voter(node.node_id)
+        removing = self.leader.remove_member(node.node_id)
         self.cluster.until(lambda: node.node_id in parts(node).core.committed_membership.tombstones)
         self.cluster.until(lambda: node.metrics().last_applied >= node.metrics().commit_index)
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         self.cluster.result(removing)
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         self.cluster.dead.append(self.cluster.nodes.pop(node.node_id))
@@ -267,16 +270,16 @@ class QuorumTests(NodeTestCase):
         self.cluster.crash(dead)
         self.cluster.run(0.6)
         self.assertIn(self.leader.node_id, self.leader.voter_ids)
-        error = self.cluster.error(self.leader.remove_voter(alive), MembershipRefused)
+        error = self.cluster.error(self.leader.remove_member(alive), MembershipRefused)
         self.assertEqual(error.reason, "quorum_at_risk")
         self.assertFalse(self.leader.serving.membership.joint)
-        self.assertEqual(self.cluster.result(self.leader.remove_voter(dead)).voters, {self.leader.node_id, alive})
+        self.assertEqual(self.cluster.result(self.leader.remove_member(dead)).voter_ids, {self.leader.node_id, alive})
         self.cluster.result(self.leader.propose(["set", "a", 1]))
 
     def test_just_crashed_learner_is_not_promoted(self) -> None:
         """Two voters are both needed for a quorum, so promoting a crashed learner would stop all writes (H-44)."""
         for follower in self.cluster.followers():
-            self.cluster.result(self.leader.remove_voter(follower.node_id))
+            self.cluster.result(self.leader.remove_member(follower.node_id))
         node = self.cluster.make(4)
         self.cluster.result(self.leader.add_learner(4, node.address))
         self.cluster.crash(4)

@@ -234,7 +234,7 @@ class OneMovedTests(MoveTestCase):
         node, old = self.cluster.nodes[moved], self.cluster.address(moved)
         self.cluster.network.attach("new:7000", node)
         self.cluster.network.detach(old)
-        self.cluster.result(self.cluster.leader().change_address(moved, "new:7000"))
+        self.cluster.result(self.cluster.leader().move_member(moved, "new:7000"))
         self.cluster.network.detach("new:7000")
         self.cluster.network.attach(old, node)
         self.until_logged(**{f"_{moved}": old})
@@ -246,7 +246,7 @@ class OneMovedTests(MoveTestCase):
             with self.subTest(leads=leads):
                 moving, where = self.victim(leads=leads), f"planned{leads}:7000"
                 node = self.cluster.nodes[moving]
-                self.cluster.result(self.cluster.leader().change_address(moving, where, force=True))
+                self.cluster.result(self.cluster.leader().move_member(moving, where, force=True))
                 self.cluster.until(lambda moving=moving: all(self.plans(moving)))  # type: ignore[misc]
                 for follower in self.cluster.followers():
                     self.cluster.result(follower.propose(["time"]))
@@ -265,7 +265,7 @@ class OneMovedTests(MoveTestCase):
     def test_member_is_found_if_it_moves_to_another_address_than_the_planned_one(self) -> None:
         """An address from another member's configured list replaces the planned address in the log."""
         moved = self.victim()
-        self.cluster.result(self.cluster.leader().change_address(moved, "planned:7000", force=True))
+        self.cluster.result(self.cluster.leader().move_member(moved, "planned:7000", force=True))
         other = next(each.node_id for each in self.cluster.followers() if each.node_id != moved)
         self.stop(moved, other)
         self.cluster.addresses[moved] = "new:7000"
@@ -312,7 +312,7 @@ class OneMovedTests(MoveTestCase):
     def test_new_leader_replaces_its_planned_address_with_actual_one(self) -> None:
         """Peers and clients must be sent to where the member really is."""
         moved, old = self.victim(), self.cluster.leader().node_id
-        self.cluster.result(self.cluster.leader().change_address(moved, "planned:7000", "planned:8000", force=True))
+        self.cluster.result(self.cluster.leader().move_member(moved, "planned:7000", "planned:8000", force=True))
         self.cluster.until(lambda: all(self.plans(moved)))
         other = self.cluster.nodes[({1, 2, 3} - {moved, old}).pop()]
         self.stop(moved, old)

@@ -71,13 +71,13 @@ class UnserializableStateTests(SynchronousTestCase):
 
     def test_snapshot_and_backup_errors_name_path_of_bad_value(self) -> None:
         for node in self.cluster.nodes.values():
-            for waiting in (node.trigger("snapshot"), node.backup()):
+            for waiting in (node.snapshot(), node.backup()):
                 self.assertIn(self.PATH, str(self.cluster.error(waiting, SnapshotFailed)))
         self.assertFalse(self.leader.metrics().stopped)
 
     def test_failed_manual_snapshot_does_not_postpone_automatic_one(self) -> None:
         for _ in range(3):
-            self.cluster.error(self.leader.trigger("snapshot"), SnapshotFailed)
+            self.cluster.error(self.leader.snapshot(), SnapshotFailed)
         self.cluster.result(self.leader.propose(["fix"]))
         self.write(EVERY)
         self.assertIsNotNone(self.leader.metrics().snapshot)
@@ -122,7 +122,7 @@ class SnapshotMethodErrorTests(SynchronousTestCase):
         cluster.make_machine = lambda: MemStateMachine(Broken())
         node = cluster.bootstrap(1)
         cluster.result(node.propose(["set", "a", 1]))
-        error = cluster.error(node.trigger("snapshot"))
+        error = cluster.error(node.snapshot())
         cluster.settle()
         return error, node.metrics().stopped
 

@@ -49,7 +49,7 @@ class SnapshotPolicyTests(SynchronousTestCase):
         self.cluster.make_machine = lambda: MemStateMachine(self.machine)
         self.node = self.cluster.bootstrap(1)
         self.cluster.result(self.node.propose(["set", "a", bytes(size)]))
-        self.cluster.result(self.node.trigger("snapshot"))
+        self.cluster.result(self.node.snapshot())
 
     def snapshots_during(self, commands: int, size: int = 0) -> int:
         """Apply commands with values of ``size`` bytes, and return how many snapshots the node has started."""

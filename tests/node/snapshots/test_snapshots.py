@@ -64,9 +64,9 @@ class SnapshotTests(NodeTestCase):
         leader = cluster.bootstrap(1)
         cluster.result(leader.propose_many([["time"]] * 20))
         self.assertIsNone(leader.metrics().snapshot)
-        cluster.result(leader.trigger("snapshot"))
+        cluster.result(leader.snapshot())
         self.assertEqual(leader.metrics().snapshot, LogPosition(1, leader.metrics().last_applied))
-        cluster.result(leader.trigger("snapshot"))
+        cluster.result(leader.snapshot())
         self.assertLess(leader.metrics().purged, 5)
         cluster.result(leader.trigger("purge", upto=7))
         self.assertEqual(leader.metrics().purged, 7)
@@ -145,7 +145,7 @@ class SnapshotTests(NodeTestCase):
         """The entry of the removal was purged, so only the snapshot's tombstones carry the removed id (H-67)."""
         self.fill()
         gone = self.follower
-        self.cluster.result(self.leader.remove_voter(gone.node_id))
+        self.cluster.result(self.leader.remove_member(gone.node_id))
         self.cluster.run(1.0)
         del self.cluster.nodes[gone.node_id]
         self.fill(start=1000)
@@ -215,7 +215,7 @@ class SnapshotTests(NodeTestCase):
         cluster.make_machine = lambda: MemStateMachine(Machine())
         leader = cluster.bootstrap(1)
         cluster.result(leader.propose_many([["set", "a", 1], ["set", "b", 1]]))
-        taken = leader.trigger("snapshot")
+        taken = leader.snapshot()
         for number in (1, 2):
             cluster.until(lambda number=number: len(waits) == number)  # type: ignore[misc]
             cluster.result(leader.propose(["set", "b", 2]))
@@ -223,13 +223,13 @@ class SnapshotTests(NodeTestCase):
             waits[-1].callback(None)
         cluster.result(taken)
 
-        failing = leader.trigger("snapshot")
+        failing = leader.snapshot()
         cluster.until(lambda: len(waits) == 3)
         waits[-1].errback(OSError("the thread has failed"))
         self.assertIn("the thread has failed", str(cluster.error(failing, SnapshotFailed)))
         self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-        given_up = leader.trigger("snapshot")
+        given_up = leader.snapshot()
         cluster.until(lambda: len(waits) == 4)
         cluster.stop(1)
         cluster.error(given_up, NodeStopped)
@@ -262,7 +262,7 @@ class SnapshotTests(NodeTestCase):
             raise StorageFull("create", "/snap", "No space left on device")
 
         self.patch(leader._runtime.store, "writer", full)
-        cluster.error(leader.trigger("snapshot"), StorageFull)
+        cluster.error(leader.snapshot(), StorageFull)
         self.assertEqual(len(closed), 1)
         self.assertFalse(leader.metrics().stopped)
 
@@ -287,8 +287,8 @@ class SnapshotTests(NodeTestCase):
             return Full() if len(started) == 1 else make(point)
 
         self.patch(store, "writer", writer)
-        cluster.error(leader.trigger("snapshot"), StorageFull)
-        waiting = leader.trigger("snapshot")
+        cluster.error(leader.snapshot(), StorageFull)
+        waiting = leader.snapshot()
         for _ in range(2):
             cluster.settle()
             parts(leader).snapshots.abandon()
@@ -317,7 +317,7 @@ class SnapshotTests(NodeTestCase):
             return writer
 
         slow_disk = self.patch(leader._runtime.store, "writer", slow)
-        waiting = leader.trigger("snapshot")
+        waiting = leader.snapshot()
         cluster.until(lambda: bool(disk.jobs))
         slow_disk.restore()
 

@@ -80,7 +80,7 @@ class TransferCase(SynchronousTestCase):
         """Take a snapshot, and purge the log before it."""
         applied = self.leader.metrics().last_applied
         self.cluster.until(lambda: node.metrics().last_applied >= applied)
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         self.cluster.result(node.trigger("purge"))
         self.assertGreater(node.metrics().purged, self.cluster.nodes[self.behind].metrics().last.index)
 

@@ -84,7 +84,7 @@ class DigestEntryTests(DigestCase):
         self.start_cluster(1)
         self.write()
         self.assertEqual(self.wait(25), 2)
-        self.cluster.result(self.leader.trigger("snapshot"))
+        self.cluster.result(self.leader.snapshot())
         self.cluster.result(self.leader.add_learner(2, self.cluster.make(2).address))
         self.assertEqual(self.wait(25), 2)
         self.assert_all_agree()
@@ -119,7 +119,7 @@ class DigestEntryTests(DigestCase):
         self.cluster.isolate(node)
         self.write({"c", "d", "e"})
         self.wait(14)  # until the leader has stopped polling for this digest, or it may see the wrong one again
-        self.cluster.result(self.leader.trigger("snapshot"))
+        self.cluster.result(self.leader.snapshot())
         self.cluster.result(self.leader.trigger("purge"))
         self.cluster.network.heal()
         self.assertEqual(self.wait(35), 2)
@@ -311,11 +311,11 @@ class UpgradeTests(UpgradeTestCase):
     def diverge(self, **settings: Any) -> None:
         """Upgrade all members so that their counts end up as 2, 2 and 4."""
         self.start_cluster(**settings)
-        self.cluster.result(self.cluster.nodes[3].trigger("snapshot"))
+        self.cluster.result(self.cluster.nodes[3].snapshot())
         self.replace(3, UNGUARDED)
         self.add()
         for node in self.cluster.nodes.values():
-            self.cluster.result(node.trigger("snapshot"))
+            self.cluster.result(node.snapshot())
         self.replace(2, UNGUARDED)
         self.replace(1, UNGUARDED)
         self.assertEqual(sorted(state.value for state in self.cluster.states()), [2, 2, 4])
@@ -384,7 +384,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(self.versions(), {1})
         self.cluster.stop(3)
         self.assertEqual((self.alarm_after(25), self.versions()), ("", {1}))
-        self.cluster.result(self.cluster.leader().remove_voter(3))
+        self.cluster.result(self.cluster.leader().remove_member(3))
         self.cluster.until(lambda: self.versions() == {2}, seconds=3)
 
     def test_digests_that_agreed_before_last_restart_do_not_allow_upgrade(self) -> None:

@@ -124,7 +124,7 @@ class ShutdownTests(DeployCase):
         """A new member may run newer code, which could replay the old commands with different results."""
         self.start_cluster(1)
         leader = self.cluster.leader()
-        self.cluster.result(leader.trigger("snapshot"))
+        self.cluster.result(leader.snapshot())
         new = self.cluster.make(2, None, MemStateMachine(seats.careless.make_machine()))
         self.cluster.result(leader.add_learner(2, new.address))
         self.assertEqual((leader.metrics().purged, self.holder(new)), (0, "Ann"))
@@ -288,7 +288,7 @@ class SlowStartupCheckTests(DeployCase):
     def test_reads_snapshots_and_later_entries_wait_for_startup_check(self) -> None:
         node, clock = self.node, self.cluster.clock
         stale = node.read_state(lambda state: state["a"], timeout=60, stale=True)
-        waits = [stale, node.read_state(dict, timeout=60), node.wait_until(dict), node.trigger("snapshot")]
+        waits = [stale, node.read_state(dict, timeout=60), node.wait_until(dict), node.snapshot()]
         ended: list[Any] = []
         for wait in waits:
             _ = wait.addBoth(ended.append)

@@ -316,7 +316,7 @@ class KeptDigestsTests(DigestCase):
         self.cluster.isolate(node)
         self.work()
         for each in (self.leader, other):
-            self.cluster.result(each.trigger("snapshot"))
+            self.cluster.result(each.snapshot())
             self.cluster.result(each.trigger("purge"))
         self.cluster.network.heal()
         self.cluster.network.link(node.address, other.address).cut = True
@@ -350,7 +350,8 @@ class AfterTruncationTests(DigestCase):
         self.leader = self.cluster.leader()
         self.work(3)
         for action in triggers:
-            self.cluster.result(self.leader.trigger(action))
+            done: Any = self.leader.snapshot() if action == "snapshot" else self.leader.trigger(action)
+            self.cluster.result(done)
         node = self.cluster.make(node_id)
         self.assertGreater(node.metrics().last.index, 100)
         self.cluster.network.heal()

@@ -35,7 +35,7 @@ class PauseTests(SynchronousTestCase):
         leader = self.start_cluster(1, 2, 3)
         before = leader.metrics()
         leader.machine.seconds = 4.0
-        snapshot = leader.trigger("snapshot")
+        snapshot = leader.snapshot()
         write = leader.propose(["set", "a", 2])
         run_by_turns(self.cluster.clock, lambda: all(each.machine.state["a"] == 2 for each in self.cluster.followers()))
         self.assertEqual((leader.machine.busy, leader.machine.state["a"]), (1, 1))
@@ -56,7 +56,7 @@ class PauseTests(SynchronousTestCase):
     def test_later_entries_are_not_applied_while_snapshot_triggered_from_a_callback_runs(self) -> None:
         leader = self.start_cluster(1)
         leader.machine.seconds = 0.1
-        snapshot = leader.propose(["set", "a", 2]).addCallback(lambda _: leader.trigger("snapshot"))
+        snapshot = leader.propose(["set", "a", 2]).addCallback(lambda _: leader.snapshot())
         later = leader.propose(["set", "a", 3])
         run_by_turns(self.cluster.clock, lambda: leader.machine.busy)
         self.assertEqual(leader.machine.state["a"], 2)
@@ -75,7 +75,7 @@ class PauseTests(SynchronousTestCase):
             return made
 
         self.patch(store, "writer", writer)
-        snapshot = leader.trigger("snapshot")
+        snapshot = leader.snapshot()
         self.cluster.result(leader.propose(["set", "a", 2]))
         self.assertNoResult(snapshot)
         _ = snapshot.addErrback(lambda _: None)
@@ -84,7 +84,7 @@ class PauseTests(SynchronousTestCase):
         leader = self.start_cluster(1)
         leader.machine.seconds = 0.1
         leader.machine.cluster_shape = FunctionStateMachine({}, apply, state_type=dict[str, str]).state_shape
-        snapshot = leader.trigger("snapshot")
+        snapshot = leader.snapshot()
         self.cluster.result(leader.propose(["set", "a", 2]))
         error = self.cluster.error(snapshot, SnapshotFailed)
         self.assertIn("state['a'] (int) is too new for the cluster's version; apply has to guard it", str(error))
@@ -92,7 +92,7 @@ class PauseTests(SynchronousTestCase):
     def test_shutdown_cancels_slow_snapshot(self) -> None:
         leader = self.start_cluster(1)
         leader.machine.seconds = 1000.0
-        _ = leader.trigger("snapshot").addErrback(lambda _: None)
+        _ = leader.snapshot().addErrback(lambda _: None)
         started = self.cluster.clock.seconds()
         stopped = leader.shutdown()
         run_by_turns(self.cluster.clock, lambda: stopped.called)
@@ -105,10 +105,10 @@ class PauseTests(SynchronousTestCase):
         self.cluster.isolate(node)
         self.write(10, "new")
         self.cluster.run(5.0)
-        self.cluster.result(leader.trigger("snapshot"))
+        self.cluster.result(leader.snapshot())
         self.cluster.result(leader.trigger("purge"))
         node.machine.seconds = 1000.0
-        snapshot = node.trigger("snapshot")
+        snapshot = node.snapshot()
         self.cluster.network.heal()
         run_by_turns(self.cluster.clock, lambda: node.machine.state.get("b") == "new")
         _ = leader.propose(["set", "b", "newer"])
@@ -138,7 +138,7 @@ class PauseTests(SynchronousTestCase):
         leader = self.start_cluster(1)
         for leader.machine.seconds in (0.8, 1.2, 1.6, 2.6):
             self.write(1)
-            self.cluster.result(leader.trigger("snapshot"))
+            self.cluster.result(leader.snapshot())
         first, second = (line for line in self.lines if "use a Replicated class" in line)
         self.assertIn("node 1 applied no commands for 1.2 s, while it encoded the state for a snapshot", first)
         self.assertIn("2.6 s", second)

@@ -44,7 +44,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
             cluster.result(cluster.leader().propose(put))
         cluster.settle()
         for node in cluster.nodes.values() if snapshot else ():
-            cluster.result(node.trigger("snapshot"))
+            cluster.result(node.snapshot())
         cluster.run(3.0)
         cluster.limit(1, 2, 3, free=0)
         return cluster

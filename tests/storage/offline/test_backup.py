@@ -390,9 +390,9 @@ class NodeBackupTests(NodeTestCase):
                 cluster.crash(node.node_id)
         cluster.run(10.0)
         for forward in (True, False):
-            self.assertEqual("not_leader", cluster.error(self.leader.backup(1.0, forward=forward)).code)
+            self.assertEqual("not_leader", cluster.error(self.leader.backup(timeout=1.0, forward=forward)).code)
         uncommitted = self.leader.propose(["set", "key", 2])
-        reader = cluster.result(self.leader.backup(linearizable=False))
+        reader = cluster.result(self.leader.backup(stale=True))
         self.assertEqual(self.leader.metrics().commit_index, reader.manifest.point.last.index)
         reader.close()
         cluster.error(uncommitted)
@@ -401,7 +401,7 @@ class NodeBackupTests(NodeTestCase):
         """The node is still waiting for the cluster to be bootstrapped, or to be added to it."""
         node = self.cluster.make(9)
         self.cluster.run(1.0)
-        self.assertEqual("not_leader", self.cluster.error(node.backup(linearizable=False)).code)
+        self.assertEqual("not_leader", self.cluster.error(node.backup(stale=True)).code)
 
     def test_real_node_serves_a_valid_backup_over_http(self) -> None:
         http: Any = StubTreq(client_resource(self.leader, self.leader.machine, self.cluster.clock))

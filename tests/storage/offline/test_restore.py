@@ -229,7 +229,7 @@ class NewClusterTests(SynchronousTestCase):
     def test_single_node_restored_from_a_damaged_log_keeps_the_writes_before_the_damage(self) -> None:
         node = self.cluster.bootstrap(1)
         self.put("in the snapshot")
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         self.put("in the log", "damaged")
         index = node.metrics().last.index
         self.put("after")
@@ -246,7 +246,7 @@ class NewClusterTests(SynchronousTestCase):
         removed = leader.node_id % 3 + 1
         self.put("before")
         self.cluster.power_failure(removed)
-        self.cluster.result(leader.remove_voter(removed))
+        self.cluster.result(leader.remove_member(removed))
         self.put("after")
         self.cluster.power_failure(*self.cluster.nodes)
         restore(self.cluster, back_up_directory(self.cluster.disks[leader.node_id]), removed, 9, time_ms=NOW_MS)
@@ -286,7 +286,7 @@ class NewClusterTests(SynchronousTestCase):
         self.cluster.result(log.close())
         node = self.cluster.make(1)
         self.put("in the snapshot")
-        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(node.snapshot())
         self.put("in the log")
         self.assertEqual(node.metrics().last.term, MAX_TERM)
         self.cluster.power_failure(1)

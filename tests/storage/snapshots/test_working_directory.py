@@ -152,7 +152,7 @@ class ClusterTests(SynchronousTestCase):
         cluster: Cluster[Any, Any, Any] = Cluster(Application(Counter), 1)
         self.addCleanup(cluster.close)
         cluster.propose(3)
-        cluster.wait(cluster.node().trigger("snapshot"))
+        cluster.wait(cluster.node().snapshot())
         cluster.propose(4)
         cluster.crash(1)
         cluster.restart(1)

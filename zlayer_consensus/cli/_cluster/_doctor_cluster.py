@@ -72,7 +72,7 @@ class _ClusterState:
     @cached_property
     def owners(self) -> dict[str, int]:
         """The ids of the members, by client address."""
-        return {member.client_address: member.id for member in self.best.members}
+        return {member.client_address: member.node_id for member in self.best.members}
 
     @cached_property
     def responding(self) -> dict[int, Status]:

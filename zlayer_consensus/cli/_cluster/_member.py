@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import click
 import msgspec
@@ -44,7 +44,7 @@ class _MemberId(click.types.StringParamType):
 
         async def read(client: KeyValueClient) -> list[str]:
             members = (await client.members()).members
-            known = [*(str(each.id) for each in members), *(each.name for each in members)]
+            known = [*(str(each.node_id) for each in members), *(each.name for each in members)]
             return [each for each in known if each.startswith(incomplete)]
 
         return completions(ctx, read)
@@ -74,9 +74,9 @@ async def _find(client: KeyValueClient, wanted: str) -> MemberStatus:
     :raises CommandFailed: if there is none.
     """
     members = (await client.members()).members
-    found = next((each for each in members if wanted in (str(each.id), each.name)), None)
+    found = next((each for each in members if wanted in (str(each.node_id), each.name)), None)
     if found is None:
-        known = ", ".join(f"{each.id} ({printable(each.name)})" for each in members)
+        known = ", ".join(f"{each.node_id} ({printable(each.name)})" for each in members)
         raise CommandFailed(f"there is no member {wanted}; the members are: {known}", ExitCode.CONFIGURATION)
     return found
 
@@ -110,7 +110,7 @@ def _show(membership: MembershipStatus, out: Output) -> None:
             *([f"is to move from {each.former_address}"] if each.planned else []),
         ]
         addresses = each.peer_address, each.client_address or "?"
-        rows.append([str(each.id), printable(each.name), role, *addresses, out.faint("; ".join(notes))])
+        rows.append([str(each.node_id), printable(each.name), role, *addresses, out.faint("; ".join(notes))])
     out.table(("ID", "NAME", "ROLE", "PEER ADDRESS", "CLIENT ADDRESS", ""), rows)
 
 
@@ -127,7 +127,7 @@ async def _with_progress(
                 status = await client.status(timeout=1)
             except ConsensusError:
                 return
-            node_id = next((each.id for each in status.members if wanted in (each.id, each.name)), 0)
+            node_id = next((each.node_id for each in status.members if wanted in (each.node_id, each.name)), 0)
             peer = status.replication.get(node_id)
             if peer is not None and status.last.index:
                 percent = min(99, 100 * peer.match_index // status.last.index)
@@ -211,10 +211,20 @@ def list_command(remote: Remote, out: Output) -> None:
 @click.argument("node", callback=_new_member)
 @click.argument("peer_address", metavar="PEER", callback=_address)
 @click.argument("client_address", metavar="[CLIENT]", required=False, callback=_address)
-@click.option("--learner", is_flag=True, help="Give it no vote. It only keeps a copy.")
+@click.option(
+    "--role",
+    type=click.Choice(["voter", "learner"]),
+    default="voter",
+    help="voter, the default, or learner, which has no vote and only keeps a copy.",
+)
 @cluster_command
 def add_command(
-    remote: Remote, out: Output, node: int | str, peer_address: str, client_address: str, learner: bool
+    remote: Remote,
+    out: Output,
+    node: int | str,
+    peer_address: str,
+    client_address: str,
+    role: Literal["voter", "learner"],
 ) -> None:
     """Add a node as a member, and wait until it has caught up and votes.
 
@@ -228,9 +238,7 @@ def add_command(
 
     async def add(client: KeyValueClient) -> MembershipStatus:
         def change() -> Deferred[MembershipStatus]:
-            return client.add_member(
-                node, peer_address, client_address, voter=not learner, wait=learner, timeout=remote.long_timeout
-            )
+            return client.add_member(node, peer_address, client_address, role=role, timeout=remote.long_timeout)
 
         return await _with_progress(client, node, _once_it_responds(client, change, remote, out), out)
 
@@ -245,7 +253,9 @@ def promote_command(remote: Remote, out: Output, member: str) -> None:
 
     async def promote(client: KeyValueClient) -> MembershipStatus:
         found = await _find(client, member)
-        return await _with_progress(client, found.id, client.promote_member(found.id, timeout=remote.long_timeout), out)
+        return await _with_progress(
+            client, found.node_id, client.promote_member(found.node_id, timeout=remote.long_timeout), out
+        )
 
     _show(_change(remote, promote), out)
 
@@ -262,7 +272,7 @@ def move_command(remote: Remote, out: Output, member: str, peer_address: str, cl
     async def move(client: KeyValueClient) -> MembershipStatus:
         found = await _find(client, member)
         return await _once_it_responds(
-            client, lambda: client.move_member(found.id, peer_address, client_address, force=force), remote, out
+            client, lambda: client.move_member(found.node_id, peer_address, client_address, force=force), remote, out
         )
 
     _show(_change(remote, move), out)
@@ -282,12 +292,14 @@ def replace_command(remote: Remote, out: Output, member: str, peer_address: str)
     async def replace(client: KeyValueClient) -> MembershipStatus:
         found = await _find(client, member)
         membership = await _once_it_responds(
-            client, lambda: client.replace_member(found.id, peer_address, timeout=remote.long_timeout), remote, out
+            client, lambda: client.replace_member(found.node_id, peer_address, timeout=remote.long_timeout), remote, out
         )
         new = next(each for each in membership.members if each.name == found.name)
         if not new.auto_promote:
             return membership
-        return await _with_progress(client, new.id, client.promote_member(new.id, timeout=remote.long_timeout), out)
+        return await _with_progress(
+            client, new.node_id, client.promote_member(new.node_id, timeout=remote.long_timeout), out
+        )
 
     _show(_change(remote, replace), out)
 
@@ -307,10 +319,10 @@ def remove_command(
     Its id can never be used again, and its node stops. Then revoke its certificate: zconsensus certs --revoke.
     """
     found = _change(remote, lambda client: _find(client, member))
-    question = f"Remove node {found.id} ({printable(found.name)}, {found.peer_address}) permanently?"
+    question = f"Remove node {found.node_id} ({printable(found.name)}, {found.peer_address}) permanently?"
     if not retain and not confirmed(question, yes):
         ctx.exit(ExitCode.CANCELLED)
-    _show(remote.ask(lambda client: client.remove_member(found.id, retain=retain, force=force)), out)
+    _show(remote.ask(lambda client: client.remove_member(found.node_id, retain=retain, force=force)), out)
     if not retain:
         name = found.name.partition("~")[0]  # its name may have passed to a successor
         successor = f"; the current {name} then needs the new key" if name != found.name else ""
@@ -331,7 +343,7 @@ def transfer_command(remote: Remote, out: Output, member: str | None) -> None:
     """
 
     async def transfer(client: KeyValueClient) -> int:
-        return await client.transfer((await _find(client, member)).id if member else None)
+        return await client.transfer_leadership((await _find(client, member)).node_id if member else None)
 
     leader = _change(remote, transfer)
     out.put("transfer", {"leader_id": leader}, f"node {leader} {out.good('leads')}")
@@ -362,19 +374,19 @@ async def _snapshot(
     client: KeyValueClient, member: MemberStatus, responses: Sequence[Response], remote: Remote, out: Output
 ) -> bool:
     """Make a member take a snapshot, at an address where it has just responded; return whether it has."""
-    address = next((each.address for each in responses if each.status and each.status.node_id == member.id), None)
+    address = next((each.address for each in responses if each.status and each.status.node_id == member.node_id), None)
     error = next((each.error for each in responses if each.address == member.client_address), None)
     if address is not None:
         try:
-            position = await client.at(address).snapshot(member.id, timeout=remote.long_timeout)
+            position = await client.at(address).snapshot(member.node_id, timeout=remote.long_timeout)
         except ConsensusError as failure:
             error = failure
         else:
-            text = f"node {member.id} {out.good('has saved')} its state as of entry {position.index:,}"
-            out.put("snapshot", {"id": member.id, **msgspec.to_builtins(position)}, text)
+            text = f"node {member.node_id} {out.good('has saved')} its state as of entry {position.index:,}"
+            out.put("snapshot", {"id": member.node_id, **msgspec.to_builtins(position)}, text)
             return True
     problem = "; ".join(error.reasons.values()) if isinstance(error, ClusterUnreachable) else str(error or "")
     problem = problem or "none of the addresses leads to it; name its own in --endpoints"
-    text = f"node {member.id} {out.bad('has not saved')} its state: {printable(problem)}"
-    out.put("snapshot", {"id": member.id, "problem": problem}, text)
+    text = f"node {member.node_id} {out.bad('has not saved')} its state: {printable(problem)}"
+    out.put("snapshot", {"id": member.node_id, "problem": problem}, text)
     return False

@@ -136,7 +136,7 @@ def _awaited(responses: Sequence[Response]) -> str:
     }
     errors = {each.address: each.error for each in responses}
     found = {
-        member.name: problems.get(member.id, errors.get(member.client_address) or "it does not respond")
+        member.name: problems.get(member.node_id, errors.get(member.client_address) or "it does not respond")
         for member in best.members
     }
     return "; ".join(f"{name}: {problem}" for name, problem in found.items() if problem)
@@ -166,7 +166,7 @@ def _not_compared(responses: Sequence[Response], has_alarm: bool) -> str:
         return "a leader"
     if (leader.release and not has_alarm) or leader.digest is None or (compared := leader.digest.compared) is None:
         return ""
-    members = {member.id for member in leader.members}
+    members = {member.node_id for member in leader.members}
     pending = any(
         status.node_id in members
         and status.digest is not None
@@ -189,12 +189,12 @@ def _show(responses: Sequence[Response], best: Status, out: Output) -> None:
     links = {node_id: peer.transport for node_id, peer in best.replication.items() if peer.last_contact is not None}
     rows = []
     for member in best.members:
-        status = statuses.get(member.id)
+        status = statuses.get(member.node_id)
         if status is not None and status.incarnation != member.incarnation:
             status = msgspec.structs.replace(status, role="no data")  # like any non-member, it reports "learner"
-        out.put("member", {"id": member.id, "name": member.name, **msgspec.to_builtins(status or {})})
-        cells = _cells(status, best.commit_index, links.get(member.id, "?"), out)
-        rows.append([str(member.id), printable(member.name), *cells])
+        out.put("member", {"id": member.node_id, "name": member.name, **msgspec.to_builtins(status or {})})
+        cells = _cells(status, best.commit_index, links.get(member.node_id, "?"), out)
+        rows.append([str(member.node_id), printable(member.name), *cells])
     version = f"application version {best.cluster_version}"
     if best.release is not None:
         version = f"release {best.release.leading}" if best.release.leading else "no release has led yet"

@@ -105,7 +105,7 @@ async def check_writes(client: KeyValueClient, remote: Remote, responses: Sequen
 def peer_reports(responses: Iterable[Response]) -> dict[int, Status]:
     """Return the statuses that members reported to their peers, by id, for those that currently respond."""
     members = (member for each in responses for member in each.others)
-    return {member.id: member.status for member in members if member.status and not member.silence}
+    return {member.node_id: member.status for member in members if member.status and not member.silence}
 
 
 def best_informed(responses: Iterable[Response]) -> Status | None:

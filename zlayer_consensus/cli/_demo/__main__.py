@@ -98,7 +98,7 @@ def _replace_follower(directory: str, nodes: list[Node]) -> None:
     new.configure(f"join = {json.dumps([node.peer_address for node in nodes])}")
     new.start()
     nodes.append(new)
-    _administer(leader, "member", "add", str(new.id), new.peer_address, "--learner")
+    _administer(leader, "member", "add", str(new.id), new.peer_address, "--role", "learner")
     _administer(leader, "member", "promote", str(new.id))
     print(f"Removing node {removed.id}")
     _administer(leader, "member", "remove", str(removed.id), "--yes")

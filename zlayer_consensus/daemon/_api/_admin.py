@@ -18,16 +18,16 @@ from ..._http import (
     ApiError,
     Options,
     Policy,
-    bad,
     invalid_field,
     read_json,
     reply_json,
 )
+from ..._member_calls import is_member
 from ..._util.addresses import address_rule, name_rule
 from ..._util.admission import RequestKind
 from ..._util.rights import Right
 from ...errors import TargetMismatch
-from ...node import ConsensusNode, members_of
+from ...node import ConsensusNode
 from ._access import principal_of
 from ._components import Components
 from ._routes import route
@@ -71,7 +71,7 @@ class _Replacement(Struct):
 
 
 class _Transfer(Struct):
-    target: _NodeId | None = None
+    target: Any = None  # an id or a name
 
 
 class _Snapshot(Struct):
@@ -122,13 +122,13 @@ class AdminApi:
         return reply_json(request, as_json(status))
 
     @route("GET", "/v1/members", Policy(None, RequestKind.PROBE, "administration"))
-    def members(self, request: IRequest) -> bytes:
+    async def members(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/members``."""
         Options(request.uri, ())
         metrics = self._node.metrics()
         if not metrics.members:  # clients then ask another node
             raise ApiError(503, "not_ready", metrics.not_ready, {b"retry-after": b"1"})
-        return _show_members(request, self._node.serving.membership)
+        return reply_json(request, to_builtins(await self._node.members()))
 
     # --- administration
 
@@ -150,64 +150,58 @@ class AdminApi:
             raise invalid_field("id", "or name must be given, but not both")
         member = node, body.peer_address, body.client_address
         if body.role == "voter":
-            if body.auto_promote is not None or body.wait is not None:
-                name = "wait" if body.auto_promote is None else "auto_promote"
-                raise invalid_field(name, "applies to learners only; a voter has caught up before the response")
-            membership = await self._node.add_voter(*member, **keywords)
+            if body.auto_promote is not None:
+                raise invalid_field("auto_promote", "applies to learners only")
+            membership = await self._node.add_member(*member, wait=body.wait is not False, **keywords)
         else:
             membership = await self._node.add_learner(
                 *member, blocking=bool(body.wait), auto_promote=bool(body.auto_promote), **keywords
             )
-        return _show_members(request, membership)
+        return reply_json(request, to_builtins(membership))
 
-    @route("POST", "/v1/members/<node_id>/promote", ADMINISTER)
-    async def promote(self, request: IRequest, node_id: str) -> bytes:
+    @route("POST", "/v1/members/<member>/promote", ADMINISTER)
+    async def promote(self, request: IRequest, member: str) -> bytes:
         """Serve ``POST /v1/members/{id}/promote``."""
         keywords = Options(request.uri, _OPTIONS).keywords
         read_json(request, _NoFields)
-        number = _path_id(node_id)
-        # Without an address: the leader knows the member's address, and whether it is a member.
-        membership = await self._node.add_voter(number, **keywords)
-        return _show_members(request, membership)
+        membership = await self._node.promote_member(_member_in(member), **keywords)
+        return reply_json(request, to_builtins(membership))
 
-    @route("POST", "/v1/members/<node_id>/replace", ADMINISTER)
-    async def replace_member(self, request: IRequest, node_id: str) -> bytes:
+    @route("POST", "/v1/members/<member>/replace", ADMINISTER)
+    async def replace_member(self, request: IRequest, member: str) -> bytes:
         """Serve ``POST /v1/members/{id}/replace``."""
         keywords = Options(request.uri, _OPTIONS).keywords
         address = read_json(request, _Replacement).peer_address
-        membership = await self._node.replace_member(_path_id(node_id), address, **keywords)
-        return _show_members(request, membership)
+        membership = await self._node.replace_member(_member_in(member), address, **keywords)
+        return reply_json(request, to_builtins(membership))
 
-    @route("DELETE", "/v1/members/<node_id>", evolve(ADMINISTER, body=0))
-    async def remove_member(self, request: IRequest, node_id: str) -> bytes:
+    @route("DELETE", "/v1/members/<member>", evolve(ADMINISTER, body=0))
+    async def remove_member(self, request: IRequest, member: str) -> bytes:
         """Serve ``DELETE /v1/members/{id}``."""
         options = Options(request.uri, (*_OPTIONS, "retain", "force"))
         flags = {name: options.choice(name, ("yes", "no")) == "yes" for name in ("retain", "force")}
-        number = _path_id(node_id)
-        if number in self._node.learner_ids:
-            if flags["retain"]:
-                raise bad("retain", f"node {number} is a learner already; retain applies to voters only")
-            membership = await self._node.remove_learner(number, **options.keywords)
-        else:
-            membership = await self._node.remove_voter(number, **flags, **options.keywords)
-        return _show_members(request, membership)
+        membership = await self._node.remove_member(_member_in(member), **flags, **options.keywords)
+        return reply_json(request, to_builtins(membership))
 
-    @route("PUT", "/v1/members/<node_id>/address", ADMINISTER)
-    async def change_address(self, request: IRequest, node_id: str) -> bytes:
+    @route("PUT", "/v1/members/<member>/address", ADMINISTER)
+    async def move_member(self, request: IRequest, member: str) -> bytes:
         """Serve ``PUT /v1/members/{id}/address``."""
         options = Options(request.uri, (*_OPTIONS, "force"))
         force = options.choice("force", ("yes", "no")) == "yes"
         body = read_json(request, _NewAddresses)
-        membership = await self._node.change_address(
-            _path_id(node_id), body.peer_address, body.client_address, force=force, **options.keywords
+        membership = await self._node.move_member(
+            _member_in(member), body.peer_address, body.client_address, force=force, **options.keywords
         )
-        return _show_members(request, membership)
+        return reply_json(request, to_builtins(membership))
 
     @route("POST", "/v1/transfer", ADMINISTER)
     async def transfer(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/transfer``."""
         keywords = Options(request.uri, _OPTIONS).keywords
-        leader_id = await self._node.transfer_leadership(read_json(request, _Transfer).target, **keywords)
+        target = read_json(request, _Transfer).target
+        if target is not None and not is_member(target):
+            raise invalid_field("target", "must be a name, or an id from 1 to 2^63 - 1")
+        leader_id = await self._node.transfer_leadership(target, **keywords)
         return reply_json(request, {"leader_id": leader_id})
 
     @route("POST", "/v1/snapshot", ADMINISTER)
@@ -217,8 +211,8 @@ class AdminApi:
         wanted = read_json(request, _Snapshot).id
         if wanted not in (0, self._node.node_id):
             raise TargetMismatch(self._node.node_id, wanted)
-        await self._node.trigger("snapshot")
-        return reply_json(request, {"snapshot": to_builtins(self._node.metrics().snapshot)})
+        position = await self._node.snapshot()
+        return reply_json(request, {"snapshot": to_builtins(position)})
 
     @route("POST", "/v1/check", ADMINISTER)
     async def check_writes(self, request: IRequest) -> bytes:
@@ -236,11 +230,9 @@ class AdminApi:
         return reply_json(request, {"session": session})
 
 
-def _path_id(text: str) -> int:
-    if not _ID.fullmatch(text) or not 0 < int(text) < 1 << 63:
-        raise ApiError(400, "invalid_path", "a member's id is a number from 1 to 2^63 - 1", field="id")
-    return int(text)
-
-
-def _show_members(request: IRequest, membership: Any) -> bytes:
-    return reply_json(request, {"members": to_builtins(members_of(membership)), "joint": membership.joint})
+def _member_in(path: str) -> int | str:
+    """Return the id or the name in a segment of a path."""
+    member = int(path) if _ID.fullmatch(path) else path
+    if not is_member(member):
+        raise ApiError(400, "invalid_path", "a member is a name, or an id from 1 to 2^63 - 1", field="id")
+    return member

@@ -44,7 +44,7 @@ class BackupApi:
             raise Overloaded("backups", 1)
         self._served.add(client)
         try:
-            reader = await self._node.backup(options.timeout, forward=options.forward, linearizable=not stale)
+            reader = await self._node.backup(stale=stale, timeout=options.timeout, forward=options.forward)
             try:
                 await self._send(request, reader, self._node.node_id if stale else None)
             finally:

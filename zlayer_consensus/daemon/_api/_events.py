@@ -188,7 +188,7 @@ class EventsApi:
     def _member(self, node_id: int, known: _MemberState, now: float, may_read: bool) -> MemberReport:
         member = self._node.serving.membership.members.get(node_id)
         return MemberReport(
-            id=node_id,
+            node_id=node_id,
             name=member.name if member else f"node-{node_id}",
             votes=node_id in self._node.voter_ids,
             peer_address=member.peer_address if member else "",

@@ -267,7 +267,7 @@ def _peers(m: Status) -> Iterator[Metric]:
     """Yield what the node knows of the other members. The label has etcd's name, the value is the member's id."""
     to = ("To",)
     # A leader keeps calling a removed member until it learns of its removal, which a dead member never does.
-    members = {each.id for each in m.members}
+    members = {each.node_id for each in m.members}
     calls = {(str(peer),): calls for peer, calls in m.calls.items() if peer in members}
     yield _histogram(
         "etcd_network_peer_round_trip_time_seconds",

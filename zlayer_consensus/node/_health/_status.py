@@ -59,7 +59,7 @@ def members_of(membership: raft.Membership) -> tuple[MemberStatus, ...]:
     voters = membership.all_voters
     return tuple(
         MemberStatus(
-            id=node_id,
+            node_id=node_id,
             name=member.name,
             role="voter" if node_id in voters else "learner",
             auto_promote=node_id in membership.auto_promote,

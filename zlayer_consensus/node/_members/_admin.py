@@ -109,20 +109,22 @@ class Admin(Part):
             case ops.AddLearner(node, address, client_address, blocking, auto_promote):
                 node_id = await self._id_of(budget, node, address)
                 await self._add(budget, node_id, address, client_address, auto_promote)
+                if auto_promote and node_id in self._core.membership.learners - self._core.membership.auto_promote:
+                    raise MembershipRefused("duplicate", f"node {node_id} is a learner already; promote it instead")
                 if blocking:
                     await self._until_caught_up(node_id, budget)
             case ops.AddVoter(node, address, client_address):
                 await self._add_voter(budget, await self._id_of(budget, node, address), address, client_address)
-            case ops.RemoveVoter(node_id, retain, force):
-                await self._remove_voter(budget, node_id, retain, force)
+            case ops.RemoveVoter(node, retain, force):
+                await self._remove(budget, self._member(node).node_id, retain, force)
             case ops.RemoveLearner(node_id):
                 await self._change(RemoveLearner(node_id), budget)
-            case ops.ReplaceMember(node_id, peer_address):
-                await self._replace_member(budget, node_id, peer_address)
+            case ops.ReplaceMember(node, peer_address):
+                await self._replace_member(budget, self._member(node).node_id, peer_address)
             case ops.ChangeMembership(voters, retain, force):
                 await self._change(ChangeVoters(frozenset(voters), retain, force), budget)
-            case ops.ChangeAddress(node_id, peer_address, client_address, force):
-                await self._change_address(budget, node_id, peer_address, client_address, force)
+            case ops.ChangeAddress(node, peer_address, client_address, force):
+                await self._change_address(budget, self._member(node).node_id, peer_address, client_address, force)
             case ops.CorrectAddress(node_id, peer_address):
                 await self._correct_address(budget, node_id, peer_address)
             case _:
@@ -151,9 +153,9 @@ class Admin(Part):
         self._driver.change_membership(token, change)
         return budget.limit(token, OutcomeUnknown(f"the change was not committed within {budget.seconds:g} s"))
 
-    async def _transfer(self, target: int | None, budget: _Budget) -> Any:
+    async def _transfer(self, target: int | str | None, budget: _Budget) -> Any:
         token: Deferred[Any] = Deferred()
-        self._driver.transfer(token, target)
+        self._driver.transfer(token, None if target is None else self._member(target).node_id)
         return await budget.limit(token, OutcomeUnknown(f"leadership was not transferred within {budget.seconds:g} s"))
 
     # Learners and voters.
@@ -164,10 +166,7 @@ class Admin(Part):
             return node
         if address is not None:
             return await self._book.id_at(address, node, self._reply_timeout(budget))
-        for member in self._core.membership.members.values():
-            if member.name == node:
-                return member.node_id
-        raise MembershipRefused("unknown_member", f"no member is called {node}")
+        return self._member(node).node_id
 
     async def _add_voter(self, budget: _Budget, node_id: int, address: str | None, client_address: str) -> None:
         membership = self._core.membership
@@ -196,11 +195,14 @@ class Admin(Part):
         member = Member(node_id, found.incarnation, address, clients, found.name)
         await self._change(AddLearner(member, auto_promote), budget)
 
-    async def _remove_voter(self, budget: _Budget, node_id: int, retain: bool, force: bool) -> None:
-        voters = self._core.membership.voters
-        if node_id not in voters:
-            raise MembershipRefused("unknown_member", f"node {node_id} is not a voter")
-        await self._change(ChangeVoters(voters - {node_id}, retain, force), budget)
+    async def _remove(self, budget: _Budget, node_id: int, retain: bool, force: bool) -> None:
+        membership = self._core.membership
+        if node_id not in membership.learners:
+            await self._change(ChangeVoters(membership.voters - {node_id}, retain, force), budget)
+        elif retain:
+            raise MembershipRefused("invalid", f"node {node_id} is a learner already; retain applies to voters only")
+        else:
+            await self._change(RemoveLearner(node_id), budget)
 
     # Members that have lost their data.
 
@@ -297,11 +299,13 @@ class Admin(Part):
         """
         return min(budget.left(), self._config.bulk_timeout)
 
-    def _member(self, node_id: int) -> Member:
-        member = self._core.membership.members.get(node_id)
-        if member is None:
-            raise MembershipRefused("unknown_member", f"node {node_id} is not a member")
-        return member
+    def _member(self, node: int | str) -> Member:
+        """Return the member with an id or a name."""
+        for member in self._core.membership.members.values():
+            if node in (member.node_id, member.name):
+                return member
+        detail = f"node {node} is not a member" if isinstance(node, int) else f"no member is called {node}"
+        raise MembershipRefused("unknown_member", detail)
 
     async def _is_added(self, budget: _Budget, node_id: int, address: str, client_address: str) -> bool:
         """Return whether the node is already a member with these addresses: callers may retry an unknown outcome."""

@@ -1,6 +1,7 @@
 """The administrative operations, as a node passes them to ``Admin`` and forwards them to the leader.
 
-Their fields are the arguments of the methods of ``ConsensusNode`` that have the operation's name.
+Their names and fields are sent between nodes, and so stay as they are. The leader looks up the name of a member,
+because a follower may lag. A leader of 0.2.0 refuses a name, except to add or promote.
 """
 
 from __future__ import annotations
@@ -46,10 +47,10 @@ class AddVoter(Operation, frozen=True):
 
 
 class RemoveVoter(Operation, frozen=True):
-    """Remove a voter, or demote it."""
+    """Remove a member, or demote a voter. A leader of 0.2.0 does not remove a learner so."""
 
     name = "remove_voter"
-    node_id: int
+    node_id: int | str
     retain: bool
     force: bool
 
@@ -65,7 +66,7 @@ class ReplaceMember(Operation, frozen=True):
     """Give a new id to a member that has lost its data."""
 
     name = "replace_member"
-    node_id: int
+    node_id: int | str
     peer_address: str
 
 
@@ -82,7 +83,7 @@ class ChangeAddress(Operation, frozen=True):
     """Change the addresses of a member."""
 
     name = "change_address"
-    node_id: int
+    node_id: int | str
     peer_address: str
     client_address: str
     force: bool
@@ -100,7 +101,7 @@ class TransferLeadership(Operation, frozen=True):
     """Transfer leadership."""
 
     name = "transfer_leadership"
-    target: int | None
+    target: int | str | None
 
 
 _BY_NAME: Final = {kind.name: kind for kind in Operation.__subclasses__()}

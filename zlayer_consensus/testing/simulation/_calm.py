@@ -562,7 +562,7 @@ class Calm:
             return f"down: {sorted(down)}, leads: {leader.leads}, {state}"
         understood = leader.toolkit_level, leader.application_version
         used = leader.cluster_toolkit_level, leader.cluster_version
-        if understood != used and all(member.id in here for member in leader.members):
+        if understood != used and all(member.node_id in here for member in leader.members):
             return f"all members understand {understood}, and the cluster works at {used}"
         if wrong_release := _without_methods(leader, seen):
             return wrong_release

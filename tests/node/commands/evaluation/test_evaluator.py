@@ -258,8 +258,8 @@ class FieldsTests(EvaluatorTestCase):
         behind = self.cluster.followers()[0].node_id
         self.kill(behind)
         self.propose(Methods.add())
-        for what in ("snapshot", "purge"):
-            self.cluster.result(self.leader.trigger(what))
+        self.cluster.result(self.leader.snapshot())
+        self.cluster.result(self.leader.trigger("purge"))
         self.cluster.result(self.restart(behind).wait.ready())
         self.cluster.result(self.leader.transfer_leadership(behind))
         self.assertEqual(self.propose(Methods.add()), 2)

@@ -287,7 +287,7 @@ class LongMigrationTests(ReleaseTestCase):
         self.cluster.until(lambda: len(parts(self.leader).applied.parts) > 5)
         self.cluster.isolate(new)
         self.kill(self.one)
-        snapshot = self.leader.trigger("snapshot")
+        snapshot = self.leader.snapshot()
         self.cluster.run(0.5)
         self.assertNoResult(snapshot)
         self.cluster.result(snapshot)

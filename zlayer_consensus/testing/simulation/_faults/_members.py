@@ -12,6 +12,7 @@ from twisted.python.failure import Failure
 
 from ....errors import MembershipRefused, NotLeader, TransferInProgress
 from ....node import ConsensusNode
+from ..._node_internals import NodeInternals
 from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host
@@ -129,7 +130,11 @@ class MemberFaults:
             random,
             "voter added",
             _adding(node_id),
-            lambda node, seconds: node.add_voter(node_id, address, timeout=seconds),
+            lambda node, seconds: (
+                node.promote_member(node_id, timeout=seconds)
+                if address is None
+                else node.add_member(node_id, address, timeout=seconds)
+            ),
         )
 
     def add_learner(self, random: Random) -> None:
@@ -159,7 +164,7 @@ class MemberFaults:
             random,
             "voter removed",
             _removing(node_id),
-            lambda node, seconds: node.remove_voter(node_id, retain=retain, timeout=seconds),
+            lambda node, seconds: node.remove_member(node_id, retain=retain, timeout=seconds),
         )
 
     def remove_learner(self, random: Random) -> None:
@@ -171,7 +176,7 @@ class MemberFaults:
                 random,
                 "learner removed",
                 _removing(node_id),
-                lambda node, seconds: node.remove_learner(node_id, timeout=seconds),
+                lambda node, seconds: NodeInternals(node).remove_learner(node_id, seconds),
             )
 
     def change_voters(self, random: Random) -> None:
@@ -254,7 +259,7 @@ class MemberFaults:
         member = self._quorums.committed().members.get(host.node_id)
         if member is not None and member.peer_address != host.address:
             seconds, address = self._timeout(random), host.address
-            self._ask(random, "address", lambda node: node.change_address(host.node_id, address, timeout=seconds))
+            self._ask(random, "address", lambda node: node.move_member(host.node_id, address, timeout=seconds))
 
     def transfer(self, random: Random) -> None:
         """Transfer leadership to a random voter, or to one that the leader chooses."""
@@ -278,7 +283,7 @@ class MemberFaults:
 
     def snapshot(self, random: Random) -> None:
         """Let a node take a snapshot."""
-        self._ask(random, "manual snapshot", lambda node: node.trigger("snapshot"))
+        self._ask(random, "manual snapshot", lambda node: node.snapshot())
 
     def purge(self, random: Random) -> None:
         """Let a node purge its log."""

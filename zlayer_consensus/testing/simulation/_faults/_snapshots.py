@@ -204,7 +204,7 @@ class SnapshotFaults:
         done: Deferred[None] = Deferred()
 
         async def ask() -> None:
-            await process.node.trigger("snapshot")
+            await process.node.snapshot()
             if purge:
                 await process.node.trigger("purge")
             done.callback(None)

@@ -1,0 +1,156 @@
+"""The calls for the members of a cluster, which every node and every client has, and what they promise."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal
+
+from ._util.addresses import MEMBER_NAME, name_rule
+
+if TYPE_CHECKING:  # the clients without Twisted take their signatures from this module
+    from twisted.internet.defer import Deferred
+
+    from .status import LogPosition, MembershipStatus
+
+
+class MemberCalls:
+    """The base of :class:`ConsensusNode` and of :class:`zlayer_consensus.client.ClusterClient`, for administration.
+
+    A function with a parameter of this type takes a node or any client. :class:`zlayer_consensus.blocking.MemberCalls`
+    and :class:`zlayer_consensus.aio.MemberCalls` are the same for programs without Twisted.
+
+    ``member`` is an id or a name. The leader executes a change, whichever member is asked, and the result is the
+    members once the change is committed. If it is not possible, the call fails with
+    :exc:`~zlayer_consensus.errors.MembershipRefused`, whose ``reason`` :doc:`/reference/http-api` explains.
+    After :exc:`~zlayer_consensus.errors.OutcomeUnknown`, you can repeat a call that adds, promotes or moves a member.
+    For the others, look at :meth:`members` first.
+
+    Timeouts are those of :class:`Calls`. Where a member has to catch up, a node's default is longer by
+    ``snapshot_timeout``.
+    """
+
+    def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
+        """Return the members as one of them knows them. That needs no leader, and may include an uncommitted change."""
+        return self._administer("members", timeout=timeout)
+
+    def add_member(
+        self,
+        member: int | str,
+        peer_address: str,
+        client_address: str = "",
+        *,
+        role: Literal["voter", "learner"] = "voter",
+        wait: bool = True,
+        timeout: float | None = None,
+    ) -> Deferred[MembershipStatus]:
+        """Add a node. It must be running, because the leader asks it for its identity.
+
+        :param peer_address: where the other members reach it.
+        :param client_address: where clients reach it; by default the address that the node advertises.
+        :param role: a ``learner`` only keeps a copy. A ``voter`` is a learner until it has caught up, and then gets its
+            vote from whichever node leads by then.
+        :param wait: whether to wait until it has caught up, and a voter has its vote.
+        :raises OutcomeUnknown: also if a voter has not caught up in time. It still gets its vote.
+        """
+        return self._administer(
+            "add_member", member, peer_address, client_address, role=role, wait=wait, timeout=timeout
+        )
+
+    def promote_member(self, member: int | str, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
+        """Give a learner a vote, once it has caught up. Nothing changes for a voter."""
+        return self._administer("promote_member", member, timeout=timeout)
+
+    def move_member(
+        self,
+        member: int | str,
+        peer_address: str,
+        client_address: str = "",
+        *,
+        force: bool = False,
+        timeout: float | None = None,
+    ) -> Deferred[MembershipStatus]:
+        """Change the addresses of a member. The leader checks that it responds at the new peer address.
+
+        :param client_address: by default the address that the member advertises.
+        :param force: skip that check, for a member that will move later. The others call it at its old address until it
+            responds at the new one.
+        """
+        return self._administer("move_member", member, peer_address, client_address, force=force, timeout=timeout)
+
+    def replace_member(
+        self, member: int | str, peer_address: str = "", *, timeout: float | None = None
+    ) -> Deferred[MembershipStatus]:
+        """Replace a member that runs with an empty data directory, because its data is lost.
+
+        The member gets a new id, and the old one can never be used again. It keeps its name and, once it has caught up,
+        its vote. To wait for the vote, call :meth:`promote_member`. Nothing changes if the member has its data, does
+        not respond, or if the other voters do not form a majority without it.
+
+        :param peer_address: where it runs now, if that is not its address in the cluster.
+        """
+        return self._administer("replace_member", member, peer_address, timeout=timeout)
+
+    def remove_member(
+        self, member: int | str, *, retain: bool = False, force: bool = False, timeout: float | None = None
+    ) -> Deferred[MembershipStatus]:
+        """Remove a voter or a learner, which may be the leader. Its node stops, and its id can never be used again.
+
+        :param retain: only take the vote from a voter, which stays as a learner.
+        :param force: remove a voter even if no majority of the remaining ones can be reached.
+        """
+        return self._administer("remove_member", member, retain=retain, force=force, timeout=timeout)
+
+    def transfer_leadership(self, member: int | str | None = None, *, timeout: float | None = None) -> Deferred[int]:
+        """Transfer leadership to a voter, by default the one with the most complete log; return its id.
+
+        Commands wait meanwhile.
+
+        :raises TransferFailed: if the voter did not take over. The old leader continues.
+        """
+        return self._administer("transfer_leadership", member, timeout=timeout)
+
+    def wait_for_leader(self, *, timeout: float | None = None) -> Deferred[int]:
+        """Wait until the node, or a member that the client asks, knows a leader; return its id.
+
+        Another node may lead by then. Only a command or a linearizable query finds out for certain.
+
+        :param timeout: seconds; by default there is no limit, and 0 checks once.
+        :raises DeadlineExceeded: if there was none in time.
+        """
+        return self._administer("wait_for_leader", timeout=timeout)
+
+    def snapshot(self, *, timeout: float | None = None) -> Deferred[LogPosition]:
+        """Make the node, or the member that the client asks, take a snapshot; return its position in the log.
+
+        :param timeout: seconds. At a node, there is no limit by default.
+        """
+        return self._administer("snapshot", timeout=timeout)
+
+    def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Deferred[Any]:
+        """Execute one of the methods above, unless the subclass overrides it."""
+        raise NotImplementedError
+
+
+def is_member(member: object) -> bool:
+    """Return whether this can be the id or the name of a member. Digits are no name: a path takes them for an id."""
+    if isinstance(member, str):
+        return bool(MEMBER_NAME.fullmatch(member)) and not member.isdecimal()
+    return type(member) is int and 0 < member < 1 << 63
+
+
+def check_member(member: object, *, is_new: bool = False) -> None:
+    """Refuse what cannot be the id or the name of a member, before it gets into a path or a message.
+
+    :param is_new: whether the node is to be added, for which every valid name will do.
+    :raises ValueError: if it is neither.
+    """
+    if not (is_member(member) or (is_new and name_rule(member) is None)):
+        raise ValueError(f"member must be an id, as a positive int, or a name, not {member!r}")
+
+
+def check_role(role: object) -> None:
+    """Refuse an unknown role of a new member.
+
+    :raises ValueError: unless it is ``voter`` or ``learner``.
+    """
+    if role not in ("voter", "learner"):
+        raise ValueError(f'role must be "voter" or "learner", not {role!r}')

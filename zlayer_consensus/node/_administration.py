@@ -1,0 +1,296 @@
+"""The methods of ``ConsensusNode`` that administer the node and its cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Any, Literal, cast
+
+from twisted.internet.defer import Deferred
+
+from .._member_calls import MemberCalls, check_member, check_role
+from .._util.timeouts import check_timeout
+from ..errors import (
+    DeadlineExceeded,
+)
+from ..raft import EntryKind, Membership, NewEntry
+from ..status import LogPosition, MembershipStatus
+from ..storage import ISnapshotReader
+from ._health._status import members_of
+from ._members import _operations as ops
+from ._members._admin import membership_of
+from ._parts import Parts
+from ._reading import Reading
+from ._runtime import Runtime
+from ._wait import wait_at_most
+
+_CHECK_BYTES = 16 << 10
+"""The size of the entry that proves that writes work: more than a jumbo frame."""
+
+
+class Administration(MemberCalls):
+    """A base of ``ConsensusNode``. A follower forwards changes to the leader, unless ``forward`` is False."""
+
+    _runtime: Runtime
+    _reading: Reading
+
+    def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
+        """See :meth:`MemberCalls.members <zlayer_consensus.MemberCalls.members>`."""
+
+        async def members(parts: Parts) -> MembershipStatus:
+            check_timeout(timeout)
+            return _status_of(parts.core.membership)
+
+        return self._runtime.task(members)
+
+    @property
+    def voter_ids(self) -> frozenset[int]:
+        """The voters of the effective configuration; both old and new while it is joint."""
+        return self._runtime.membership.all_voters
+
+    @property
+    def learner_ids(self) -> frozenset[int]:
+        """The members without a vote."""
+        return self._runtime.membership.learners
+
+    def add_member(
+        self,
+        member: int | str,
+        peer_address: str,
+        client_address: str = "",
+        *,
+        role: Literal["voter", "learner"] = "voter",
+        wait: bool = True,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[MembershipStatus]:
+        """See :meth:`MemberCalls.add_member <zlayer_consensus.MemberCalls.add_member>`."""
+
+        async def add(_parts: Parts) -> MembershipStatus:
+            check_role(role)
+            if role == "voter" and wait:
+                return await self._change(ops.AddVoter(member, peer_address, client_address), timeout, forward)
+            operation = ops.AddLearner(member, peer_address, client_address, wait, auto_promote=role == "voter")
+            return await self._change(operation, timeout, forward)
+
+        return self._runtime.task(add)
+
+    def promote_member(
+        self, member: int | str, *, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[MembershipStatus]:
+        """See :meth:`MemberCalls.promote_member <zlayer_consensus.MemberCalls.promote_member>`."""
+        return self._change(ops.AddVoter(member, None, ""), timeout, forward)
+
+    def move_member(
+        self,
+        member: int | str,
+        peer_address: str,
+        client_address: str = "",
+        *,
+        force: bool = False,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[MembershipStatus]:
+        """See :meth:`MemberCalls.move_member <zlayer_consensus.MemberCalls.move_member>`."""
+        return self._change(ops.ChangeAddress(member, peer_address, client_address, force), timeout, forward)
+
+    def replace_member(
+        self, member: int | str, peer_address: str = "", *, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[MembershipStatus]:
+        """See :meth:`MemberCalls.replace_member <zlayer_consensus.MemberCalls.replace_member>`."""
+        return self._change(ops.ReplaceMember(member, peer_address), timeout, forward)
+
+    def remove_member(
+        self,
+        member: int | str,
+        *,
+        retain: bool = False,
+        force: bool = False,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[MembershipStatus]:
+        """See :meth:`MemberCalls.remove_member <zlayer_consensus.MemberCalls.remove_member>`."""
+        if isinstance(member, int) and member in self.learner_ids and not retain:  # as a leader of 0.2.0 needs it
+            return self._change(ops.RemoveLearner(member), timeout, forward)
+        return self._change(ops.RemoveVoter(member, retain, force), timeout, forward)
+
+    def transfer_leadership(
+        self, member: int | str | None = None, *, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[int]:
+        """See :meth:`MemberCalls.transfer_leadership <zlayer_consensus.MemberCalls.transfer_leadership>`.
+
+        Meanwhile, proposals with ``forward=False`` fail with :class:`~zlayer_consensus.errors.TransferInProgress`.
+        """
+        return self._operate(ops.TransferLeadership(member), timeout, forward)
+
+    def wait_for_leader(self, *, timeout: float | None = None) -> Deferred[int]:
+        """See :meth:`MemberCalls.wait_for_leader <zlayer_consensus.MemberCalls.wait_for_leader>`."""
+        runtime = self._runtime
+        known = partial(runtime.observers.until, lambda status: status.leader_id is not None)
+        waiting = wait_at_most(timeout, runtime.clock, "a leader", known)
+        return waiting.addCallback(lambda status: cast(int, status.leader_id))
+
+    def snapshot(self, *, timeout: float | None = None) -> Deferred[LogPosition]:
+        """See :meth:`MemberCalls.snapshot <zlayer_consensus.MemberCalls.snapshot>`."""
+        runtime = self._runtime
+
+        async def take(parts: Parts) -> LogPosition:
+            check_timeout(timeout)
+            await parts.snapshots.request()
+            return runtime.metrics().snapshot or LogPosition(0, 0)
+
+        return wait_at_most(timeout, runtime.clock, "a snapshot", partial(runtime.task, take))
+
+    # The names of the Rust crate.
+
+    def add_learner(
+        self,
+        node_id: int | str,
+        peer_address: str,
+        client_address: str = "",
+        *,
+        blocking: bool = True,
+        auto_promote: bool = False,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[MembershipStatus]:
+        """:meth:`add_member` for a learner, under its name in the Rust crate.
+
+        :param blocking: whether to wait until it has caught up.
+        :param auto_promote: whether it then becomes a voter.
+        """
+        operation = ops.AddLearner(node_id, peer_address, client_address, blocking, auto_promote)
+        return self._change(operation, timeout, forward)
+
+    def add_voter(
+        self,
+        node_id: int | str,
+        peer_address: str,
+        client_address: str = "",
+        *,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[MembershipStatus]:
+        """:meth:`add_member` for a voter, under its name in the Rust crate."""
+        return self.add_member(node_id, peer_address, client_address, timeout=timeout, forward=forward)
+
+    def change_membership(
+        self,
+        voters: Iterable[int],
+        retain: bool = False,
+        force: bool = False,
+        *,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[MembershipStatus]:
+        """Make these members the voters, through a joint configuration.
+
+        :param retain: keep the voters that are left out as learners; else they are removed permanently.
+        :param force: make the change even if fewer than a quorum of the new voters are reachable.
+        """
+        return self._change(ops.ChangeMembership(sorted(set(voters)), retain, force), timeout, forward)
+
+    def _operate(self, operation: ops.Operation, timeout: float | None, forward: bool | None) -> Deferred[Any]:
+        hop = self._runtime.node.config.forward_proposals if forward is None else forward
+
+        async def operate(parts: Parts) -> Any:
+            _check_member_of(operation)
+            return await parts.admin.run(operation, timeout, hop)
+
+        return self._runtime.task(operate)
+
+    def _change(
+        self, operation: ops.Operation, timeout: float | None, forward: bool | None
+    ) -> Deferred[MembershipStatus]:
+        return self._operate(operation, timeout, forward).addCallback(membership_of).addCallback(_status_of)
+
+    # This node alone.
+
+    def trigger(self, what: str, upto: int | None = None) -> Deferred[None]:
+        """Manually trigger an action that normally happens automatically.
+
+        ``elect`` starts an election (pre-vote included), and ``heartbeat`` sends heartbeats. Both do nothing if the
+        node's role does not allow them. ``purge`` removes log entries up to index ``upto``, by default all, but keeps
+        those that no snapshot covers or that a running transfer needs. The Deferred fires at once.
+
+        :raises ValueError: if ``what`` is something else, or ``upto`` does not apply to it.
+        """
+        if what not in ("elect", "heartbeat", "purge"):
+            raise ValueError(f"{what!r} cannot be triggered; elect, heartbeat and purge can")
+        if upto is not None and what != "purge":
+            raise ValueError(f"upto is only for purge, not for {what}")
+
+        async def trigger(parts: Parts) -> None:
+            if what == "elect":
+                parts.driver.campaign()
+            elif what == "heartbeat":
+                parts.driver.heartbeat()
+            else:
+                parts.driver.purge(parts.core.last.index if upto is None else upto)
+
+        return self._runtime.task(trigger)
+
+    def backup(
+        self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[ISnapshotReader]:
+        """Take a snapshot on this node that includes every write acknowledged before this call.
+
+        Fires with a reader of the snapshot. The caller must close the reader; the snapshot is kept until then.
+
+        :param stale: whether to save all entries that this node knows to be committed, without asking the
+            leader. The latest writes may be missing.
+        :param timeout: seconds to wait for the leader's read index. There is no limit for the snapshot itself.
+        :raises DeadlineExceeded: like :meth:`ensure_linearizable`, which may also fail with ``Overloaded``.
+        :raises NotLeader: also if this node has no state yet, because no leader has ever sent it any.
+        :raises StorageFull: if there is no space for a snapshot.
+        """
+        return self._runtime.task(lambda parts: self._backup(parts, timeout, forward, stale))
+
+    async def _backup(self, parts: Parts, timeout: float | None, forward: bool | None, stale: bool) -> ISnapshotReader:
+        if not stale:
+            # Once the read index is applied here, a snapshot includes every acknowledged write.
+            await self._reading.read(None, timeout, forward)
+        else:
+            if not parts.core.commit_index:
+                raise parts.book.not_leader()
+            await parts.applier.when_applied(parts.core.commit_index)
+        await parts.snapshots.request()
+        return self._runtime.store.reader()
+
+    def check_writes(self, *, timeout: float | None = None) -> Deferred[int]:
+        """Check that writes through this node work; fires with the index of an entry that has gone through the log.
+
+        The entry changes nothing, but is larger than a network packet. A follower forwards it, and waits until it has
+        come back from the leader. The parameters and errors are those of :meth:`propose`.
+
+        :raises DeadlineExceeded: also if the entry was committed, but has not reached this node in time.
+        """
+        return self._runtime.task(lambda parts: self._check_writes(parts, timeout))
+
+    async def _check_writes(self, parts: Parts, timeout: float | None) -> int:
+        check_timeout(timeout)
+        config, clock = self._runtime.node.config, self._runtime.node.clock
+        seconds, started = timeout or config.effective_proposal_timeout, clock.seconds()
+        padding = bytes(min(_CHECK_BYTES, config.max_proposal_bytes))
+        proposal = parts.proposals.submit(NewEntry(padding, EntryKind.NOOP), seconds)
+        index: int = await proposal
+
+        def late(_result: object, _seconds: float) -> None:
+            raise DeadlineExceeded(f"receiving the committed entry {index}", seconds)
+
+        await parts.applier.when_applied(index).addTimeout(max(0.0, started + seconds - clock.seconds()), clock, late)
+        return index
+
+
+def _status_of(membership: Membership) -> MembershipStatus:
+    return MembershipStatus(members_of(membership), membership.joint)
+
+
+def _check_member_of(operation: ops.Operation) -> None:
+    match operation:
+        case ops.AddLearner(member) | ops.AddVoter(member, str()):
+            check_member(member, is_new=True)
+        case ops.AddVoter(member) | ops.RemoveVoter(member) | ops.ReplaceMember(member) | ops.ChangeAddress(member):
+            check_member(member)
+        case ops.TransferLeadership(target) if target is not None:
+            check_member(target)
