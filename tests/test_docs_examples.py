@@ -6,7 +6,6 @@ import contextlib
 import io
 import re
 import runpy
-import sys
 import textwrap
 from random import Random
 from typing import Any
@@ -17,7 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.disasters import back_up, restore
-from tests.kits.examples import EXAMPLES, example
+from tests.kits.examples import EXAMPLES, PROGRAMS, example
 from tests.kits.fake_cluster import ClientTestCase
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus import Application
@@ -30,7 +29,7 @@ from . import DOCS
 class ExamplesInDocumentationTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.pages = "\n".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
-        self.examples = {path.name: path.read_text(encoding="utf-8") for path in EXAMPLES.iterdir() if path.is_file()}
+        self.examples = {name: path.read_text(encoding="utf-8") for name, path in PROGRAMS.items()}
 
     def test_programs_in_pages_are_exact_copies_of_example_files(self) -> None:
         """Pages contain copies, because a code host does not render ``literalinclude``."""
@@ -38,17 +37,24 @@ class ExamplesInDocumentationTests(SynchronousTestCase):
         for block in re.findall(r'(?m)^\.\. code-block:: python\n\n(   """(?:.*\n)(?:\n|   .*\n)+)', self.pages):
             self.assertIn(textwrap.dedent(block).strip() + "\n", self.examples.values())
 
-    def test_every_example_is_shown_or_named_in_a_page(self) -> None:
-        shown = {name for name, code in self.examples.items() if textwrap.indent(code, "   ") in self.pages}
-        named = set(re.findall(r"\bexamples/(\w+\.\w+)", self.pages))
-        self.assertEqual(shown | named, set(self.examples))
+    def test_index_names_every_example_once_under_its_folder(self) -> None:
+        index = next(DOCS.rglob("examples.rst")).read_text(encoding="utf-8")
+        folders = re.findall(r"(?m)^``(\w+)/``.*\n((?:   .*\n)+)", index)
+        named = [EXAMPLES / folder / name for folder, lines in folders for name in re.findall(r"\* ``(\S+)``", lines)]
+        self.assertTrue(named)
+        self.assertEqual(sorted(named), sorted(PROGRAMS.values()))
+
+    def test_examples_that_pages_name_exist(self) -> None:
+        named = {EXAMPLES / each for each in re.findall(r"\bexamples/([\w/]+\.\w+)", self.pages)}
+        self.assertTrue(named)
+        self.assertEqual(named - set(PROGRAMS.values()), set())
 
 
 class ThreeCoresExampleTests(SynchronousTestCase):
     def test_raft_cores_elect_one_leader_and_commit_the_proposed_entry(self) -> None:
         printed = io.StringIO()
         with contextlib.redirect_stdout(printed):
-            names = runpy.run_path(str(EXAMPLES / "three_cores.py"))
+            names = runpy.run_path(str(EXAMPLES / "lower_level" / "three_cores.py"))
         states = names["states"]
         self.assertEqual(set(states), {1, 2, 3})
         for state in states.values():
@@ -63,7 +69,7 @@ class SimulationExampleTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_seat_application_passes_the_simulator(self) -> None:
         """Three of four runs must pass, because a run in which too little happens does not count as passed."""
-        names = runpy.run_path(str(EXAMPLES / "simulation.py"))
+        names = runpy.run_path(str(EXAMPLES / "lower_level" / "simulation.py"))
         report = names["simulate"](names["scenario"], seeds=range(1, 5))
         self.assertGreaterEqual(report.verdicts["passed"], 3)
 
@@ -151,11 +157,10 @@ class RemindersExampleTests(SynchronousTestCase):
 
 class NextNumberExampleTests(ClientTestCase):
     def test_concurrent_callers_get_different_numbers(self) -> None:
-        next_number = runpy.run_path(str(EXAMPLES / "next_number.py"))["next_number"]
+        next_number = runpy.run_path(str(EXAMPLES / "store" / "next_number.py"))["next_number"]
         numbers = [Deferred.fromCoroutine(next_number(self.client)) for _ in range(3)]
         self.wait(0)
         self.assertEqual(sorted(map(self.successResultOf, numbers)), [1, 2, 3])
 
 
-with patch.object(sys, "path", [str(EXAMPLES), *sys.path]):
-    TransportTests: Any = runpy.run_path(str(EXAMPLES / "test_transport.py"))["TcpNetworkTests"]
+TransportTests: Any = example("test_transport").TcpNetworkTests

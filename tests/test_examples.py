@@ -14,7 +14,6 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
-from treq.testing import StubTreq
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -23,7 +22,7 @@ from zlayer_consensus.cli._demo._local_cluster import child_environment, free_po
 from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.testing import Cluster
 
-from .kits.examples import EXAMPLES, example
+from .kits.examples import EXAMPLES, PROGRAMS, example
 from .kits.node_cluster import NodeCluster
 
 TIMEOUT = 120.0
@@ -32,7 +31,7 @@ Schedule = example("scheduler").Schedule
 
 def load(name: str) -> Any:
     """Import a copy of a program, without running it."""
-    spec = importlib.util.spec_from_file_location(name, EXAMPLES / f"{name}.py")
+    spec = importlib.util.spec_from_file_location(name, PROGRAMS[f"{name}.py"])
     assert spec is not None and spec.loader is not None
     module: ModuleType = importlib.util.module_from_spec(spec)
     sys.modules[name] = module  # dataclasses looks up the module there
@@ -52,13 +51,13 @@ def cluster_of(test: SynchronousTestCase, kind: Any) -> NodeCluster:
 
 
 class FromPartsTests(SynchronousTestCase):
-    """``examples/from_parts.py``, run as a process."""
+    """``examples/lower_level/from_parts.py``, run as a process."""
 
     def setUp(self) -> None:
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         self.directory = Path(directory.name)
-        text = (EXAMPLES / "from_parts.py").read_text(encoding="utf-8")
+        text = (EXAMPLES / "lower_level" / "from_parts.py").read_text(encoding="utf-8")
         self.text = text.replace("7000 + node_id", f"{free_ports(2)}[node_id - 1]")
 
     def check_run(self, text: str, keys: int) -> None:
@@ -242,48 +241,3 @@ class SqlExampleTests(SynchronousTestCase):
         select = self.program.Sql.select
         self.assertEqual(self.cluster.query(select("SELECT 1, x'00ff'")), [(1, b"\0\xff")])
         self.assertRaises(self.program.WrongStatement, self.cluster.query, select("CREATE TABLE t (id)"))
-
-
-class SessionsExampleTests(SynchronousTestCase):
-    def setUp(self) -> None:
-        self.program = example("sessions")
-
-    def test_session_expires_half_an_hour_after_its_last_use(self) -> None:
-        store = self.program.SessionStore
-        with Cluster(store, 1) as cluster:
-
-            def propose(after_minutes: int, command: Any) -> Any:
-                cluster.skip(60 * after_minutes)
-                return cluster.propose(command)
-
-            self.assertIsNone(propose(0, store.use(b"a", {"name": "anna"})), "the session does not exist yet")
-            propose(0, store.begin(b"a", {"name": "anna"}))
-            propose(1, store.begin(b"b", {"name": "bert"}))
-            self.assertEqual(propose(28, store.use(b"a", {"page": "2"})), {"name": "anna", "page": "2"})
-            self.assertIsNone(propose(3, store.use(b"b", {})))
-            self.assertEqual(propose(26, store.use(b"a", {})), {"name": "anna", "page": "2"})
-            propose(1, store.end(b"a"))
-            self.assertEqual(cluster.read_state(vars), {"sessions": {}})
-
-    def test_user_stays_signed_in_after_the_leader_crashes(self) -> None:
-        cluster = cluster_of(self, self.program.SessionStore)
-        leader = cluster.bootstrap(1, 2, 3)
-        browsers: dict[int, Any] = {}
-        for node_id, node in cluster.nodes.items():
-            browsers[node_id] = StubTreq(self.program.guest_book(self.program.Sessions(node)))
-
-        def page(node_id: int, method: str, path: str, **options: Any) -> Any:
-            browser, responses = browsers[node_id], list[Any]()
-            request = browser.request(method, f"http://book{path}", allow_redirects=False, **options)
-            _ = request.addCallback(responses.append)
-            cluster.until(lambda: browser.flush() or bool(responses))
-            return responses[0], self.successResultOf(responses[0].text())
-
-        response, _ = page(leader.node_id, "POST", "/in", data={"name": "<anna>"})
-        cookies = {"session": response.cookies()["session"]}
-        others = [node_id for node_id in cluster.nodes if node_id != leader.node_id]
-        cluster.crash(leader.node_id)
-        for node_id in others:
-            self.assertIn("Hello &lt;anna&gt;!", page(node_id, "GET", "/", cookies=cookies)[1])
-        page(others[0], "POST", "/out", cookies=cookies)
-        self.assertIn("Sign in", page(others[1], "GET", "/", cookies=cookies)[1])

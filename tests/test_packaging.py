@@ -148,7 +148,7 @@ class ApplicationImportTests(SynchronousTestCase):
             "import runpy, sys, tempfile\n"
             "from zlayer_consensus import InitialMember, aio, blocking, testing\n"
             "from zlayer_consensus.cli._demo._local_cluster import free_ports\n"
-            f"counter = runpy.run_path({str(ROOT / 'examples' / 'counter.py')!r})['Counter']\n"
+            f"counter = runpy.run_path({str(ROOT / 'examples' / 'embedded' / 'counter.py')!r})['Counter']\n"
             "peer, client = (f'127.0.0.1:{port}' for port in free_ports(2))\n"
             "with tempfile.TemporaryDirectory() as data:\n"
             "    with blocking.Node(1, [InitialMember(1, peer, client)], data, counter) as node:\n"

@@ -240,10 +240,10 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
     def test_http_requests_get_the_documented_responses(self) -> None:
-        self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {ROOT}/examples/next_number.py .")
+        self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {ROOT}/examples/store/next_number.py .")
 
     def test_example_programs_run_with_the_documented_commands(self) -> None:
-        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.{{py,tac}} ."
+        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*/*.{{py,tac}} ."
         fourth = f"""
             {STOP}
             for n in 1 2 3; do python embedding.py $n >counter$n.log & done
@@ -255,7 +255,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.follow("examples", "node", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
 
     def test_calls_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
-        before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/seats.py .
+        before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/classes/seats.py .
             zconsensus dev seats:Seats >dev.log &
             until grep -q 'is ready' dev.log; do sleep 0.2; done
         """
@@ -268,7 +268,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         text = PAGES["README"].read_text(encoding="utf-8")
         programs = re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text)
         [excerpt] = re.findall(r"(?s)```python\n(@.*?)```", text)
-        example = (ROOT / "examples" / "reminders.py").read_text(encoding="utf-8")
+        example = (ROOT / "examples" / "classes" / "reminders.py").read_text(encoding="utf-8")
         self.assertIn(" ".join(excerpt.split()), " ".join(example.split()))  # there, it is in a class
         self.assertEqual(len(programs) + 1, text.count("```python"))
         for name, code in programs:

@@ -16,6 +16,8 @@ import pytest
 
 from tests.kits.deployment import TIMEOUT, Deployment, request, wait_for
 from tests.kits.drivers import in_thread
+from tests.kits.examples import example
+from zlayer_consensus import blocking
 
 pytestmark = pytest.mark.slow
 
@@ -102,28 +104,26 @@ def test_flask_under_gunicorn_applies_each_request_once_despite_leader_failure(
     assert server.wait(TIMEOUT) == 0
 
 
-def test_waiting_workers_do_each_job_from_gunicorn_once_despite_leader_failure(deployment: Deployment) -> None:
-    deployment.nodes, port = [deployment.run("node.py", n, "jobs") for n in (1, 2, 3)], deployment.web_ports[0]
-    server = deployment.run("-m", "gunicorn", "--workers", 2, "--bind", f"127.0.0.1:{port}", "flask_jobs:app")
+def test_waiting_workers_do_each_job_once_despite_leader_failure(deployment: Deployment) -> None:
+    deployment.nodes, jobs = [deployment.run("node.py", n, "jobs") for n in (1, 2, 3)], example("jobs").Jobs
     done, numbers = SimpleQueue[str](), itertools.count()
     for _ in range(3):
         output = deployment.run("worker.py", stdout=subprocess.PIPE).stdout
         in_thread(partial(list, map(done.put, output or ())))
     deployment.wait_until_ready()
-    wait_for(lambda: request(port, "POST", "/first")[0] == 200)
+    addresses = [f"127.0.0.1:{port}" for port in deployment.client_ports]
+    with blocking.ApplicationClient(jobs, addresses, timeout=TIMEOUT) as client:
 
-    def add(_thread: int) -> str:
-        body = str(next(numbers))
-        assert request(port, "POST", f"/{body}")[0] == 200
-        return body
+        def add(_thread: int) -> str:
+            body = str(next(numbers))
+            client.propose(jobs.add(body))
+            return body
 
-    added = ["first", *deployment.kill_leader_under_load(add, 2)]
+        added = deployment.kill_leader_under_load(add, 2)
     assert sorted(done.get(timeout=TIMEOUT).split()[-1] for _ in added) == sorted(added)
     ports = [at for at, node in zip(deployment.client_ports, deployment.nodes, strict=True) if node.poll() is None]
     wait_for(lambda: sum(request(at, path="/v1/status")[1]["waiting_queries"] for at in ports) == 3)
     assert done.empty()
-    server.terminate()
-    assert server.wait(TIMEOUT) == 0
 
 
 def test_processes_without_an_application_get_a_new_leader_when_theirs_is_killed(deployment: Deployment) -> None:

@@ -23,7 +23,7 @@ from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.errors import AddressInUse
 from zlayer_consensus.storage import InlineExecutor, RealFileSystem
 
-TcpNetwork = runpy.run_path(str(ROOT / "examples" / "transport.py"))["TcpNetwork"]
+TcpNetwork = runpy.run_path(str(ROOT / "examples" / "lower_level" / "transport.py"))["TcpNetwork"]
 NOTES = function_application(
     list[str](), list.append, name="notes", types=zc.declare_raft_types(str, client_commands=str)
 )

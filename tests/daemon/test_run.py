@@ -33,7 +33,7 @@ class Program:
     """The README's program, in its own directory and with free ports."""
 
     def __init__(self, directory: str) -> None:
-        text = (EXAMPLES / "embedding.py").read_text(encoding="utf-8")
+        text = (EXAMPLES / "embedded" / "embedding.py").read_text(encoding="utf-8")
         ports = free_ports(6)
         self.peers, self.clients = ports[:3], ports[3:]
         for shown, taken in (("{7000 + n}", self.peers), ("{8000 + n}", self.clients)):
@@ -41,7 +41,7 @@ class Program:
             text = text.replace(shown, f"{{{taken}[n - 1]}}")
         self.directory = Path(directory)
         (self.directory / "program.py").write_text(text, encoding="utf-8")
-        shutil.copy(EXAMPLES / "counter.py", directory)
+        shutil.copy(EXAMPLES / "embedded" / "counter.py", directory)
         self.started: list[subprocess.Popen[str]] = []
 
     def start(self, number: int) -> subprocess.Popen[str]:
@@ -100,7 +100,7 @@ class ReadmeExampleTests(SynchronousTestCase):
 
     def test_example_matches_the_readme(self) -> None:
         for name in ("counter.py", "embedding.py"):
-            text = (EXAMPLES / name).read_text(encoding="utf-8")
+            text = (EXAMPLES / "embedded" / name).read_text(encoding="utf-8")
             self.assertIn(f"```python\n{text}```", (ROOT / "README.md").read_text(encoding="utf-8"))
 
     @pytest.mark.slow

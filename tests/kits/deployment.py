@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from tests import ROOT
+from tests.kits.examples import PROGRAMS
 from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 
 TIMEOUT = 120.0
@@ -58,7 +58,7 @@ class Deployment:
         ports = free_ports(9)
         self._peer_ports, self.client_ports, self.web_ports = ports[:3], ports[3:6], ports[6:]
         self.nodes: list[subprocess.Popen[str]] = []
-        programs = {path.name: path.read_text(encoding="utf-8") for path in (ROOT / "examples").glob("*.py")}
+        programs = {name: path.read_text(encoding="utf-8") for name, path in PROGRAMS.items()}
         for name, text in {**programs, "node.py": NODE}.items():
             moved = text.replace("7000 + n", f"{ports[:3]}[n - 1]").replace("8000 + n", f"{ports[3:6]}[n - 1]")
             (directory / name).write_text(moved, encoding="utf-8")

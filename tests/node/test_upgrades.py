@@ -6,7 +6,6 @@ import runpy
 from collections.abc import AsyncIterator, Iterator
 from copy import copy
 from dataclasses import field, make_dataclass
-from pathlib import Path
 from typing import Any
 
 from twisted.logger import capturedLogs, eventAsText
@@ -29,7 +28,6 @@ from zlayer_consensus.storage import ApplyContext, IStateMachine
 from ..kits.node_cluster import log_lines, problems_of
 from ._helpers import UpgradeTestCase
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
 OPERATIONS = {"add": 1, "multiply": 2}
 
 

@@ -190,7 +190,7 @@ class Dev:
         self.output = output
         command = [*ZCONSENSUS, "dev", application, f"--peer-port={peer}", f"--client-port={client}"]
         with output.open("wb") as file:
-            self.process = subprocess.Popen(command, cwd=EXAMPLES, stdout=file, stderr=file)
+            self.process = subprocess.Popen(command, cwd=EXAMPLES / "classes", stdout=file, stderr=file)
 
     def wait_for(self, pattern: str) -> Any:
         return wait_for(pattern, lambda: re.findall(pattern, self.output.read_text()))

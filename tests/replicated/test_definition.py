@@ -231,4 +231,4 @@ def test_importing_a_class_and_making_its_calls_loads_neither_the_node_nor_twist
         "import sys, jobs, seats; jobs.Jobs.claim(); seats.Seats.hold('A1', 'anna');"
         "print([name for name in ('twisted', 'apsw', 'zlayer_consensus.node') if name in sys.modules])"
     )
-    assert subprocess.check_output([sys.executable, "-c", program], cwd=EXAMPLES, text=True) == "[]\n"
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=EXAMPLES / "classes", text=True) == "[]\n"

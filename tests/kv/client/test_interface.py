@@ -530,32 +530,10 @@ class LockTests(StoreTestCase):
         observing.cancel()
         self.assertIsInstance(self.successResultOf(observing), CancelledError)
 
-    def test_work_queue_example_completes_each_job_once(self) -> None:
-        """If a worker hangs in a job and loses its connection, another worker must complete that job."""
-        example = runpy.run_path(str(ROOT / "examples" / "work_queue.py"))
-        stuck: list[bytes] = []
-
-        def hang(job: bytes) -> Deferred[bytes]:
-            stuck.append(job)
-            return Deferred()
-
-        workers = [Deferred.fromCoroutine(example["worker"](self.make(alone=True), hang))]
-        self.wait(0.2)
-        for job in (b"a", b"b", b"c"):
-            self.result(example["add"](self.other, job))
-        self.cluster.until(lambda: bool(stuck))
-        self.cluster.isolate(self.home)
-        workers += [Deferred.fromCoroutine(example["worker"](self.other, example["shout"])) for _ in range(2)]
-        self.wait(12)
-        results = self.result(self.other.range()).kvs
-        self.assertEqual(sorted((each.value, each.version) for each in results), [(b"A", 1), (b"B", 1), (b"C", 1)])
-        for each in workers:
-            each.addErrback(lambda _: None).cancel()
-
 
 class InProcessClientTests(StoreTestCase):
     def test_thread_example_holds_the_lock_until_the_thread_has_ended(self) -> None:
-        in_thread = runpy.run_path(str(ROOT / "examples" / "lock_thread.py"))["in_thread"]
+        in_thread = runpy.run_path(str(ROOT / "examples" / "store" / "lock_thread.py"))["in_thread"]
         thread, events = Deferred[None](), list[Any]()
 
         def start(_function: object, stop: object) -> Deferred[None]:

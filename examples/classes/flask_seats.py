@@ -19,9 +19,12 @@ def read(seat):
     return {"customer": client.query(Seats.customer(seat))}
 
 
-@app.errorhandler(ConsensusError)
+@app.errorhandler(DomainError)
 def refuse(error):
-    if isinstance(error, DomainError):
-        return {"error": str(error)}, 409
+    return {"error": str(error)}, 409
+
+
+@app.errorhandler(ConsensusError)
+def apologize(error):
     app.logger.error("%s", error)
     return {"error": "the seats are unavailable"}, 504 if error.may_have_happened else 503
