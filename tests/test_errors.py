@@ -192,11 +192,11 @@ class DocumentationTests(SynchronousTestCase):
         rows = re.findall(r":exc:`(\w+)`\n +- (.*)\n +- (.*)\n", PAGE.read_text(encoding="utf-8"))
         listed = {name: (codes, statuses) for name, codes, statuses in rows}
         kept = DomainError(CallFailed.code, "", {"exception": "KeyError", "text": ""})  # the result of a command
-        for error, kind in (*((each, type(each)) for each in one_of_each()), (kept, CallFailed)):
+        for error, name in [*((each, type(each).__name__) for each in one_of_each()), (kept, "CallFailed")]:
             response = ErrorResponses(None).response(error, None)  # this node knows no leader
-            codes, statuses = (each.rpartition(", or ")[2] for each in listed[kind.__name__])
+            codes, statuses = (each.rpartition(", or ")[2] for each in listed[name])
             code = getattr(error, "reason", "") if codes == "its ``reason``" else codes.strip("`")
-            self.assertEqual((json.loads(response.body)["code"], response.status), (code, int(statuses)), kind)
+            self.assertEqual((json.loads(response.body)["code"], response.status), (code, int(statuses)), name)
 
     def test_http_api_page_gives_each_error_the_status_that_its_class_declares(self) -> None:
         text = (DOCS / "reference" / "http-api.rst").read_text(encoding="utf-8")
