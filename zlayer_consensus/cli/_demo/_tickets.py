@@ -3,56 +3,56 @@
 import socket
 from dataclasses import dataclass, field
 
-import zlayer_consensus as zc
+from zlayer_consensus import Command, Replicated, command, current_task, query, task
 
 
 @dataclass
-class Tickets(zc.Replicated):
+class Tickets(Replicated):
     """Sells numbered tickets, and has receipts printed by another program."""
 
     sold: dict[str, int] = field(default_factory=dict)
     closed: list[str] = field(default_factory=list)
     printed: list[str] = field(default_factory=list)
 
-    @zc.command
+    @command
     def sell(self, customer: str) -> int:
         """Return the number of a new ticket."""
         self.sold[customer] = self.sold.get(customer, 0) + 1
         return self.count()
 
-    @zc.command
+    @command
     def close_account(self, customer: str) -> None:
         """Forget a customer, which fails halfway for one without tickets."""
         self.closed.append(customer)
         self.sold["former customers"] = self.sold.pop(customer) + self.sold.get("former customers", 0)
 
-    @zc.command
+    @command
     def order_receipt(self, printer_port: int) -> None:
         """Have a receipt printed."""
         self._print.enqueue(printer_port)
 
-    @zc.task
+    @task
     @staticmethod
-    def _print(port: int) -> zc.Command[None]:
+    def _print(port: int) -> Command[None]:
         with socket.create_connection(("127.0.0.1", port), timeout=60) as printer, printer.makefile() as reply:
-            printer.sendall(f"{zc.current_task().id}\n".encode())
+            printer.sendall(f"{current_task().id}\n".encode())
             return Tickets._printed(reply.read())
 
-    @zc.command
+    @command
     def _printed(self, receipt: str) -> None:
         self.printed.append(receipt)
 
-    @zc.query
+    @query
     def count(self) -> int:
         """Return how many tickets were sold."""
         return sum(self.sold.values())
 
-    @zc.query
+    @query
     def closed_accounts(self) -> list[str]:
         """Return the former customers."""
         return self.closed
 
-    @zc.query
+    @query
     def receipts(self) -> list[str]:
         """Return the receipts that were printed."""
         return self.printed
