@@ -139,7 +139,7 @@ def fragments() -> Iterator[tuple[str, int, CodeType]]:
 
 
 KNOWN = {
-    "others": dict.fromkeys(("node_id", "address", "log_store", "state_machine", "clock")),
+    "others": dict.fromkeys(("node_id", "peer_address", "log_store", "state_machine", "clock")),
     "read_counter": read_counter,
     "count_up": count_up,
     "open": mock_open(),

@@ -60,7 +60,7 @@ def simulated_subject(name: str, stack: ExitStack) -> Subject:
         "Cluster.aio_client": Waited(cluster.aio_client(), run),
         "ConsensusNode": Waited(cluster.node(1), lambda call: cluster.wait(call())),
     }
-    return subjects[name], cluster.start_node().address
+    return subjects[name], cluster.start_node().peer_address
 
 
 def real_subject(name: str, stack: ExitStack, directory: Path) -> Subject:
@@ -143,7 +143,7 @@ def test_impossible_and_invalid_calls_change_nothing(subject: Subject) -> None:
 
 def test_voter_that_is_added_without_waiting_gets_its_vote_later() -> None:
     with Cluster(Counter) as cluster:
-        added = cluster.add_member(4, cluster.start_node().address, wait=False)
+        added = cluster.add_member(4, cluster.start_node().peer_address, wait=False)
         assert added.learner_ids == {4}
         cluster.advance_until(lambda: cluster.members().voter_ids == {1, 2, 3, 4})
 

@@ -248,7 +248,7 @@ class PackageBoundaryTests(SynchronousTestCase):
             f"{path}:{line} {name}"
             for path, tree in modules(PACKAGE).items()
             for line, name in imports(path, tree)
-            if (parts := name.split("."))[0] == PACKAGE.name and parts[1] != Path(path).parts[1]
+            if (parts := name.split("."))[0] == PACKAGE.name and parts[1:2] != [Path(path).parts[1]]
             if any(part.startswith("_") for part in parts[2:])
         ]
         self.assertEqual(found, [])

@@ -34,7 +34,7 @@ async def start_node(reactor, node_id):
     port = 7000 + node_id
     node = zc.ConsensusNode(
         node_id=node_id,
-        address=f"127.0.0.1:{port}",
+        peer_address=f"127.0.0.1:{port}",
         types=TYPES,
         log_store=log_store,
         state_machine=state_machine,
@@ -57,7 +57,7 @@ async def main(reactor):
     print("node 1 reads:", await first.read_state(lambda state: state["greeting"]))
 
     if 2 not in first.voter_ids:
-        await first.add_voter(2, second.address)
+        await first.add_voter(2, second.peer_address)
     print("voters:", sorted(first.voter_ids))
     print("node 2 reads:", await second.read_state(lambda state: state["greeting"]))
 

@@ -33,7 +33,7 @@ class NonMemberTests(TestCase):
         self.addCleanup(self.network.stop)
         self.node = ConsensusNode(
             node_id=1,
-            address="127.0.0.1:1",
+            peer_address="127.0.0.1:1",
             config=ConsensusConfig(),
             log_store=MemLogStore(1),
             state_machine=MemStateMachine({"n": 0}, add),

@@ -182,7 +182,7 @@ class NodeCluster:
         )
         node = _SingleAttemptNode(
             node_id=node_id,
-            address=self.address(node_id),
+            peer_address=self.address(node_id),
             client_address=f"client{node_id}:{self.client_port}",
             name=self.names.get(node_id),
             config=ConsensusConfig(**{**self.settings, **settings}),

@@ -269,7 +269,7 @@ class ElectionTests(NodeTestCase):
             self.assertEqual(node.leader_id, self.leader.node_id)
             leader = node.serving.leader_member()
             assert leader is not None
-            self.assertEqual(leader.peer_address, self.leader.address)
+            self.assertEqual(leader.peer_address, self.leader.peer_address)
         self.assertEqual(self.leader.metrics().replication.keys(), {1, 2, 3} - {self.leader.node_id})
         self.assertTrue(self.leader.metrics().recovered)
         self.assertEqual(self.follower.metrics().replication, {})
@@ -347,7 +347,7 @@ class WallClockTests(NodeTestCase):
         reactor: Any = SimpleNamespace(seconds=time.time, callLater=wall.callLater)
         node = ConsensusNode(
             node_id=9,
-            address="node9:7000",
+            peer_address="node9:7000",
             log_store=MemLogStore(9),
             state_machine=self.cluster.make_machine(),
             network=self.cluster.network.endpoint("node9:7000"),

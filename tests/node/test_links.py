@@ -19,7 +19,7 @@ def drop_large(cluster: NodeCluster, node: ConsensusNode, max_bytes: int = 1400)
     """Make the links of a node drop all requests larger than ``max_bytes``."""
     for other in cluster.nodes.values():
         if other is not node:
-            for ends in ((node.address, other.address), (other.address, node.address)):
+            for ends in ((node.peer_address, other.peer_address), (other.peer_address, node.peer_address)):
                 cluster.network.link(*ends).max_bytes = max_bytes
 
 
@@ -95,7 +95,7 @@ class LargeRequestTests(NodeTestCase):
         checks: list[Deferred[Any]] = [node.check_writes() for node in cluster.nodes.values()]
         self.assertEqual(len({cluster.result(each) for each in checks}), 3)
         self.assertEqual(cluster.states(), [{}] * 3)
-        cluster.network.link(self.leader.address, broken.address).max_bytes = 9000
+        cluster.network.link(self.leader.peer_address, broken.peer_address).max_bytes = 9000
         cluster.result(other.check_writes())
         self.assertIn("receiving the committed entry", str(cluster.error(broken.check_writes())))
 

@@ -98,7 +98,7 @@ class TimeSliceTests(SynchronousTestCase):
         cluster.make_machine = make_machine
         leader = cluster.bootstrap(1, 2, 3)
         lagging = next(node_id for node_id, node in cluster.nodes.items() if node is not leader)
-        commands, path = applied[lagging - 1], (leader.address, cluster.address(lagging))
+        commands, path = applied[lagging - 1], (leader.peer_address, cluster.address(lagging))
         cluster.network.clog(*path)
         for number in range(6):
             cluster.result(gatherResults([leader.propose(f"{number}a"), leader.propose(f"{number}b")]))

@@ -369,7 +369,7 @@ class StopTests(SynchronousTestCase):
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1, 2, 3)
         node, other = cluster.followers()
-        cluster.network.cut(leader.address, node.address)
+        cluster.network.cut(leader.peer_address, node.peer_address)
         removing = node.remove_member(other.node_id)
         adding = node.propose(["add", "n", 1])
         cluster.clock.advance(0)
@@ -392,7 +392,7 @@ class StopTests(SynchronousTestCase):
         node = self.cluster.bootstrap(1)
         other = ConsensusNode(
             node_id=2,
-            address="x",
+            peer_address="x",
             log_store=MemLogStore(2),
             state_machine=self.cluster.make_machine(),
             network=self.cluster.network.endpoint("x"),

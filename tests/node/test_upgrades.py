@@ -235,7 +235,7 @@ class DeclaredTypesTests(UpgradeTestCase):
             _ = self.cluster.make(node_id).bootstrap(members)
         first = {"seed": self.cluster.leader().node_id}
         self.replace(1, release(other=1))
-        self.cluster.result(self.cluster.leader().add_learner(4, self.cluster.make(4).address))
+        self.cluster.result(self.cluster.leader().add_learner(4, self.cluster.make(4).peer_address))
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [first] * 4)
 
@@ -332,7 +332,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.install(limiter(2, [("key", bytes)]))
         for node_id in (4, 5):
             node = self.cluster.make(node_id)
-            self.cluster.result(leader.add_learner(node_id, node.address, blocking=False))
+            self.cluster.result(leader.add_learner(node_id, node.peer_address, blocking=False))
             self.assertIn("request.Take.key", str(self.cluster.result(node.when_stopped())))
             self.assertEqual(node.machine.state.count, 0)
             self.cluster.result(leader.remove_member(node_id))
@@ -405,9 +405,9 @@ class ApplicationNameTests(UpgradeTestCase):
         leader = self.cluster.bootstrap(1, 2, 3)
         self.install(self.other)
         node = self.cluster.make(4)
-        error = self.cluster.error(leader.add_learner(4, node.address), MembershipRefused)
+        error = self.cluster.error(leader.add_learner(4, node.peer_address), MembershipRefused)
         self.assertIn("node 4 runs other, and the cluster runs seats", str(error))
-        self.cluster.error(node.join([leader.address]), WrongApplication)
+        self.cluster.error(node.join([leader.peer_address]), WrongApplication)
         self.assertEqual(node.cluster_id, b"")
 
     def test_invalid_application_name_is_refused(self) -> None:

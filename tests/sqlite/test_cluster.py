@@ -260,7 +260,7 @@ class ThreadTests(TestCase):
         node = ConsensusNode(
             application=application,
             node_id=1,
-            address="one:1",
+            peer_address="one:1",
             log_store=zc.FileLogStore(directory, 1, reactor=reactor),
             state_machine=zc.FileStateMachine(directory, application.make_machine(), reactor=reactor),
             network=MemoryNetwork(self.reactor, Random(0)).endpoint("one:1"),

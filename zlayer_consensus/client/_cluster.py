@@ -12,6 +12,7 @@ from twisted.web.iweb import IAgent
 
 from .._member_calls import MemberCalls
 from .._util.clock import monotonic
+from ..status import LogPosition
 from ._cluster_calls import ClusterCalls
 from ._deferreds import ReactorThread, deferred_method
 from ._settings import KnownCluster, complete_settings
@@ -84,13 +85,19 @@ class ClusterClient(MemberCalls):
         client._cluster = self._cluster.at(address)
         return client
 
+    def snapshot(self, node_id: int | None = None, *, timeout: float | None = None) -> Deferred[LogPosition]:
+        """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member.
+
+        :param node_id: the id of the expected member. Any other member refuses with the reason ``target_mismatch``.
+        """
+        return self._administer("snapshot", node_id, timeout=timeout)
+
     def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Deferred[Any]:
         return Deferred.fromCoroutine(getattr(self._cluster, name)(*args, **kwargs))
 
     close = deferred_method(ClusterCalls.close, "_cluster")
     status = deferred_method(ClusterCalls.status, "_cluster")
     cluster = deferred_method(ClusterCalls.cluster, "_cluster")
-    snapshot = deferred_method(ClusterCalls.snapshot, "_cluster")
     create_cluster = deferred_method(ClusterCalls.create_cluster, "_cluster")
     check_writes = deferred_method(ClusterCalls.check_writes, "_cluster")
     backup = deferred_method(ClusterCalls.backup, "_cluster")

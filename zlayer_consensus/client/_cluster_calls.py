@@ -135,10 +135,7 @@ class ClusterCalls:
                 raise DeadlineExceeded("waiting for a leader", timeout or 0) from failure
 
     async def snapshot(self, node_id: int | None = None, *, timeout: float | None = None) -> LogPosition:
-        """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member.
-
-        :param node_id: the id of the expected member. Any other member refuses with the reason ``target_mismatch``.
-        """
+        """Make one member take a snapshot, unless it is another than ``node_id``; return the position."""
         body = json.dumps({} if node_id is None else {"id": node_id}).encode()
         request = Request("POST", "/v1/snapshot", body, JSON, is_long=True)
         return await self.send(request, timeout, Retry.NEVER, json_field("snapshot", LogPosition))

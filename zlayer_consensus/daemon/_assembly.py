@@ -124,7 +124,7 @@ def build_node(
     return ConsensusNode(
         application=application,
         node_id=config.node_id,
-        address=config.peer_address,
+        peer_address=config.peer_address,
         client_address=config.client_address,
         name=config.name or None,
         config=config.consensus,

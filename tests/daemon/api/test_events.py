@@ -204,7 +204,7 @@ class EventStreamTests(SynchronousTestCase):
         producer: Any = watcher.wire.producer
         producer.pauseProducing()
         node = self.cluster.make(4)
-        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
         self.cluster.run(5.0)
         self.assertEqual(watcher.take("state"), [])
         producer.resumeProducing()

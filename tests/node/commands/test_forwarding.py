@@ -59,7 +59,7 @@ class ForwardSpy:
         self.bytes: list[int] = []
         self.now = self.peak = 0
         self.respond: Callable[[ProposeRequest], Deferred[RpcReply]] | None = None
-        cluster.network.attach(node.address, self)
+        cluster.network.attach(node.peer_address, self)
         self.node_id = node.node_id
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
@@ -121,7 +121,7 @@ class ForwardingTests(NodeTestCase):
         cluster, node = self.cluster, self.follower
         cluster.network.default.delay, cluster.step = (0.0001, 0.0001), 0.0001
         # The quorum does not need this follower.
-        cluster.network.link(node.address, self.leader.address).delay = (0.0005, 0.0005)
+        cluster.network.link(node.peer_address, self.leader.peer_address).delay = (0.0005, 0.0005)
         for number in range(30):
             index, _ = cluster.result(node.propose_with_index(["set", "x", number]))
             self.assertEqual(node.metrics().last.index, index)
@@ -154,7 +154,7 @@ class ForwardingTests(NodeTestCase):
     def appended(self) -> list[int]:
         """Return a list that receives the number of entries in each later append request to one follower."""
         sizes: list[int] = []
-        target = self.follower.address
+        target = self.follower.peer_address
 
         def tap(address: str, _: Envelope, request: RpcRequest) -> None:
             if isinstance(request, AppendRequest) and request.entries and address == target:
@@ -373,7 +373,7 @@ class ForwardingTests(NodeTestCase):
         """Nothing is wrong with the requests, so a client must get an error after which it tries another member."""
         cluster, learner = self.cluster, self.cluster.make(4)
         cluster.result(learner.start())
-        cluster.result(self.leader.add_learner(4, learner.address))
+        cluster.result(self.leader.add_learner(4, learner.peer_address))
         cluster.settle()
         for voter in (each for each in cluster.followers() if each is not learner):
             cluster.isolate(voter)
@@ -418,7 +418,7 @@ class ForwardingTests(NodeTestCase):
     def test_follower_shutdown_fails_queued_proposals_and_gives_sent_ones_unknown_outcome(self) -> None:
         """A proposal that was sent may have reached the leader, but one that was still queued cannot have (J-45)."""
         node = self.follower
-        self.cluster.network.cut(node.address, self.leader.address)
+        self.cluster.network.cut(node.peer_address, self.leader.peer_address)
         waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(2000)]
         self.cluster.clock.advance(0)
         stopping = node.shutdown()

@@ -64,13 +64,13 @@ class OutcomeTests(NodeTestCase):
         old = self.leader
         follower = self.follower
         third = next(i for i in self.ids if i not in (old.node_id, follower.node_id))
-        self.cluster.network.partition([self.cluster.address(third)], [old.address, follower.address])
-        self.cluster.network.cut(follower.address, old.address)  # it gets the entry, its reply is lost
+        self.cluster.network.partition([self.cluster.address(third)], [old.peer_address, follower.peer_address])
+        self.cluster.network.cut(follower.peer_address, old.peer_address)  # it gets the entry, its reply is lost
         waiting = old.propose(["add", "n", 1], timeout=60.0)
         self.cluster.clock.advance(0)
         self.cluster.until(lambda: follower.metrics().last == old.metrics().last)
         self.cluster.network.heal()
-        self.cluster.network.partition([old.address], [self.cluster.address(third), follower.address])
+        self.cluster.network.partition([old.peer_address], [self.cluster.address(third), follower.peer_address])
         self.cluster.until(lambda: follower.is_leader and follower.metrics().leads)
         self.cluster.network.heal()
         self.assertEqual(self.cluster.result(waiting), 1)
@@ -102,7 +102,7 @@ class OutcomeTests(NodeTestCase):
     def test_lost_reply_to_forwarded_proposal_is_an_unknown_outcome(self) -> None:
         """The leader may have executed the command, so the follower must not send it again (J-42)."""
         node = self.follower
-        self.cluster.network.cut(self.leader.address, node.address)
+        self.cluster.network.cut(self.leader.peer_address, node.peer_address)
         waiting = node.propose(["add", "n", 1], timeout=1.0)
         self.cluster.error(waiting, OutcomeUnknown)
         self.cluster.network.heal()
@@ -114,15 +114,15 @@ class OutcomeTests(NodeTestCase):
         """The connection was refused, so the command cannot have been executed (J-42)."""
         node = self.follower
         # It keeps sending heartbeats, so it stays the leader.
-        self.cluster.network.detach(self.leader.address, silent=True)
+        self.cluster.network.detach(self.leader.peer_address, silent=True)
         self.cluster.error(node.propose(["add", "n", 1]), NotLeader)
-        self.cluster.network.attach(self.leader.address, self.leader)
+        self.cluster.network.attach(self.leader.peer_address, self.leader)
 
     def test_former_leader_refuses_forwarded_proposal_instead_of_forwarding_it_again(self) -> None:
         """The caller gets ``NotLeader`` with the id of the new leader, and the command is not executed."""
         old = self.leader
         node, other = self.cluster.followers()
-        self.cluster.network.cut(other.address, node.address)  # it does not learn of the new leader
+        self.cluster.network.cut(other.peer_address, node.peer_address)  # it does not learn of the new leader
         self.cluster.result(old.transfer_leadership(other.node_id))
         self.assertEqual(node.leader_id, old.node_id)
         error = self.cluster.error(node.propose(["add", "n", 1]), NotLeader)

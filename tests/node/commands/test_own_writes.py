@@ -15,7 +15,7 @@ from zlayer_consensus.testing._node_internals import NodeInternals
 class OwnWriteTests(NodeTestCase):
     def waiting_write(self, **options: Any) -> Deferred[Any]:
         """Return a write whose result has reached the follower, but whose entry is too large for the link."""
-        self.cluster.network.link(self.leader.address, self.follower.address).max_bytes = 1400
+        self.cluster.network.link(self.leader.peer_address, self.follower.peer_address).max_bytes = 1400
         write = self.follower.propose(["add", "n" * 2000, 7], **options)
         self.cluster.run(0.04, step=0.001)
         self.assertEqual(list(self.leader.machine.state.values()), [7])
@@ -26,7 +26,7 @@ class OwnWriteTests(NodeTestCase):
         """No further message is needed, whether the entry or the leader's reply reaches the follower first."""
         node, cluster = self.follower, self.cluster
         cluster.step = 0.001
-        cluster.network.link(self.leader.address, node.address).delay = (0.0, 0.01)
+        cluster.network.link(self.leader.peer_address, node.peer_address).delay = (0.0, 0.01)
         cluster.network.default.delay = (0.0, 0.001)
         for number in range(1, 31):
             started = cluster.clock.seconds()

@@ -47,11 +47,11 @@ class WaitForLeaderTests(NodeTestCase):
         for at_leader in (True, False):
             leader = self.cluster.leader()
             target, other = self.cluster.followers()
-            self.cluster.network.clog(leader.address, target.address)
+            self.cluster.network.clog(leader.peer_address, target.peer_address)
             transfer = leader.transfer_leadership(target.node_id)
             writes = [(leader if at_leader else other).propose(["add", str(at_leader), 1]) for _ in range(3)]
             self.cluster.run(0.5)
-            self.cluster.network.unclog(leader.address, target.address)
+            self.cluster.network.unclog(leader.peer_address, target.peer_address)
             self.assertEqual([self.cluster.result(write) for write in writes], [1, 2, 3])
             self.cluster.result(transfer)
             self.cluster.settle()
@@ -72,12 +72,12 @@ class WaitForLeaderTests(NodeTestCase):
         """Resending a write that the old leader refused would put it after one that the new leader has applied."""
         cluster, network = self.cluster, self.cluster.network
         node, target = cluster.followers()
-        network.clog(node.address, self.leader.address)
+        network.clog(node.peer_address, self.leader.peer_address)
         [first] = count(node, 1)
         cluster.run(0.05)
         cluster.result(self.leader.transfer_leadership(target.node_id))
         self.assertEqual(cluster.result(count(node, 1)[0]), 1)
-        network.unclog(node.address, self.leader.address)
+        network.unclog(node.peer_address, self.leader.peer_address)
         cluster.error(first, NotLeader, seconds=0.1)
 
     def test_node_refuses_writes_immediately_after_two_election_timeouts_without_leader(self) -> None:
@@ -103,7 +103,7 @@ class WaitForLeaderTests(NodeTestCase):
 
     def test_lost_write_neither_blocks_nor_overtakes_later_ones(self) -> None:
         cluster, node = self.cluster, self.follower
-        link = cluster.network.link(node.address, self.leader.address)
+        link = cluster.network.link(node.peer_address, self.leader.peer_address)
         link.delay = (20.0, 20.0)
         late = node.propose(["set", "k", "late"], timeout=600)
         cluster.run(0.02)
@@ -115,7 +115,7 @@ class WaitForLeaderTests(NodeTestCase):
     def test_large_write_on_a_slow_link_is_not_overtaken(self) -> None:
         """The follower holds back the next write, because the leader would refuse the large one if it came second."""
         cluster, node = self.cluster, self.follower
-        link = cluster.network.link(node.address, self.leader.address)
+        link = cluster.network.link(node.peer_address, self.leader.peer_address)
         link.delay = (3.0, 3.0)
         large = node.propose(["set", "k", "x" * 100_000], timeout=60)
         cluster.run(0.02)

@@ -68,13 +68,13 @@ class QuorumTests(LogTestCase):
     def test_learner_logs_loss_of_quorum_when_its_leader_is_gone(self) -> None:
         """A learner takes no part in elections, so it can only name its last leader as missing."""
         learner = self.cluster.make(4)
-        self.cluster.result(self.leader.add_learner(4, learner.address))
+        self.cluster.result(self.leader.add_learner(4, learner.peer_address))
         self.cluster.until(lambda: learner.metrics().ready)
         self.cluster.crash(self.leader.node_id)
         self.cluster.crash(self.follower.node_id)
         self.cluster.run(10.0)
         (message,) = self.logged("node 4 has had no quorum")
-        self.assertIn(f"Missing: node {self.leader.node_id} at {self.leader.address}, which led last", message)
+        self.assertIn(f"Missing: node {self.leader.node_id} at {self.leader.peer_address}, which led last", message)
 
     @pytest.mark.slow
     def test_ten_minutes_without_quorum_produce_only_a_few_log_lines(self) -> None:
@@ -141,7 +141,7 @@ class StartAndStopTests(LogTestCase):
         """A new learner that has heartbeats but no entries yet does not report that its leader is not responding."""
         node = self.cluster.make(4)
         with mock.patch.object(node.raft_service, "handle", self.without_entries(node.raft_service.handle)):
-            self.cluster.result(self.leader.add_learner(4, node.address, blocking=False))
+            self.cluster.result(self.leader.add_learner(4, node.peer_address, blocking=False))
             self.cluster.run(15.0)
             self.assertEqual(node.leader_id, self.leader.node_id)
         self.assertEqual(self.logged("has not responded"), [])
@@ -174,7 +174,7 @@ class SteppingDownTests(LogTestCase):
             self.logged("no longer leads"),
             [
                 f"info node {self.leader.node_id} no longer leads: it is handing over to "
-                f"node {target.node_id} at {target.address}"
+                f"node {target.node_id} at {target.peer_address}"
             ],
         )
 
@@ -221,7 +221,7 @@ class MembershipTests(LogTestCase):
     def test_adding_promoting_and_removing_are_logged_by_every_member(self) -> None:
         self.cluster.names[4] = "delta"
         node = self.cluster.make(4)
-        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
         self.assert_logged("node 4 (delta) at node4:7000 was added to the cluster as a learner. Voters: 1, 2, 3", 4)
         self.assert_logged("the members are node 1 at node1:7000, node 2 at node2:7000, node 3 at node3:7000", 1)
         self.cluster.result(self.leader.promote_member(4))
@@ -235,10 +235,10 @@ class MembershipTests(LogTestCase):
         """An address that was only planned is never reported as the previous one."""
         node = self.follower
         self.cluster.result(self.leader.move_member(node.node_id, "planned:7000", force=True))
-        self.assert_logged(f"node {node.node_id} at {node.address} is to move to planned:7000", 3)
+        self.assert_logged(f"node {node.node_id} at {node.peer_address} is to move to planned:7000", 3)
         self.cluster.network.attach("elsewhere:7000", node)
         self.cluster.result(self.leader.move_member(node.node_id, "elsewhere:7000"))
-        self.assert_logged(f"node {node.node_id} at elsewhere:7000 was at {node.address} before", 3)
+        self.assert_logged(f"node {node.node_id} at elsewhere:7000 was at {node.peer_address} before", 3)
 
     def test_restarted_node_logs_the_members(self) -> None:
         node_id = self.follower.node_id
@@ -252,7 +252,7 @@ class MembershipTests(LogTestCase):
 class PeerTests(LogTestCase):
     @pytest.mark.slow
     def test_node_logs_once_that_peer_is_unreachable_and_once_that_it_is_back(self) -> None:
-        away, address = self.follower.node_id, self.follower.address
+        away, address = self.follower.node_id, self.follower.peer_address
         self.cluster.isolate(self.follower)
         self.cluster.run(60.0)
         logged = self.logged(f"node {away} at {address} has not responded for 3 s: no reply within")

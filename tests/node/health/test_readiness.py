@@ -89,7 +89,7 @@ class ReadinessTests(NodeTestCase):
 
     def test_permanent_learner_becomes_ready(self) -> None:
         node = self.cluster.make(4)
-        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
         self.cluster.result(node.wait.ready(timeout=5.0))
 
     def test_learner_awaiting_promotion_is_not_ready_until_it_is_a_voter(self) -> None:
@@ -98,7 +98,7 @@ class ReadinessTests(NodeTestCase):
         self.cluster.network.default.delay = (0.05, 0.05)
         for node_id, add in ((4, self.leader.add_voter), (5, self._add_learner_for_promotion)):
             node = self.cluster.make(node_id)
-            adding = add(node_id, node.address)
+            adding = add(node_id, node.peer_address)
             self.cluster.until(lambda node=node: node.metrics().ready)  # type: ignore[misc]
             self.assertIn(node_id, self.leader.serving.membership.voters)
             self.assertFalse(

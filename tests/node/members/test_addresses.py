@@ -13,14 +13,14 @@ from .._helpers import member_in
 class AddressTests(NodeTestCase):
     def move(self, node: ConsensusNode, address: str) -> None:
         """Make a node reachable only at another address."""
-        self.cluster.network.detach(node.address)
+        self.cluster.network.detach(node.peer_address)
         self.cluster.network.attach(address, node)
 
     def twin(self, node: ConsensusNode, address: str) -> ConsensusNode:
         """Start a node with the same id and another data directory."""
         twin = ConsensusNode(
             node_id=node.node_id,
-            address=address,
+            peer_address=address,
             log_store=MemLogStore(node.node_id, random_bytes=lambda size: b"t" * size),
             state_machine=self.cluster.make_machine(),
             network=self.cluster.network.endpoint(address),
@@ -46,7 +46,7 @@ class AddressTests(NodeTestCase):
         self.move(node, "elsewhere:1")
         membership = self.cluster.result(self.leader.move_member(node.node_id, "elsewhere:1"))
         member = member_in(membership, node.node_id)
-        self.assertEqual((member.peer_address, member.former_address), ("elsewhere:1", node.address))
+        self.assertEqual((member.peer_address, member.former_address), ("elsewhere:1", node.peer_address))
         self.assertEqual((member.client_address, member.planned), (node.client_address, False))
         self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
@@ -62,8 +62,8 @@ class AddressTests(NodeTestCase):
 
     def test_address_change_is_refused_if_another_node_responds_there(self) -> None:
         non_member = self.cluster.make(4)
-        detail = self.refused(self.follower, "wrong_node", non_member.address)
-        self.assertEqual(detail, f"node 4 responds at {non_member.address}, not node {self.follower.node_id}")
+        detail = self.refused(self.follower, "wrong_node", non_member.peer_address)
+        self.assertEqual(detail, f"node 4 responds at {non_member.peer_address}, not node {self.follower.node_id}")
 
     def test_address_change_is_refused_if_node_there_has_another_data_directory(self) -> None:
         node = self.follower
@@ -86,18 +86,18 @@ class AddressTests(NodeTestCase):
 
     def test_client_address_that_differs_from_advertised_one_is_refused(self) -> None:
         node = self.follower
-        detail = self.refused(node, "wrong_address", node.address, self.leader.client_address)
+        detail = self.refused(node, "wrong_address", node.peer_address, self.leader.client_address)
         self.assertIn(
             f"says that clients reach it at {node.client_address}, not at {self.leader.client_address}", detail
         )
         newcomer = self.cluster.make(4)
-        adding = self.leader.add_voter(4, newcomer.address, self.leader.client_address)
+        adding = self.leader.add_voter(4, newcomer.peer_address, self.leader.client_address)
         self.assertEqual(self.cluster.error(adding, MembershipRefused).reason, "wrong_address")
         self.assertNotIn(4, self.leader.serving.membership.members)
 
     def test_client_address_of_new_voter_is_filled_in_automatically(self) -> None:
         newcomer = self.cluster.make(4)
-        self.cluster.result(self.leader.add_voter(4, newcomer.address))
+        self.cluster.result(self.leader.add_voter(4, newcomer.peer_address))
         self.cluster.result(self.leader.transfer_leadership(4))
         self.cluster.until(lambda: self.leader.leader_id == 4)
         error = self.cluster.error(self.leader.propose(["set", "a", 1], forward=False), NotLeader)
@@ -110,7 +110,7 @@ class AddressTests(NodeTestCase):
             changing = self.leader.move_member(node.node_id, address, "there:2", force=True)
             member = member_in(self.cluster.result(changing), node.node_id)
             self.assertEqual((member.peer_address, member.client_address, member.planned), (address, "there:2", True))
-            self.assertEqual(member.former_address, node.address)
+            self.assertEqual(member.former_address, node.peer_address)
         self.move(node, "elsewhere:1")
         self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
@@ -118,7 +118,7 @@ class AddressTests(NodeTestCase):
     def test_learner_with_planned_address_can_be_promoted(self) -> None:
         """The leader still reaches the learner at its current address, so a planned move does not block promotion."""
         node = self.cluster.make(4)
-        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
         self.cluster.result(self.leader.move_member(4, "planned:1", force=True))
         self.cluster.run(1.0)
         membership = self.cluster.result(self.leader.promote_member(4))
@@ -135,14 +135,14 @@ class AddressTests(NodeTestCase):
     def test_changing_back_to_current_address_withdraws_planned_address(self) -> None:
         node = self.follower
         self.cluster.result(self.leader.move_member(node.node_id, "planned:1", force=True))
-        member = member_in(self.cluster.result(self.leader.move_member(node.node_id, node.address)), node.node_id)
-        self.assertEqual((member.peer_address, member.former_address, member.planned), (node.address, "", False))
+        member = member_in(self.cluster.result(self.leader.move_member(node.node_id, node.peer_address)), node.node_id)
+        self.assertEqual((member.peer_address, member.former_address, member.planned), (node.peer_address, "", False))
 
     def test_followers_still_forward_writes_if_they_cannot_reach_new_address_of_leader(self) -> None:
         """The leader may verify an address that only it can reach, such as that of a local bridge."""
         self.cluster.network.attach("bridge:1", self.leader)
         for node in self.cluster.followers():
-            self.cluster.network.cut(node.address, "bridge:1")
+            self.cluster.network.cut(node.peer_address, "bridge:1")
         membership = self.cluster.result(self.leader.move_member(self.leader.node_id, "bridge:1"))
         self.assertEqual(member_in(membership, self.leader.node_id).peer_address, "bridge:1")
         self.cluster.run(10.0)

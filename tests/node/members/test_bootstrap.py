@@ -187,7 +187,7 @@ class BootstrapTests(SynchronousTestCase):
     def test_late_initial_member_learns_of_later_membership_changes(self) -> None:
         late = self.late_member()
         new = self.cluster.make(4)
-        self.cluster.result(self.cluster.leader().add_learner(4, new.address))
+        self.cluster.result(self.cluster.leader().add_learner(4, new.peer_address))
         self.cluster.result(late.bootstrap(self.members(1, 2, 3)))
         self.cluster.settle()
         self.assertEqual((late.voter_ids, late.learner_ids), ({1, 2, 3}, {4}))
@@ -252,38 +252,38 @@ class BootstrapTests(SynchronousTestCase):
 class JoinTests(NodeTestCase):
     def test_join_completes_when_node_is_added(self) -> None:
         node = self.cluster.make(4)
-        joining = node.join(["nowhere:1", self.leader.address])
+        joining = node.join(["nowhere:1", self.leader.peer_address])
         self.cluster.run(1.0)
         self.assertNoResult(joining)
         self.assertEqual(node.cluster_id, self.leader.cluster_id)
-        self.cluster.result(self.leader.add_voter(4, node.address))
+        self.cluster.result(self.leader.add_voter(4, node.peer_address))
         self.cluster.result(joining)
         self.cluster.result(node.join(["nowhere:1"]))
 
     def test_join_waits_until_contacted_node_has_a_cluster(self) -> None:
         first, second = self.cluster.make(5), self.cluster.make(6)
-        joining = second.join([first.address])
+        joining = second.join([first.peer_address])
         self.cluster.run(1.0)
         self.assertEqual(second.cluster_id, b"")
         self.cluster.result(first.bootstrap())
         self.cluster.until(lambda: second.cluster_id == first.cluster_id)
         self.cluster.until(lambda: first.metrics().leads)
-        self.cluster.result(first.add_learner(6, second.address))
+        self.cluster.result(first.add_learner(6, second.peer_address))
         self.cluster.result(joining)
 
     def test_joining_node_stays_with_first_cluster_it_finds(self) -> None:
         """Later calls of ``join`` or ``bootstrap`` cannot move it to another cluster (H-30)."""
         node = self.cluster.make(4)
-        joining = node.join([self.leader.address])
+        joining = node.join([self.leader.peer_address])
         self.cluster.run(1.0)
         other = self.cluster.make(5)
         self.cluster.result(other.bootstrap())
-        again = node.join([other.address])
+        again = node.join([other.peer_address])
         self.cluster.result(node.bootstrap())
         self.cluster.run(5.0)
         self.assertEqual(node.cluster_id, self.leader.cluster_id)
         self.assertEqual(node.metrics().last.index, 0)
-        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
         self.cluster.result(again)
         self.cluster.result(joining)
 

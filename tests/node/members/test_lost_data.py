@@ -125,7 +125,7 @@ class LostDataTests(LostDataTestCase):
         self.cluster.crash(victim)
         self.cluster.addresses[victim] = "new:7000"
         node = self.restart_empty(victim)
-        waiting = node.join([self.leader.address])
+        waiting = node.join([self.leader.peer_address])
         self.cluster.run(5.0)
         self.assertTrue([line for line in lines if f"zconsensus member replace {victim} new:7000" in line])
         error = self.cluster.error(self.leader.replace_member(victim), MembershipRefused)
@@ -140,7 +140,7 @@ class LostDataTests(LostDataTestCase):
         """``replace_member`` refuses to put a second machine in the place of a member that still runs with its data."""
         victim = self.follower.node_id
         second = self.cluster.make(9)
-        error = self.cluster.error(self.leader.replace_member(victim, second.address), MembershipRefused)
+        error = self.cluster.error(self.leader.replace_member(victim, second.peer_address), MembershipRefused)
         self.assertEqual(error.reason, "invalid")
         self.assertIn("has its data, and runs at", error.detail)
         self.assertEqual(self.leader.voter_ids, set(self.ids))
@@ -179,7 +179,7 @@ class LostDataTests(LostDataTestCase):
         self.cluster.result(self.leader.replace_member(victim))
         self.cluster.result(self.waiting)
         intruder = self.cluster.make(victim + 1000, log=MemLogStore(victim + 1000))
-        error = self.cluster.error(intruder.join([self.leader.address]), BootstrapMismatch)
+        error = self.cluster.error(intruder.join([self.leader.peer_address]), BootstrapMismatch)
         self.assertIn(f"the id {victim + 1000} belongs to node-{victim}", error.detail)
 
 
@@ -242,7 +242,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.cluster.make(6)
         self.cluster.result(self.leader.add_learner(6, self.cluster.address(6)))
         lines = log_lines(self)
-        joining = self.restart_empty(6).join([self.leader.address])
+        joining = self.restart_empty(6).join([self.leader.peer_address])
         self.cluster.result(joining)
         self.assertFalse([line for line in lines if "waits to be added" in line])
         self.assertEqual((self.leader.learner_ids, self.leader.voter_ids), ({1006}, set(self.ids)))

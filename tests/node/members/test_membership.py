@@ -33,7 +33,7 @@ class MembershipTests(NodeTestCase):
         """The blank node adopts the cluster on first contact, because the leader knows its incarnation."""
         self.fill()
         node = self.blank()
-        membership = self.cluster.result(self.leader.add_learner(4, node.address, "client4:8000"))
+        membership = self.cluster.result(self.leader.add_learner(4, node.peer_address, "client4:8000"))
         self.assertIsInstance(membership, MembershipStatus)
         self.assertEqual((membership.voter_ids, membership.learner_ids), ({1, 2, 3}, {4}))
         self.cluster.settle()
@@ -46,14 +46,14 @@ class MembershipTests(NodeTestCase):
         """The node is added as a learner, and promoted once it has caught up (H-44)."""
         self.fill()
         node = self.blank()
-        membership = self.cluster.result(self.leader.add_voter(4, node.address))
+        membership = self.cluster.result(self.leader.add_voter(4, node.peer_address))
         self.assertEqual((membership.voter_ids, membership.joint), ({1, 2, 3, 4}, False))
         self.cluster.settle()
         self.assertEqual(node.metrics().role, "follower")
 
     def test_membership_changes_are_forwarded_to_leader(self) -> None:
         node = self.blank()
-        membership = self.cluster.result(self.follower.add_voter(4, node.address))
+        membership = self.cluster.result(self.follower.add_voter(4, node.peer_address))
         self.assertEqual(membership.voter_ids, {1, 2, 3, 4})
         refused = self.cluster.error(self.follower.remove_member(9), MembershipRefused)
         self.assertEqual(refused.reason, "unknown_member")
@@ -65,15 +65,17 @@ class MembershipTests(NodeTestCase):
         """Adding a node by name is idempotent and can be requested at a follower, like adding it by id."""
         node = self.blank()
         for _ in range(2):
-            self.assertEqual(self.cluster.result(self.follower.add_learner("node-4", node.address)).learner_ids, {4})
+            self.assertEqual(
+                self.cluster.result(self.follower.add_learner("node-4", node.peer_address)).learner_ids, {4}
+            )
         self.assertEqual(self.cluster.result(self.follower.promote_member("node-4")).voter_ids, {1, 2, 3, 4})
-        self.assertIn(5, self.cluster.result(self.leader.add_voter("node-5", self.blank(5).address)).voter_ids)
+        self.assertIn(5, self.cluster.result(self.leader.add_voter("node-5", self.blank(5).peer_address)).voter_ids)
 
     def test_node_is_not_added_if_its_name_differs_from_the_given_one(self) -> None:
         node = self.blank()
-        refused = self.cluster.error(self.leader.add_voter("db-d", node.address), MembershipRefused)
+        refused = self.cluster.error(self.leader.add_voter("db-d", node.peer_address), MembershipRefused)
         self.assertEqual(refused.reason, "wrong_node")
-        self.assertEqual(refused.detail, f"node 4 (node-4) responds at {node.address}, not node db-d")
+        self.assertEqual(refused.detail, f"node 4 (node-4) responds at {node.peer_address}, not node db-d")
         self.assertEqual(
             self.cluster.error(self.leader.promote_member("db-d"), MembershipRefused).reason, "unknown_member"
         )
@@ -84,42 +86,42 @@ class MembershipTests(NodeTestCase):
         node = self.cluster.make(4)
         lagging = self.follower
         self.cluster.isolate(lagging)
-        self.cluster.result(self.leader.add_learner(4, node.address, "client4:8000"))
+        self.cluster.result(self.leader.add_learner(4, node.peer_address, "client4:8000"))
         self.assertNotIn(4, lagging.learner_ids)
         self.cluster.network.heal()
         membership = self.cluster.result(lagging.promote_member(4))
         self.assertEqual(membership.voter_ids, {1, 2, 3, 4})
         member = member_in(membership, 4)
-        self.assertEqual((member.peer_address, member.client_address), (node.address, "client4:8000"))
+        self.assertEqual((member.peer_address, member.client_address), (node.peer_address, "client4:8000"))
         self.assertEqual(self.cluster.error(lagging.promote_member(9), MembershipRefused).reason, "unknown_member")
 
     def test_adding_a_member_is_idempotent(self) -> None:
         """A caller may retry after an unknown outcome."""
         node = self.blank()
         for _ in range(2):
-            self.assertEqual(self.cluster.result(self.leader.add_learner(4, node.address)).learner_ids, {4})
+            self.assertEqual(self.cluster.result(self.leader.add_learner(4, node.peer_address)).learner_ids, {4})
         for _ in range(2):
-            self.assertEqual(self.cluster.result(self.leader.add_voter(4, node.address)).voter_ids, {1, 2, 3, 4})
+            self.assertEqual(self.cluster.result(self.leader.add_voter(4, node.peer_address)).voter_ids, {1, 2, 3, 4})
 
     def test_non_blocking_add_learner_does_not_wait_for_catch_up(self) -> None:
         node = self.blank()
-        adding = self.leader.add_learner(4, node.address, blocking=False)
+        adding = self.leader.add_learner(4, node.peer_address, blocking=False)
         self.cluster.until(lambda: node.node_id in self.leader.learner_ids)
-        self.cluster.network.partition([node.address], [self.leader.address])
+        self.cluster.network.partition([node.peer_address], [self.leader.peer_address])
         self.assertEqual(self.cluster.result(adding).learner_ids, {4})
 
     def test_slowly_responding_node_can_be_added_and_moved(self) -> None:
         """A node that has just started may take longer to respond than the heartbeat timeout allows."""
         node = self.blank()
-        self.cluster.network.link(self.leader.address, node.address).delay = (2.0, 2.0)
+        self.cluster.network.link(self.leader.peer_address, node.peer_address).delay = (2.0, 2.0)
         for _ in range(2):
-            adding = self.leader.add_learner(4, node.address, blocking=False)
+            adding = self.leader.add_learner(4, node.peer_address, blocking=False)
             self.assertEqual(self.cluster.result(adding).learner_ids, {4})
-        self.cluster.result(self.leader.move_member(4, node.address))
+        self.cluster.result(self.leader.move_member(4, node.peer_address))
 
     def test_promotion_waits_for_unreachable_learner(self) -> None:
         node = self.blank()
-        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
         self.cluster.isolate(node)
         self.cluster.run(5.0)
         promoting = self.leader.promote_member(4)
@@ -131,9 +133,9 @@ class MembershipTests(NodeTestCase):
     def test_add_voter_times_out_but_promotes_learner_once_it_catches_up(self) -> None:
         """The error says that the promotion is still pending (J-47)."""
         node = self.blank()
-        adding = self.leader.add_voter(4, node.address, timeout=3.0)
+        adding = self.leader.add_voter(4, node.peer_address, timeout=3.0)
         self.cluster.until(lambda: node.node_id in self.leader.learner_ids)
-        self.cluster.network.partition([node.address], [self.leader.address])
+        self.cluster.network.partition([node.peer_address], [self.leader.peer_address])
         self.assertIn("as soon as it has caught up", str(self.cluster.error(adding, OutcomeUnknown, seconds=4.0)))
         self.assertEqual((self.leader.voter_ids, self.leader.learner_ids), ({1, 2, 3}, {4}))
         self.cluster.network.heal()
@@ -144,8 +146,8 @@ class MembershipTests(NodeTestCase):
         other = self.blank(4)
         self.cluster.result(other.bootstrap())
         cases = (
-            (5, other.address, "wrong_node", "responds at node4:7000, not node 5"),
-            (4, other.address, "wrong_node", "a node of another cluster"),
+            (5, other.peer_address, "wrong_node", "responds at node4:7000, not node 5"),
+            (4, other.peer_address, "wrong_node", "a node of another cluster"),
             (5, "nowhere:1", "unreachable", "node 5 does not respond at nowhere:1: the connection was refused"),
         )
         for node_id, address, reason, detail in cases:
@@ -164,7 +166,7 @@ class MembershipTests(NodeTestCase):
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
         del self.cluster.nodes[node.node_id]
         back = self.cluster.make(node.node_id, log=MemLogStore(node.node_id))
-        for address in (back.address, "nowhere:1"):  # the address is never contacted
+        for address in (back.peer_address, "nowhere:1"):  # the address is never contacted
             error = self.cluster.error(self.leader.add_learner(node.node_id, address), MembershipRefused)
             self.assertEqual(error.reason, "tombstoned")
             self.assertIn("was used by a former member and can never be used again; 4 is free", error.detail)
@@ -281,7 +283,7 @@ class QuorumTests(NodeTestCase):
         for follower in self.cluster.followers():
             self.cluster.result(self.leader.remove_member(follower.node_id))
         node = self.cluster.make(4)
-        self.cluster.result(self.leader.add_learner(4, node.address))
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
         self.cluster.crash(4)
         self.cluster.run(0.6)
         error = self.cluster.error(self.leader.change_membership([self.leader.node_id, 4]), MembershipRefused)

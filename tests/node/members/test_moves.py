@@ -115,7 +115,7 @@ class AllMovedTests(MoveTestCase):
         """A member finds the leader among its join addresses, although they do not say which node is at each."""
         cluster = NodeCluster(self, seed=2)
         leader = cluster.bootstrap(1)
-        cluster.result(leader.add_learner(4, cluster.make(4).address))
+        cluster.result(leader.add_learner(4, cluster.make(4).peer_address))
         cluster.crash(1)
         cluster.crash(4)
         cluster.addresses = {1: "new1:7000", 4: "new4:7000"}
@@ -175,8 +175,8 @@ class OneMovedTests(MoveTestCase):
         self.cluster.addresses = {moved: "new:7000"}
         self.start(moved, self.listed(moved))
         new = self.cluster.make(4)
-        joined = new.join([leader.address, "new:7000"])
-        self.cluster.result(leader.add_learner(4, new.address))
+        joined = new.join([leader.peer_address, "new:7000"])
+        self.cluster.result(leader.add_learner(4, new.peer_address))
         self.cluster.result(joined)
         self.until_logged(**{f"_{moved}": "new:7000"})
 
@@ -184,20 +184,20 @@ class OneMovedTests(MoveTestCase):
         """A join address is not tried for other members once the log says which member it belongs to."""
         leader, known = self.cluster.leader(), self.cluster.followers()[0]
         new = self.cluster.make(4)
-        joined = new.join([known.address])
-        self.cluster.result(leader.add_learner(4, new.address))
+        joined = new.join([known.peer_address])
+        self.cluster.result(leader.add_learner(4, new.peer_address))
         self.cluster.result(joined)
         sought: set[str] = set()
-        network = self.cluster.network.endpoint(new.address)
+        network = self.cluster.network.endpoint(new.peer_address)
         call = network.call
 
         def note(address: str, envelope: Envelope, request: RpcRequest, *rest: Any) -> Deferred[RpcReply]:
-            if address == known.address:
+            if address == known.peer_address:
                 sought.add(envelope.target_name)
             return call(address, envelope, request, *rest)
 
         self.patch(network, "call", note)
-        self.cluster.network.detach(leader.address, silent=True)  # so that there is no new leader at once
+        self.cluster.network.detach(leader.peer_address, silent=True)  # so that there is no new leader at once
         self.stop(leader.node_id)
         self.cluster.error(new.propose(["time"], timeout=0.1), NotLeader)
         self.cluster.run(10.0)
@@ -222,7 +222,7 @@ class OneMovedTests(MoveTestCase):
             if node.node_id != moved:
                 self.cluster.result(node.bootstrap(self.listed(1, 2, 3)))
         self.cluster.run(20.0)
-        address = self.cluster.nodes[moved].address
+        address = self.cluster.nodes[moved].peer_address
         self.cluster.network.detach(address)
         _ = self.cluster.network.endpoint(address).stop()
         self.cluster.dead.append(self.cluster.nodes.pop(moved))
@@ -367,7 +367,7 @@ class ReplacedMemberTests(MoveTestCase):
         self.stop(down)
         new = self.cluster.make(4)
         leader = self.cluster.leader()
-        self.cluster.result(leader.add_learner(4, new.address))
+        self.cluster.result(leader.add_learner(4, new.peer_address))
         self.cluster.result(leader.change_membership({leader.node_id, 4, down}, force=True))
         back = self.start(down, self.listed(leader.node_id, down, 4))
         self.cluster.until(lambda: back.voter_ids == {leader.node_id, 4, down})

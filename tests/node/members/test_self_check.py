@@ -38,14 +38,14 @@ class OwnAddressTests(SynchronousTestCase):
     def test_unreachable_own_address_is_logged_once_and_retried(self) -> None:
         """The retries are rate limited, and the recovery is logged."""
         node = self.cluster.make(1)
-        self.cluster.network.detach(node.address)
+        self.cluster.network.detach(node.peer_address)
         self.cluster.run(600.0, step=0.1)
         (line,) = self.lines
         self.assertIn("node 1 cannot reach itself at node1:7000, its advertised address", line)
         self.assertIn("the connection was refused", line)
         self.assertIn("IPv4 or IPv6", line)
         self.assertTrue(5 <= len(self.checks) <= 16, self.checks)
-        self.cluster.network.attach(node.address, node)
+        self.cluster.network.attach(node.peer_address, node)
         self.cluster.run(61.0, step=0.1)
         self.assertEqual(self.lines[1:], ["node 1 reaches itself at node1:7000 now"])
         calls = len(self.checks)
@@ -55,7 +55,7 @@ class OwnAddressTests(SynchronousTestCase):
     def test_node_logs_that_another_node_responds_at_its_address(self) -> None:
         """The host name may resolve to another machine, or the port may belong to another node."""
         one, two = self.cluster.make(1), self.cluster.make(2)
-        self.cluster.network.attach(one.address, two)
+        self.cluster.network.attach(one.peer_address, two)
         self.cluster.run(5.0)
         (line,) = self.lines
         self.assertIn("node 2 responds at node1:7000, not node 1", line)

@@ -150,7 +150,7 @@ class SnapshotTests(NodeTestCase):
         del self.cluster.nodes[gone.node_id]
         self.fill(start=1000)
         node = self.cluster.make(4)
-        added = self.leader.add_voter(4, node.address)
+        added = self.leader.add_voter(4, node.peer_address)
         self.cluster.until(lambda: "it has received 0 % of a snapshot" in node.metrics().not_ready)
         self.cluster.result(added)
         self.cluster.settle()
@@ -185,7 +185,7 @@ class SnapshotTests(NodeTestCase):
         """The old leader gets a snapshot, which does not show whether its entry was committed (J-45)."""
         old = self.leader
         others = [i for i in self.ids if i != old.node_id]
-        self.cluster.network.partition([old.address], [self.cluster.address(i) for i in others])
+        self.cluster.network.partition([old.peer_address], [self.cluster.address(i) for i in others])
         waiting = old.propose(["set", "lost", 1], timeout=600.0)
         self.cluster.clock.advance(0)
         new = self.cluster.leader(others)

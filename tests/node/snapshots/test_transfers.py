@@ -62,7 +62,11 @@ class TransferCase(SynchronousTestCase):
             sizes = [size for size, _ in self.manifest(sender).parts]
             start = sum(sizes[: message.part]) + message.offset
             self.sent.append(Sent(sender, start, start + len(message.data)))
-        elif isinstance(message, SnapshotChunkReply) and source == self.leader.address and message.status == "continue":
+        elif (
+            isinstance(message, SnapshotChunkReply)
+            and source == self.leader.peer_address
+            and message.status == "continue"
+        ):
             self.confirmed = sum(size for size, _ in self.manifest(self.lead_id).parts[: message.part]) + message.offset
 
     def manifest(self, node_id: int) -> Any:
@@ -188,7 +192,7 @@ class PipelineTests(TransferCase):
     def transfer(self, delay: tuple[float, float]) -> float:
         """Return the seconds from the first chunk to the last."""
         self.size: int = self.manifest(self.lead_id).size
-        self.cluster.network.link(self.leader.address, self.cluster.address(self.behind)).delay = delay
+        self.cluster.network.link(self.leader.peer_address, self.cluster.address(self.behind)).delay = delay
         self.cluster.network.heal()
         self.cluster.until(lambda: bool(self.sent))
         start, self.most = self.cluster.clock.seconds(), 0

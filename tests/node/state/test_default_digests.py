@@ -85,7 +85,7 @@ class DigestEntryTests(DigestCase):
         self.write()
         self.assertEqual(self.wait(25), 2)
         self.cluster.result(self.leader.snapshot())
-        self.cluster.result(self.leader.add_learner(2, self.cluster.make(2).address))
+        self.cluster.result(self.leader.add_learner(2, self.cluster.make(2).peer_address))
         self.assertEqual(self.wait(25), 2)
         self.assert_all_agree()
 
@@ -223,7 +223,7 @@ class AlarmTests(DigestCase):
     def test_diverged_learner_raises_digest_alarm(self) -> None:
         self.start_cluster(1, 2)
         learner = self.cluster.make(3)
-        self.cluster.result(self.leader.add_learner(3, learner.address))
+        self.cluster.result(self.leader.add_learner(3, learner.peer_address))
         self.check_alarm(learner)
 
     def test_digest_alarm_moves_to_new_leader_after_leadership_transfer(self) -> None:

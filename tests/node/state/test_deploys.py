@@ -126,7 +126,7 @@ class ShutdownTests(DeployCase):
         leader = self.cluster.leader()
         self.cluster.result(leader.snapshot())
         new = self.cluster.make(2, None, MemStateMachine(seats.careless.make_machine()))
-        self.cluster.result(leader.add_learner(2, new.address))
+        self.cluster.result(leader.add_learner(2, new.peer_address))
         self.assertEqual((leader.metrics().purged, self.holder(new)), (0, "Ann"))
 
 
@@ -143,7 +143,7 @@ class RecordedDigestTests(DeployCase):
         self.start_cluster(1, 2)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(3)
-        self.cluster.result(leader.add_learner(3, new.address))
+        self.cluster.result(leader.add_learner(3, new.peer_address))
         self.cluster.settle()
 
         def awaited() -> list[int]:
@@ -232,7 +232,7 @@ class StartupCheckTests(DeployCase):
         self.start_cluster(1)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(2)
-        self.cluster.result(leader.add_learner(2, new.address))
+        self.cluster.result(leader.add_learner(2, new.peer_address))
         self.cluster.settle()
         self.kill(1, 2)
         node = self.start(2, seats.first)
@@ -243,7 +243,7 @@ class StartupCheckTests(DeployCase):
         self.start_cluster(1)
         self.compare()
         leader, new = self.cluster.leader(), self.cluster.make(2)
-        self.cluster.result(leader.add_learner(2, new.address))
+        self.cluster.result(leader.add_learner(2, new.peer_address))
         self.cluster.settle()
         [record] = filter(None, self.records(new))
         self.kill(1, 2)

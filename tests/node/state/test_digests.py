@@ -208,7 +208,7 @@ class ComparisonTests(DigestCase):
         self.asked.clear()
         self.compare()
         self.assertEqual(self.leader.metrics().last, last)
-        self.assertEqual({target for target, _ in self.asked}, {node.address for node in self.cluster.followers()})
+        self.assertEqual({target for target, _ in self.asked}, {node.peer_address for node in self.cluster.followers()})
 
     def test_diverged_leader_stops(self) -> None:
         wrong = self.leader
@@ -254,7 +254,7 @@ class ComparisonTests(DigestCase):
 
     def test_diverged_learner_stops(self) -> None:
         learner = self.cluster.make(4)
-        self.cluster.result(self.leader.add_learner(4, learner.address))
+        self.cluster.result(self.leader.add_learner(4, learner.peer_address))
         self.work()
         learner.machine.total += 1
         self.work()
@@ -264,14 +264,14 @@ class ComparisonTests(DigestCase):
 
     def test_diverged_member_stops_only_once_it_can_reach_a_majority(self) -> None:
         wrong, other = self.cluster.followers()
-        self.cluster.network.link(wrong.address, other.address).cut = True
+        self.cluster.network.link(wrong.peer_address, other.peer_address).cut = True
         wrong.machine.total += 1
         self.work()
         self.compare()
         self.compare()
         self.assertIn("differs from", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
-        self.cluster.network.reset_link(wrong.address, other.address)
+        self.cluster.network.reset_link(wrong.peer_address, other.peer_address)
         self.compare()
         self.assertIsInstance(self.cause(wrong), StateDiverged)
 
@@ -293,7 +293,7 @@ class ComparisonTests(DigestCase):
         self.patch(parts(self.leader).digests, "_set_alarm", judged.append)
         self.work()
         for peer in self.cluster.followers():
-            self.cluster.network.clog(peer.address, self.leader.address)
+            self.cluster.network.clog(peer.peer_address, self.leader.peer_address)
         self.cluster.until(lambda: bool(self.asked), seconds=11.0)
         self.cluster.until(lambda: not self.leader.is_leader)
         self.cluster.network.restore()
@@ -308,7 +308,7 @@ class KeptDigestsTests(DigestCase):
 
     def test_diverged_member_keeps_running_if_a_snapshot_has_replaced_its_state(self) -> None:
         node, other = self.cluster.followers()
-        self.cluster.network.link(node.address, other.address).cut = True
+        self.cluster.network.link(node.peer_address, other.peer_address).cut = True
         node.machine.total += 1
         self.work()
         self.compare()
@@ -319,9 +319,9 @@ class KeptDigestsTests(DigestCase):
             self.cluster.result(each.snapshot())
             self.cluster.result(each.trigger("purge"))
         self.cluster.network.heal()
-        self.cluster.network.link(node.address, other.address).cut = True
+        self.cluster.network.link(node.peer_address, other.peer_address).cut = True
         self.cluster.until(lambda: node.metrics().snapshot is not None)
-        self.cluster.network.reset_link(node.address, other.address)
+        self.cluster.network.reset_link(node.peer_address, other.peer_address)
         self.compare()
         self.compare()
         self.assertNotIn(wrong, self.kept(node))
@@ -433,7 +433,7 @@ class TwoNodesTests(DigestCase):
 
     def test_digest_of_learner_does_not_break_a_tie_between_voters(self) -> None:
         learner = self.cluster.make(3)
-        self.cluster.result(self.leader.add_learner(3, learner.address))
+        self.cluster.result(self.leader.add_learner(3, learner.peer_address))
         self.work()
         self.follower.machine.total += 1
         self.work()

@@ -249,11 +249,11 @@ class SessionTests(NodeTestCase):
         """A member that has not applied the registration yet waits for it."""
         cluster = self.cluster
         asking, late = cluster.followers()
-        cluster.network.clog(self.leader.address, late.address)
+        cluster.network.clog(self.leader.peer_address, late.peer_address)
         session = cluster.result(asking.register_session(owner="shop"))
         waiting = late.serving.session_owner(session)
         self.assertNoResult(waiting)
-        cluster.network.unclog(self.leader.address, late.address)
+        cluster.network.unclog(self.leader.peer_address, late.peer_address)
         self.assertEqual(cluster.result(waiting), "shop")
         self.assertEqual(self.successResultOf(late.serving.session_owner(session)), "shop")
         self.assertIsNone(cluster.result(late.serving.session_owner(session + 1)))

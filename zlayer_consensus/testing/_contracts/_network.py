@@ -538,7 +538,7 @@ class NetworkContract(Base):
         clock: Any = reactor
         node = ConsensusNode(
             node_id=node_id,
-            address=address,
+            peer_address=address,
             # Long enough to avoid elections on a busy machine.
             config=ConsensusConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000),
             log_store=MemLogStore(node_id),

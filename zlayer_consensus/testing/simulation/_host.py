@@ -480,7 +480,7 @@ class Process:
         return ConsensusNode(
             application=application,
             node_id=host.configured_id,
-            address=host.address,
+            peer_address=host.address,
             config=self._config(),
             log_store=self.log_store,
             state_machine=store,

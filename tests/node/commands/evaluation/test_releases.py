@@ -212,7 +212,7 @@ class DeployTests(ReleaseTestCase):
 
     def test_learner_with_a_new_release_is_not_ready_and_its_new_call_is_unknown(self) -> None:
         learner = self.restart(4, Second)
-        self.cluster.result(self.leader.add_learner(4, learner.address))
+        self.cluster.result(self.leader.add_learner(4, learner.peer_address))
         self.assertEqual(self.cluster.error(learner.propose(Second.buy("A1")), zc.UnknownCall).method, "buy")
         self.cluster.error(learner.wait.ready(timeout=5), DeadlineExceeded)
         self.assertEqual(learner.metrics().not_ready, "no member with its release has led yet")
