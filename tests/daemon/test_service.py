@@ -403,9 +403,19 @@ class GarbageCollectorTests(SynchronousTestCase):
             memory = 100 + connections
             clock.pump([2, 2])
         self.assertIsNotNone(cycle())
-        memory *= 2
+        connections, memory = 0, 2 * memory
         clock.advance(2)
         self.assertIsNone(cycle())
+
+    def test_full_collection_with_thousands_of_connections_waits_for_fourfold_growth_after_their_own(self) -> None:
+        clock, connections, memory, collected_at = Clock(), 0, 100, []
+        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: connections, lambda: (memory,))
+        connections = 12_000  # they are accepted long before all their requests are served
+        for memory in (110, 200, 400, 600, 610, 1200, 2300, 2500):
+            cycle = self.frozen_cycle()
+            clock.advance(2)
+            collected_at += [memory] * (cycle() is None)
+        self.assertEqual(collected_at, [2500])
 
     def test_first_memory_measurement_triggers_no_full_collection(self) -> None:
         clock, memory = Clock(), 0

@@ -250,6 +250,16 @@ class EtcdLimits(Limits):
         )
         self.assertGreater(self.admission.refused, 0)
 
+    def test_watches_of_a_revoked_token_keep_no_events_while_they_wait_to_be_aborted(self) -> None:
+        self.patch(_access, "abort_all", lambda *_arguments: None)  # thousands of others are aborted first
+        for _ in range(60):
+            self.watch_key("reader")
+        self.cluster.run(0.1)
+        self.revoke("reader")
+        self.assert_memory_is_bounded(
+            lambda: self.stores[self.lead.node_id].execute(ANYBODY, kv.Put(KEY, bytes(LARGE)))
+        )
+
 
 class Socket(Wire):
     """Like a real transport, it is full only after a large write, and is lost in the turn after an abort."""

@@ -133,6 +133,7 @@ class Stream(Resource):
             self._response.callback(self)
             await self._rendered
         if self._is_revoked():
+            del data  # it is not counted, and thousands of streams may wait here
             await Deferred[None]()  # until the abort cancels the task
         assert self._outflow is not None
         self._request.write(data)

@@ -42,6 +42,10 @@ _NOTHING_FREED: Final = 0.98
 _MORE_CONNECTIONS: Final = 1.2
 _FEW_CONNECTIONS: Final = 100
 """Growth is put down to connections if there are more than a few, and their number has grown by that factor."""
+_STILL_GROWING: Final = 1.05
+"""So is the growth that follows, while each measurement exceeds the last by this factor: their requests come later."""
+_MANY_CONNECTIONS: Final = 2000
+"""With more, which add 0.1 s to a collection, it always takes the largest growth."""
 _GROWTH_INTERVAL: Final = 2.0
 """Seconds between two measurements of the memory."""
 
@@ -139,21 +143,27 @@ def collect_on_growth(
     So cycles that were frozen while in use take a bounded share of the memory, and a level state causes no long pause.
     A growing state causes fewer, because a collection that has freed nothing is repeated only after more growth.
     Growth that comes with more connections does not count: thousands of them make the collection take a second, and
-    any client could cause that.
+    any client could cause that. For the same reason, it takes more growth while thousands are open.
 
     :param repeat: the node's method of this name.
     :param connections: returns the number of open connections.
     :param memory: returns measures of the process's memory. The growth of any one counts.
     """
     gc.freeze()
-    baseline, connected, growth = memory(), connections(), _GROWTH
+    baseline, connected, growth, is_connecting = memory(), connections(), _GROWTH, False
 
     def collect() -> None:
-        nonlocal baseline, connected, growth
-        used = memory()
-        if connections() > max(_FEW_CONNECTIONS, _MORE_CONNECTIONS * connected):
-            baseline, connected = tuple(map(max, baseline, used)), connections()
-        elif any(now > growth * before > 0 for now, before in zip(used, baseline, strict=True)):
+        nonlocal baseline, connected, growth, is_connecting
+        used, count = memory(), connections()
+
+        def has_grown(factor: float) -> bool:
+            return any(now > factor * before > 0 for now, before in zip(used, baseline, strict=True))
+
+        has_more = count > max(_FEW_CONNECTIONS, _MORE_CONNECTIONS * connected)
+        is_connecting = has_more or (is_connecting and has_grown(_STILL_GROWING))
+        if is_connecting:
+            baseline, connected = tuple(map(max, baseline, used)), max(count, connected)
+        elif has_grown(_MAX_GROWTH if count > _MANY_CONNECTIONS else growth):
             gc.unfreeze()
             gc.collect()
             gc.freeze()
