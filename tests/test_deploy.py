@@ -32,7 +32,7 @@ class DeployTests(SynchronousTestCase):
         texts = {name: (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES}
         for name, text in texts.items():
             self.assertIn(f".. code-block:: {LANGUAGES[name]}\n\n{textwrap.indent(text, '   ')}", pages, name)
-        for name in ("Containerfile", "compose.yaml", "kubernetes.yaml"):
+        for name in ("Containerfile", "Containerfile.fastapi", "compose.yaml", "kubernetes.yaml"):
             self.assertIn(f":download:`{name} <../deploy/{name}>`", pages)
 
     @pytest.mark.slow

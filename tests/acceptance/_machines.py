@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import json
 import os
@@ -10,10 +11,11 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-__all__ = ["Image", "Machine", "kill_machines", "private_network", "until"]
+__all__ = ["Image", "Machine", "expect", "kill_machines", "private_network", "until"]
 
 SOURCE = Path(__file__).parents[2]
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -24,6 +26,12 @@ NEW_NAMESPACES = 0x40000000 | 0x00020000
 
 T = TypeVar("T")
 _started: list[Machine] = []
+
+
+def expect(found: object, expected: object) -> None:
+    """Raise an error, which :func:`until` takes as a reason to try again, unless the values are equal."""
+    if found != expected:
+        raise OSError(f"expected {expected!r}, not {found!r}")
 
 
 def until(step: Callable[[], T]) -> T:
@@ -70,6 +78,15 @@ class Image:
         self.root = root
         self.command: list[str] = []
         self.environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+        self._build(containerfile)
+
+    def extended(self, containerfile: Path) -> Image:
+        """Return the image of a Containerfile that starts from this one. The two share their files."""
+        image = copy.deepcopy(self)
+        image._build(containerfile)
+        return image
+
+    def _build(self, containerfile: Path) -> None:
         for line in containerfile.read_text(encoding="utf-8").replace("\\\n", "").splitlines():
             if line and not line.startswith("#"):
                 print(line, flush=True)
@@ -82,6 +99,8 @@ class Image:
 
     def _execute(self, instruction: str, rest: str) -> None:
         match instruction:
+            case "FROM" if self.root.exists():
+                pass
             case "FROM":
                 suite = rest.removeprefix("debian:").removesuffix("-slim")
                 bootstrap = [
@@ -150,7 +169,8 @@ class Machine:
             (image.root / path[1:]).mkdir(parents=True, exist_ok=True)  # the root is read-only afterwards
             options.append(f"--bind={host_path}:{path}")
         hosts = "".join(f"10.0.0.{at} {each}\n" for at, each in enumerate(names, 1))
-        (image.root / "etc" / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}", encoding="utf-8")
+        (new := image.root / "etc" / "hosts.new").write_text(f"127.0.0.1 localhost\n{hosts}", encoding="utf-8")
+        new.replace(new.with_suffix(""))  # at once, because other machines may be reading it
         options += ["--read-only", *self._prefix, *command] if command else ["--boot"]
         environ = {**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
         self._process = subprocess.Popen(["systemd-nspawn", *options], stdin=subprocess.DEVNULL, env=environ)
@@ -178,19 +198,20 @@ class Machine:
         """Run a command in the container, and return its output."""
         return subprocess.run(self.command_inside(*command), check=True, stdout=subprocess.PIPE, text=True).stdout
 
-    def wait(self) -> int:
+    def wait(self, seconds: float = WAIT_TIMEOUT) -> int:
         """Wait for the machine to exit, and return its exit code."""
-        return self._process.wait(WAIT_TIMEOUT)
+        return self._process.wait(seconds)
 
     def kill(self) -> None:
         """Kill the machine if it is running. Its files are no longer in use afterwards."""
-        if self._process.poll() is None:
-            os.kill(self._leader, signal.SIGKILL)
-            self._process.wait()
+        self._signal(signal.SIGKILL)
+        self._process.wait()
 
-    def stop(self) -> int:
-        """
-        Send SIGTERM to process 1 as ``docker stop`` does, and return its exit code, which must arrive within 10 s.
-        """
-        os.kill(self._leader, signal.SIGTERM)
-        return self._process.wait(10)
+    def terminate(self) -> None:
+        """Send SIGTERM to process 1, as ``docker stop`` does."""
+        self._signal(signal.SIGTERM)
+
+    def _signal(self, number: int) -> None:
+        if self._process.poll() is None:
+            with suppress(ProcessLookupError, subprocess.CalledProcessError):  # process 1 has just exited
+                os.kill(self._leader, number)

@@ -6,6 +6,7 @@ neither Docker nor Kubernetes: this program reads their files, and does what the
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -14,36 +15,35 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import urllib.error
 import urllib.request
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import yaml
 
-from ._machines import SOURCE, Image, Machine, kill_machines, private_network, until
+from ._kubernetes import Kubernetes
+from ._machines import SOURCE, WAIT_TIMEOUT, Image, Machine, expect, kill_machines, private_network, until
 
 DEPLOY = SOURCE / "docs" / "deploy"
-CONFIG = ("--config", "/etc/zconsensus/node.toml")
 USER = 10001
-KUBECTL = f"""
-zconsensus() {{ {sys.executable} -m zlayer_consensus.cli "$@"; }}
-kubectl() {{  # only for: kubectl create secret generic NAME --from-file=PATH …
-    [ "$1" = create ] || return 0
-    mkdir -p "secrets/$4" && find "${{5#*=}}" -type f -exec cp {{}} "secrets/$4" ';'
-}}
+MIGRATION = """
+def add_a_thousand(data):
+    data["count"] += 1000
+
+
+@dataclass
+class Counter(zc.Replicated):
+    migrations = {"thousand": add_a_thousand}
 """
+"""The start of the class in the second release of the web server."""
 
 
 def zconsensus(*arguments: str) -> str:
     """Run a command on this machine; return what it prints."""
     command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
-
-
-def expect(found: object, expected: object) -> None:
-    if found != expected:
-        raise OSError(f"expected {expected!r}, not {found!r}")
 
 
 def systemd(image: Image) -> None:
@@ -106,109 +106,183 @@ def compose(image: Image) -> None:
         until(lambda name=name, test=service["healthcheck"]["test"]: machines[name].run(*test[1:]))  # type: ignore[misc]
     print(machines[status[3]].run(*status[4:]), flush=True)
     for machine in machines.values():
-        machine.stop()
+        machine.terminate()
+    for machine in machines.values():
+        expect(machine.wait(), 0)
 
 
 def kubernetes(image: Image) -> None:
-    """Run the pods of the StatefulSet with the documented Secrets. One pod is added later, and one loses its volume."""
-    objects = {each["kind"]: each for each in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text("utf-8"))}
+    """A web server with an embedded node in the pods of the StatefulSet, through the steps of the manual."""
+    site = Site(Kubernetes(image))
+    first_start(site)
+    deploy_a_migration(site, image.root / "srv" / "site" / "fastapi_counter.py")
+    grow(site)
+    shrink(site)
+    grow(site)
+    site.cluster.lose_volumes("zconsensus-1")
+    site.check(voters=5)
+    lose_all_volumes(site)
+
+
+class Site:
+    """The counter of ``examples/fastapi_counter.py`` in all pods."""
+
+    def __init__(self, cluster: Kubernetes) -> None:
+        self.cluster = cluster
+        self.least = self.most = 0
+        """The count is between these. They differ by the additions whose outcome is unknown."""
+
+    def request(self, pod: str, method: str) -> int:
+        """Return the count in the response of a pod."""
+        request = urllib.request.Request(f"http://{self.cluster.pods[pod].address}:9000/", method=method)
+        with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT) as response:
+            return int(response.read())
+
+    def add(self, pod: str) -> None:
+        """Add one at a pod, which must have every earlier addition."""
+
+        def attempt() -> int:
+            self.most += 1
+            return self.request(pod, "POST")
+
+        count = until(attempt)
+        if not self.least < count <= self.most:
+            raise SystemExit(f"{pod} has counted {count}, and not {self.least + 1} to {self.most}")
+        self.least = count
+
+    def check(self, voters: int) -> None:
+        """Wait until the cluster is healthy, with just these voters, and use every pod."""
+        self.cluster.wait_for("readinessProbe")
+        until(lambda: self.cluster.shell("kubectl exec zconsensus-0 -- zconsensus status --wait"))
+
+        def roles() -> list[str]:
+            members = json.loads(fetch(self.cluster.pods["zconsensus-0"], "/v1/members", "operator"))["members"]
+            return [each["role"] for each in members]
+
+        until(lambda: expect(roles(), ["voter"] * voters))
+        for pod in self.cluster.pods:
+            self.add(pod)
+
+
+def manual(mark: str) -> str:
+    """Return the first commands in ``deploy.rst`` that contain a text."""
     page = (SOURCE / "docs" / "howto" / "deploy.rst").read_text(encoding="utf-8")
-    certificates, tokens = (
-        next(block for block in re.findall(r"(?:^    .*\n)+", page, re.MULTILINE) if mark in block)
-        for mark in ("zconsensus certs members", "mkdir -m 700 tokens")
-    )
-    subprocess.run(["bash", "-e", "-c", KUBECTL + certificates + tokens], check=True)
-
-    names = [f"zconsensus-{ordinal}.members" for ordinal in range(4)]
-    pods = [pod(image, objects, names, ordinal) for ordinal in range(3)]
-    until(lambda: pods[0].run("zconsensus", "bootstrap", *CONFIG))
-    for each in pods:
-        until(lambda each=each: probe(objects, each))  # type: ignore[misc]
-    expect(
-        pods[0].run("sh", "-c", "ls /tls /members"),
-        "/members:\n\n/tls:\nauthority.pem\ncertificate.pem\ncrl.pem\nkey.pem\n",
-    )
-    scrape(pods[1])
-
-    configuration = objects["ConfigMap"]["data"]
-    last = configuration["node.toml"].splitlines()[-2]
-    fourth = last.replace("id = 3", "id = 4").replace("zconsensus-2", "zconsensus-3")
-    configuration["node.toml"] = configuration["node.toml"].replace(last, f"{last}\n{fourth}")
-    certificates = certificates.replace("zconsensus-2;", "zconsensus-3;")
-    subprocess.run(["bash", "-e", "-c", KUBECTL + certificates], check=True)
-    pods.append(pod(image, objects, names, 3))
-    until(lambda: pods[0].run("zconsensus", "member", "add", "zconsensus-3", f"{names[3]}:7001", *CONFIG))
-
-    pods[1].stop()
-    shutil.rmtree(Path("zconsensus-1", "data"))
-    pods[1] = pod(image, objects, names, 1)
-    print(pods[0].run("zconsensus", "status", "--wait", *CONFIG), flush=True)
-    for each in pods:
-        each.stop()
+    return next(str(block) for block in re.findall(r"(?:^    .*\n)+", page, re.MULTILINE) if mark in block)
 
 
-def pod(image: Image, objects: Mapping[str, Any], names: Sequence[str], ordinal: int) -> Machine:
-    """Start a pod of the StatefulSet as Kubernetes does."""
-    spec = objects["StatefulSet"]["spec"]["template"]["spec"]
-    name, group = f"zconsensus-{ordinal}", spec["securityContext"]["fsGroup"]
-    volumes = [{"name": "data", "emptyDir": {}}, *spec["volumes"]]
-    for volume in volumes:
-        path_on_host = Path(name, volume["name"])
-        path_on_host.mkdir(parents=True, exist_ok=True)
-        if "secret" in volume:
-            shutil.copytree(Path("secrets", volume["secret"]["secretName"]), path_on_host, dirs_exist_ok=True)
-        elif "configMap" in volume:
-            for file, text in objects["ConfigMap"]["data"].items():
-                (path_on_host / file).write_text(text, encoding="utf-8")
-        os.chown(path_on_host, 0, group)
-        path_on_host.chmod(0o2777 if "emptyDir" in volume else 0o2755)
-        for file in path_on_host.iterdir() if "emptyDir" not in volume else ():
-            os.chown(file, 0, group)
-            file.chmod(volume.get("secret", {}).get("defaultMode", 0o644) | 0o440)
-
-    def start(container: Mapping[str, Any]) -> Machine:
-        environment = {each["name"]: name for each in container.get("env", ())}  # each variable is the pod's name
-        mounts = {each["mountPath"]: Path(name, each["name"]).resolve() for each in container["volumeMounts"]}
-        command = container.get("command", image.command)
-        return Machine(image, name, ordinal + 1, names, command, environment, mounts, group)
-
-    for container in spec["initContainers"]:
-        expect(start(container).wait(), 0)
-    return start(spec["containers"][0])
+def edit(text: str, old: str, new: str) -> str:
+    """Replace a text that has to be there."""
+    if old not in text:
+        raise SystemExit(f"{old!r} is not in: {text}")
+    return text.replace(old, new)
 
 
-def probe(objects: Mapping[str, Any], machine: Machine) -> None:
-    """Ask a pod whether it is alive and ready, as Kubernetes does."""
-    container = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    for name in ("livenessProbe", "readinessProbe"):
-        get = container[name]["httpGet"]
-        url = f"{get['scheme'].lower()}://{machine.address}:{ports[get['port']]}{get['path']}"
-        urllib.request.urlopen(url, context=ssl._create_unverified_context()).close()
+def first_start(site: Site) -> None:
+    shutil.copy(DEPLOY / "kubernetes.yaml", ".")
+    site.cluster.shell(manual("zconsensus certs members") + manual("zconsensus bootstrap --config /etc"))
+    site.check(voters=3)
+    pod = site.cluster.pods["zconsensus-1"]
+    files = "/members:\n\n/tls:\nauthority.pem\ncertificate.pem\ncrl.pem\nkey.pem\n"
+    expect(pod.run("sh", "-c", "ls /tls /members"), files)
+    fetch(pod, "/metrics", "prometheus")
 
 
-def scrape(machine: Machine) -> None:
-    """Fetch the metrics as Prometheus does, by address and without checking the host name."""
+def deploy_a_migration(site: Site, program: Path) -> None:
+    """Roll out a new image as a StatefulSet does. The migration runs once, and the other pods go on serving."""
+    text = edit(program.read_text(encoding="utf-8"), "\n@dataclass\nclass Counter(zc.Replicated):\n", MIGRATION)
+    for path in (program, Path(program.name)):  # the second is for zconsensus restore
+        path.write_text(text, encoding="utf-8")
+    site.most += 1000
+    migrated = site.least + 1000
+    for pod, old in reversed(list(site.cluster.pods.items())):
+        site.cluster.restart(pod)
+        expect(old.wait(), 0)
+        site.cluster.wait_for("readinessProbe")
+        site.add("zconsensus-0")
+    site.check(voters=3)
+    expect(site.least > migrated, True)
+
+
+def grow(site: Site) -> None:
+    """Add two pods. The second time, their names are those of removed members."""
+    manifest = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
+    [third] = re.findall(r".*id = 3,.*\n", manifest)
+    entries = (edit(third, "id = 3", f"id = {n + 1}").replace("zconsensus-2", f"zconsensus-{n}") for n in (2, 3, 4))
+    manifest = edit(edit(manifest, third, "".join(entries)), "replicas: 3", "replicas: 5")
+    Path("kubernetes.yaml").write_text(manifest, encoding="utf-8")
+    certificates = edit(manual("zconsensus certs members"), "-0 zconsensus-1 zconsensus-2;", "-3 zconsensus-4;")
+    apply, add = manual("member add").split("\n", 1)
+    site.cluster.shell(certificates + apply)
+    site.cluster.wait_for("livenessProbe")
+    site.cluster.shell(add + edit(add, "zconsensus-3", "zconsensus-4"))
+    site.check(voters=5)
+
+
+def shrink(site: Site) -> None:
+    """Remove two pods. A web server ends with the exit code of its node, although it is process 1."""
+    steps = manual("member remove")
+    remove, rest = edit(edit(steps, "zconsensus-3", "zconsensus-4"), "replicas=3", "replicas=4").split("\n", 1)
+    site.cluster.shell(remove)
+    expect(site.cluster.pods["zconsensus-4"].wait(), 8)
+    site.cluster.shell(rest + steps)
+    site.check(voters=3)
+
+
+def lose_all_volumes(site: Site) -> None:
+    """The pods wait, and serve nothing, until a backup is restored."""
+    cluster = site.cluster
+    until(lambda: cluster.shell(manual("zconsensus backup -")))
+    saved = site.least, site.most
+    site.add("zconsensus-0")  # this one is lost
+
+    cluster.lose_volumes(*cluster.pods)
+    cluster.wait_for("livenessProbe")
+    until(lambda: expect(refusal(lambda: site.request("zconsensus-0", "POST")), 503))
+    for pod in cluster.pods:
+        expect(refusal(partial(cluster.probe, pod, "readinessProbe")), 503)
+        expect(json.loads(fetch(cluster.pods[pod], "/v1/status", "operator"))["cluster_id"], "")
+
+    steps = edit(manual("zconsensus restore"), "0 1 2", "0 1 2 3 4")
+    more = (f"--member {n + 1}=zconsensus-{n}.members:7001,zconsensus-{n}.members:8001,zconsensus-{n}" for n in (3, 4))
+    steps = edit(steps, "--yes", f"--yes --application fastapi_counter:Counter {' '.join(more)}")
+    cluster.shell(edit(steps, "zconsensus-1 zconsensus-2", "zconsensus-1 zconsensus-2 zconsensus-3 zconsensus-4"))
+    site.least, site.most = saved
+    site.check(voters=5)
+
+
+def refusal(request: Callable[[], object]) -> int | None:
+    """Return the HTTP status with which a request fails, or None if it succeeds."""
+    try:
+        request()
+    except urllib.error.HTTPError as error:
+        return error.code
+    return None
+
+
+def fetch(machine: Machine, path: str, client: str) -> bytes:
+    """Call a pod's node as Prometheus does, by address and without checking the host name."""
     context = ssl.create_default_context(cafile="members/zconsensus-0/authority.pem")
     context.check_hostname = False
-    token = Path("tokens", "prometheus").read_text(encoding="ascii").strip()
-    request = urllib.request.Request(f"https://{machine.address}:8001/metrics")
+    token = Path("tokens", client).read_text(encoding="ascii").strip()
+    request = urllib.request.Request(f"https://{machine.address}:8001{path}")
     request.add_header("Authorization", f"Bearer {token}")
-    urllib.request.urlopen(request, context=context).close()
+    with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT, context=context) as response:
+        return bytes(response.read())
 
 
 def main() -> None:
     """Make the image, then deploy clusters."""
     with tempfile.TemporaryDirectory() as directory:
         image = Image(Path(directory, "root"), DEPLOY / "Containerfile")
+        site = image.extended(DEPLOY / "Containerfile.fastapi")
         private_network()
-        for scenario in (compose, kubernetes, systemd):
+        for scenario, used in ((compose, image), (kubernetes, site), (systemd, image)):
             print(f"\n--- {scenario.__doc__}", flush=True)
             path_on_host = Path(directory, scenario.__name__)
             path_on_host.mkdir()
             os.chdir(path_on_host)
             try:
-                scenario(image)
+                scenario(used)
             finally:
                 kill_machines()
 
