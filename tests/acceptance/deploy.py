@@ -125,7 +125,7 @@ def kubernetes(image: Image) -> None:
 
 
 class Site:
-    """The counter of ``examples/fastapi_counter.py`` in all pods."""
+    """The counter of ``examples/embedded/fastapi_counter.py`` in all pods."""
 
     def __init__(self, cluster: Kubernetes) -> None:
         self.cluster = cluster
