@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
@@ -15,6 +16,7 @@ from twisted.internet.defer import CancelledError, Deferred
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, _TimedWorker, spend
 from tests.kits.turns import turn
+from zlayer_consensus._encoding.plain import make_container
 from zlayer_consensus._util.rights import ANYBODY
 from zlayer_consensus.daemon._api._application import ApplicationCalls
 from zlayer_consensus.daemon._api._json_calls import JsonCalls
@@ -109,6 +111,18 @@ class ConversionTests(LargeCallCase):
     def test_large_calls_and_results_in_json_are_converted_in_a_worker(self) -> None:
         for method in ("add", "echo"):
             self.assertEqual((len(json.loads(self.send_json(method, [{}] * MANY))), len(constructed)), (MANY, 0))
+
+    def test_other_threads_can_run_while_a_large_set_is_built(self) -> None:
+        """They can whenever Python code runs. One call of C code takes seconds if all items have the same hash."""
+        events: list[str] = []
+        former = sys.getprofile()
+        sys.setprofile(lambda _frame, event, _argument: events.append(event))
+        try:
+            made = make_container(set, list(range(MANY)))
+        finally:
+            sys.setprofile(former)
+        self.assertEqual(made, set(range(MANY)))
+        self.assertGreaterEqual(events.count("call"), MANY)
 
     def test_large_call_gets_the_same_error_as_a_small_one(self) -> None:
         for method in ("add", "echo", "wait"):
