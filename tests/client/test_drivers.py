@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import hashlib
 import os
+import random
 import re
 import select
 import shutil
@@ -214,6 +216,14 @@ def test_one_timeout_discards_all_connections_that_a_nat_has_dropped(
     relay.on_response = lambda data, _: data
     relay.forget()
     assert client.put("key", "", timeout=12).version == 2  # not enough for a doubled timeout at each connection
+
+
+def test_backup_arrives_whole_in_chunks(connect: Connect, relay: Relay) -> None:
+    client, chunks = connect(relay.address), list[bytes]()
+    client.put("large", random.Random(0).randbytes(1 << 20))
+    assert client.backup(chunks.append) == client.status().snapshot.index
+    data = b"".join(chunks)
+    assert len(chunks) > 1 and hashlib.sha256(data[:-32]).digest() == data[-32:]
 
 
 def test_calls_beyond_the_limit_wait_for_others_until_their_timeout(

@@ -236,7 +236,7 @@ class BackupResponseTests(ApiTestCase):
 
     def test_query_options_are_validated_and_passed_to_the_node(self) -> None:
         self.request("GET", "/v1/backup?timeout=7&forward=no")
-        self.assertEqual(("backup", 7.0, False, True), self.node.calls[-1])
+        self.assertEqual(("backup", 7.0, False, False), self.node.calls[-1])
         self.assert_error(self.request("GET", "/v1/backup?consistency=lease"), 400, "lease_reads_refused")
         self.assert_error(self.request("GET", "/v1/backup?force=yes"), 400, "unknown_option")
 
@@ -248,7 +248,7 @@ class BackupResponseTests(ApiTestCase):
         ):
             self.node.readers = [self.parts]
             backup = BackupFile(io.BytesIO(self.request("GET", f"/v1/backup?{option}").body))
-            self.assertEqual(("backup", None, None, linearizable), self.node.calls[-1])
+            self.assertEqual(("backup", None, None, not linearizable), self.node.calls[-1])
             self.assertEqual(stale_of, backup.header.stale_of)
 
     def test_failure_before_streaming_gives_an_ordinary_error_response(self) -> None:

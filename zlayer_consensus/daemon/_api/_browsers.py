@@ -68,8 +68,7 @@ class BrowserRules:
             raise ApiError(415, "unsupported_media_type", message)
 
     def _members(self) -> list[Any]:
-        ids = self._node.voter_ids | self._node.learner_ids
-        return [member for member in map(self._node.serving.membership.members.get, ids) if member is not None]
+        return list(self._node.serving.membership.members.values())
 
     def _member_hosts(self) -> set[str]:
         addresses = [address for each in self._members() for address in (each.peer_address, each.client_address)]
