@@ -74,11 +74,11 @@ class ClusterTests(SynchronousTestCase):
 
     def hold_changes(self, cluster: Any) -> tuple[int, HeldExecutor]:
         """Keep a follower in the middle of applying the job ``a``; return its id, and the thread that does so."""
-        follower = cluster.leader() % 3 + 1
+        follower = cluster.wait_for_leader() % 3 + 1
         cluster.advance(1)
         thread = machine_of(cluster.node(follower))._changes = HeldExecutor()
         self.addCleanup(thread.release)
-        cluster.at(cluster.leader()).propose(Jobs.add("a"))
+        cluster.at(cluster.wait_for_leader()).propose(Jobs.add("a"))
         cluster.advance_until(lambda: thread.calls)
         return follower, thread
 
@@ -133,14 +133,14 @@ class ClusterTests(SynchronousTestCase):
     def test_snapshots_and_linearizable_reads_wait_until_changes_are_applied(self) -> None:
         cluster = self.start(release())
         follower, thread = self.hold_changes(cluster)
-        node, leader = cluster.node(follower), cluster.leader()
+        node, leader = cluster.node(follower), cluster.wait_for_leader()
         snapshot, read = node.snapshot(), node.read_state(names)
         cluster.advance(2)
         self.assertNoResult(read)
         self.assertNoResult(snapshot)
         thread.release()
         cluster.wait(snapshot)
-        self.assertEqual((cluster.wait(read), cluster.leader()), (["a"], leader))
+        self.assertEqual((cluster.wait(read), cluster.wait_for_leader()), (["a"], leader))
 
     @pytest.mark.slow
     def test_leaders_snapshot_is_installed_only_after_the_changes_are_applied(self) -> None:
@@ -148,7 +148,7 @@ class ClusterTests(SynchronousTestCase):
         follower, thread = self.hold_changes(cluster)
         node = cluster.node(follower)
         cluster.partition([follower])
-        cluster.at(cluster.leader()).propose(Jobs.add("b"))
+        cluster.at(cluster.wait_for_leader()).propose(Jobs.add("b"))
         cluster.advance(60)
         cluster.wait(cluster.node().snapshot())
         cluster.advance(5)
@@ -175,10 +175,10 @@ class ClusterTests(SynchronousTestCase):
         cluster.propose(Jobs.add("a"))
         cluster.advance(1)
         cluster._replicas.is_enabled = False  # it would notice the difference before the nodes do
-        node = cluster.node(cluster.leader() % 3 + 1)
+        node = cluster.node(cluster.wait_for_leader() % 3 + 1)
         machine_of(node)._writer.run("INSERT INTO jobs (name) VALUES ('b')")
         for name in "bc":
-            cluster.at(cluster.leader()).propose(Jobs.add(name))
+            cluster.at(cluster.wait_for_leader()).propose(Jobs.add(name))
         cluster.advance(5)
         self.assertIn("INSERT INTO jobs (name, token)", node.metrics().release.unfit)
         self.assertEqual((node.metrics().stopped, machine_of(node).read(names)), (False, ["a", "b"]))
@@ -227,7 +227,7 @@ class ClusterTests(SynchronousTestCase):
         cluster = self.start(release())
         cluster._replicas.is_enabled = False  # it would notice the difference before the nodes do
         cluster.advance(1)
-        machine = machine_of(cluster.node(cluster.leader() % 3 + 1))
+        machine = machine_of(cluster.node(cluster.wait_for_leader() % 3 + 1))
         machine._writer.run("INSERT INTO jobs (name) VALUES ('only here')")
         cluster.propose(Jobs.add("a"))
         cluster.advance_until(lambda: (digest := cluster.node().metrics().digest) and digest.alarms, 300)
