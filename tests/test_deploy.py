@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import textwrap
@@ -21,19 +22,14 @@ from zlayer_consensus.tls import CertificateAuthority
 from . import DOCS
 
 DEPLOY = DOCS / "deploy"
-LANGUAGES = {"prometheus.yml": "yaml", "patroni.yml": "yaml"}
-"""The files that a page shows, with the language of their block."""
 
 
 class DeployTests(SynchronousTestCase):
     def test_documentation_quotes_or_links_each_deployment_file(self) -> None:
-        names = ("howto/deploy.rst", "reference/metrics.rst", "howto/postgresql.rst")
-        pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in names)
-        texts = {name: (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES}
-        for name, text in texts.items():
-            self.assertIn(f".. code-block:: {LANGUAGES[name]}\n\n{textwrap.indent(text, '   ')}", pages, name)
-        for name in ("Containerfile", "Containerfile.fastapi", "compose.yaml", "kubernetes.yaml"):
-            self.assertIn(f":download:`{name} <../deploy/{name}>`", pages)
+        pages = "".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
+        linked = set(re.findall(r"<\.\./deploy/(\S+)>`", pages))
+        quoted = {path.name for path in DEPLOY.iterdir() if textwrap.indent(path.read_text("utf-8"), "   ") in pages}
+        self.assertEqual(linked | quoted, {path.name for path in DEPLOY.iterdir()})
 
     @pytest.mark.slow
     def test_compose_file_matches_the_compose_schema(self) -> None:

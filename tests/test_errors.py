@@ -208,8 +208,8 @@ class DocumentationTests(SynchronousTestCase):
                 if code in known:
                     self.assertIn(str(known[code]), statuses.split(", "), code)
 
-    def test_troubleshooting_page_lists_every_exit_code(self) -> None:
-        text = " ".join((DOCS / "howto" / "troubleshooting.rst").read_text(encoding="utf-8").split())
+    def test_problems_page_lists_every_exit_code(self) -> None:
+        text = " ".join((DOCS / "reference" / "problems.rst").read_text(encoding="utf-8").split())
         for code in ExitCode:
             self.assertIn(f"* - {int(code)} - {code.meaning[0].upper()}{code.meaning[1:]}. - ", text)
 

@@ -29,26 +29,6 @@ PACKAGES = ("", ".client", ".kv", ".errors", ".node", ".storage", ".network", ".
 OBJECTS = {"node": ConsensusNode, "client": KeyValueClient, "core": RaftCore}
 
 
-def read_counter(files: Any) -> int:
-    """Return the last number that :func:`count_up` wrote."""
-    files.sync_dir("/")  # the process that wrote it may have died before syncing
-    return int(files.read("/count", 0, 9)) if files.exists("/count") else 0
-
-
-def count_up(files: Any) -> int:
-    """Increment a counter on a disk that may fail at any moment. The page about crashes uses this."""
-    number = read_counter(files) + 1
-    if files.exists("/new"):
-        files.remove("/new")
-    file = files.create("/new")
-    file.write(0, b"%d" % number)
-    file.sync()
-    file.close()
-    files.rename("/new", "/count")
-    files.sync_dir("/")
-    return number
-
-
 class Anything:
     """
     A stand-in for anything that a fragment does not define. It has every attribute, and can be called and awaited.
@@ -140,8 +120,6 @@ def fragments() -> Iterator[tuple[str, int, CodeType]]:
 
 KNOWN = {
     "others": dict.fromkeys(("node_id", "peer_address", "log_store", "state_machine", "clock")),
-    "read_counter": read_counter,
-    "count_up": count_up,
     "open": mock_open(),
     "Query": Query,
 }

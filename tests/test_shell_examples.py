@@ -24,7 +24,7 @@ from tests.kits.shell_blocks import PAGES, blocks, examples
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
 
-from . import ROOT
+from . import DOCS, ROOT
 
 SKIPPED = re.compile(
     r"\b(docker|kubectl|control-plane|etcdctl|make|m pip|m venv|ssh -L|tests\.\w+|zlayer_consensus\.testing\.\w+)\b"
@@ -240,7 +240,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
     def test_http_requests_get_the_documented_responses(self) -> None:
-        self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {ROOT}/examples/store/next_number.py .")
+        self.follow("http-api", "etcd-protocol", "client", before=f"{PLAIN}cp {ROOT}/examples/store/next_number.py .")
 
     def test_example_programs_run_with_the_documented_commands(self) -> None:
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*/*.{{py,tac}} ."
@@ -284,6 +284,12 @@ class DocumentedCommandTests(SynchronousTestCase):
         for page in PAGES:
             if not all(SKIPPED.search(command) for command, _ in examples(page)):
                 self.assertRegex(source, f'"{page}("| before )')
+
+
+class PageNameTests(SynchronousTestCase):
+    def test_no_two_pages_have_the_same_name(self) -> None:
+        """The tests find a page by its name alone, and would leave out the other one."""
+        self.assertEqual(set(PAGES.values()), {ROOT / "README.md", *DOCS.rglob("*.rst")})
 
 
 class MovedKeysTests(SynchronousTestCase):

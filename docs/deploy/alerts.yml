@@ -17,7 +17,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} does not respond"
-          runbook: "Exit codes (docs/howto/troubleshooting.rst)"
+          runbook: "Exit codes (docs/reference/problems.rst)"
 
       # Unlike the rule above, these two also see a member that Prometheus no longer looks for, as after scaling down.
       - alert: ZconsensusNoSpareVoter
@@ -107,7 +107,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clients of {{ $labels.instance }} are at or near a limit that they share: {{ $labels.kind }}"
-          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusSlowDisk
         expr: >-
@@ -134,7 +134,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} pauses for {{ $value | humanizeDuration }} again and again"
-          runbook: "Overload (docs/howto/troubleshooting.rst)"
+          runbook: "Overload (docs/reference/limits.rst)"
 
       - alert: ZconsensusRequestsFail
         expr: >-
@@ -152,7 +152,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has more requests than it can take"
-          runbook: "Overload (docs/howto/troubleshooting.rst)"
+          runbook: "Overload (docs/reference/limits.rst)"
 
       - alert: ZconsensusFewDescriptorsLeft
         expr: process_open_fds{job=~"zconsensus.*"} > 0.8 * process_max_fds{job=~"zconsensus.*"}
@@ -160,7 +160,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has nearly as many files and connections open as the system allows"
-          runbook: "Files and connections (docs/howto/troubleshooting.rst)"
+          runbook: "Files and connections (docs/reference/limits.rst)"
 
       - alert: ZconsensusCertificateExpires
         expr: zconsensus_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -175,7 +175,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A background task of {{ $labels.instance }} keeps failing, such as reloading its certificates"
-          runbook: "When a background task fails (docs/howto/troubleshooting.rst)"
+          runbook: "When a node's own background task fails (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusSnapshotsFail
         expr: zconsensus_problem{kind="snapshot_failed"} == 1
@@ -214,14 +214,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Tasks of {{ $labels.subject }} of {{ $labels.job }} keep failing, or hang"
-          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusScheduleAhead
         expr: max by (job, subject) (zconsensus_problem{kind="schedule_ahead"}) == 1
         labels: { severity: warning }
         annotations:
           summary: "The schedule {{ $labels.subject }} of {{ $labels.job }} waits, as its last run is in the future"
-          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusSlowMethod
         expr: max by (job, subject) (zconsensus_problem{kind="slow_method"}) == 1
@@ -229,14 +229,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The method {{ $labels.subject }} of {{ $labels.job }} keeps holding up other calls"
-          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusMethodHangs
         expr: zconsensus_problem{kind="method_hangs"} == 1
         labels: { severity: critical }
         annotations:
           summary: "A call of {{ $labels.subject }} hangs at {{ $labels.instance }}, where its other calls fail"
-          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusMemberUnfit
         expr: zconsensus_problem{kind="unfit"} == 1
@@ -250,7 +250,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The members of {{ $labels.job }} have skipped an entry, because of a defect of zlayer-consensus"
-          runbook: "The problems that a node reports (docs/howto/troubleshooting.rst)"
+          runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusStatesDiffer
         expr: >-

@@ -77,7 +77,7 @@ def follow_etcd(directory: Path) -> str:
 
     :raises Failed: if a command fails, or the output lacks an object or a key.
     """
-    commands = [command for command, _ in examples("etcd") if not command.startswith(("curl", "python3 -m venv"))]
+    commands = [command for command, _ in examples("etcd") if not command.startswith("python3 -m venv")]
     lines = [f"export PATH={sys.prefix}/bin:{PROGRAMS}:$PATH"]
     *kubernetes, move, check, move_back = commands
     count = "echo {0}: $({0} get --prefix '' --print-value-only | grep -c old)"

@@ -1,7 +1,7 @@
 """Random requests of etcd's JSON protocol.
 
-They avoid only what ``docs/howto/etcd.rst`` lists as a difference. A request is first built from Python's types, and
-then written in one of the many ways that the protocol allows, or with a mistake.
+They avoid only what ``docs/reference/etcd-protocol.rst`` lists as a difference. A request is first built from Python's
+types, and then written in one of the many ways that the protocol allows, or with a mistake.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from zlayer_consensus.kv import _reports
 from zlayer_consensus.node import _problems
 from zlayer_consensus.status import Problem, Status
 
-TROUBLESHOOTING = Path(__file__).absolute().parents[3] / "docs" / "howto" / "troubleshooting.rst"
+PROBLEMS_PAGE = Path(__file__).absolute().parents[3] / "docs" / "reference" / "problems.rst"
 
 
 def problems(**components: Any) -> list[Problem]:
@@ -45,7 +45,7 @@ class ProblemTests(SynchronousTestCase):
     def test_documentation_lists_every_problem_kind_with_its_exit_code(self) -> None:
         values = (value for module in (_problems, _status, _backups, _reports) for value in vars(module).values())
         kinds = {each.name: int(each.exit_code) for each in values if isinstance(each, _problems.ProblemKind)}
-        rows = re.findall(r"   \* - ``(\w+)``\n     - (\d+)\n", TROUBLESHOOTING.read_text(encoding="utf-8"))
+        rows = re.findall(r"   \* - ``(\w+)``\n     - (\d+)\n", PROBLEMS_PAGE.read_text(encoding="utf-8"))
         self.assertEqual({name: int(code) for name, code in rows}, kinds)
 
 

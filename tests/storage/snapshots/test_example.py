@@ -42,7 +42,7 @@ class DocumentedExampleTests(SnapshotTestCase):
 
     def test_snapshot_files_match_the_documented_example(self) -> None:
         """A change of the format needs a new version and a new example."""
-        example = PAGE.read_text().split("\nAn example\n", 1)[1].split("\nAssumptions\n", 1)[0]
+        example = PAGE.read_text().split("\nAn example\n", 1)[1].split("\nAssumptions and limits\n", 1)[0]
         for name, block in zip(("0", "manifest"), example.split(".. code-block:: text\n\n")[1:], strict=True):
             shown = bytes.fromhex("".join(HEX.findall(block)))
             self.assertEqual(self.files.read(f"/data/snap/3-1/{name}", 0, 10_000).hex(" "), shown.hex(" "), name)
