@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from difflib import get_close_matches
+from functools import lru_cache
 from typing import Any, Final
 
 import attrs
@@ -123,10 +124,18 @@ def verify_machine(machine: Any) -> VerifiedMachine:
 def _meant_for(contract: Any, machine: object) -> list[str]:
     """Return the methods of a machine that have the names of those of a contract, also if they are misspelt."""
     wanted = [name for name in contract.names() if IMethod.providedBy(contract[name])]
-    methods = [name for name in dir(machine) if callable(inspect.getattr_static(machine, name, None))]
     if contract in (IWorkingDirectory, IPlainState, IEvaluatingMachine):  # their names are common ones
         return [] if _problem_with(contract, machine) else wanted
-    return [found for name in wanted for found in get_close_matches(name, methods, 1, _SIMILARITY)]
+    names, found = tuple(dir(machine)), list[str]()
+    for name in wanted:
+        found += [each for each in _similar(name, names) if callable(inspect.getattr_static(machine, each, None))][:1]
+    return found
+
+
+@lru_cache(maxsize=256)  # a test cluster verifies a machine of the same class at each start of a node
+def _similar(name: str, names: tuple[str, ...]) -> list[str]:
+    """Return the names that equal a name or may be misspellings of it, the closest first."""
+    return get_close_matches(name, names, len(names), _SIMILARITY)
 
 
 def _problem_with(contract: Any, machine: object) -> str:
