@@ -261,6 +261,8 @@ def explore_crashes(
     The disk is then opened. The power fails during this recovery, too, and once more after it: the reported state must
     still be there. Moments are skipped only if neither the disk nor the allowed states have changed.
 
+    :param workload: a generator function that works on the disk. At its start, and whenever they change, it yields the
+        states that are allowed after a power failure from then on.
     :param depth: how thorough the exploration is.
     :param files: the disk at the beginning of the workload; by default an empty one.
     :param seed: decides which losses are tried if there are too many; any value with a ``str``.
