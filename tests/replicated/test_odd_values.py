@@ -28,6 +28,13 @@ class Card(enum.Enum):
     DEBIT = "debit"
 
 
+class Rate(enum.Enum):
+    REDUCED = Decimal("0.07")
+    UNLIMITED = math.inf
+    RANGE = (1, 2)
+    ONE = 1
+
+
 @dataclass(frozen=True)
 class Declined(zc.DomainError):
     card: Card
@@ -69,6 +76,10 @@ class Bank(ReplicatedDatabase):
     def show(self, amount: Decimal = Decimal(0), rates: dict[float, float] | None = None, other: Any = None) -> str:
         return repr((amount, rates, other))
 
+    @zc.query
+    def echo(self, rates: list[Rate], prices: dict[Decimal, int] | None = None) -> list[Rate]:
+        return rates
+
     @zc.command
     def extremes(self) -> tuple[dict[float, float], int]:
         return {math.inf: -math.inf, 0.5: math.nan}, -HUGE
@@ -107,6 +118,18 @@ def test_refusal_arrives_with_its_fields_at_a_node() -> None:
         check_refusals(cluster)
 
 
+def test_frozen_refusal_arrives_from_a_check_and_from_a_read_of_a_database() -> None:
+    def check(_bank: Bank, command: zc.Command[Any, Bank], _quota: int) -> None:
+        check_client("", command)
+
+    with Cluster(zc.Application(Bank, check_command=check), 1) as cluster:
+        with pytest.raises(CommandRefused) as raised:
+            cluster.propose(Bank.refuse("dataclass", is_checked=True))
+        assert raised.value.reason == "Declined"
+        with pytest.raises(Declined):
+            cluster.read_state(lambda bank: bank.ask("dataclass"))
+
+
 def test_refusal_arrives_with_its_fields_at_a_client(address: str) -> None:
     with blocking.ApplicationClient(Bank, [address], timeout=60) as client:
         check_refusals(client)
@@ -131,6 +154,18 @@ def test_number_in_json_keeps_its_digits_for_a_decimal_and_is_a_float_elsewhere(
 def test_result_that_is_no_number_of_json_is_text(address: str) -> None:
     result = [{"Infinity": "-Infinity", "0.5": "NaN"}, hex(-HUGE)]
     assert post(address, "calls/extremes") == (200, {"result": result})
+
+
+def test_enum_is_the_json_of_its_value_in_both_directions(address: str) -> None:
+    rates = ["0.07", "Infinity", [1, 2], 1]
+    assert post(address, "calls/echo", {"rates": rates}) == (200, {"result": rates})
+    for wrong in (True, 1.0, "1", [1]):
+        assert post(address, "calls/echo", {"rates": [wrong]})[0] == 400
+
+
+def test_key_in_json_that_has_no_hash_is_refused(address: str) -> None:
+    status, error = post(address, "calls/echo", {"rates": [], "prices": {"sNaN": 1}})
+    assert (status, error["code"]) == (400, zc.ConversionError.code)
 
 
 @pytest.mark.parametrize(

@@ -284,15 +284,16 @@ class Reader(Connection):
         self.run("BEGIN")
         self.read_schema()  # the transaction begins with its first read
 
-    @contextmanager
-    def transaction(self) -> Iterator[None]:
-        """Let all statements of the block see the same state."""
+    def in_transaction(self, read: Callable[[], T]) -> T:
+        """Call a function, all of whose statements see the same state.
+
+        ``contextmanager`` would set an attribute of its exception, which may be a frozen dataclass.
+        """
         if self.raw.in_transaction:
-            yield
-            return
+            return read()
         try:
             self.begin()
-            yield
+            return read()
         finally:
             if self.raw.in_transaction:
                 self.run("ROLLBACK")

@@ -166,8 +166,7 @@ class DatabaseMachine(ClassMachine):
 
         :raises TypeError: if the result cannot be copied.
         """
-        with self._reader.transaction():
-            result = self._read(function, self.definition.cls(), self._reader)
+        result = self._reader.in_transaction(lambda: self._read(function, self.definition.cls(), self._reader))
         try:
             return deepcopy(result)
         except Exception as error:

@@ -7,6 +7,7 @@ import json
 import math
 from contextlib import suppress
 from decimal import Decimal
+from enum import Enum
 from typing import Any
 from uuid import UUID
 
@@ -43,7 +44,9 @@ def from_json(form: Form, value: Any) -> Any:
             for kind in (each for each in _AS_TEXT if each in form.scalars):
                 with suppress(msgspec.ValidationError, UnicodeEncodeError):
                     return check_number(msgspec.convert(value, kind))
-        case Choice() | Flags(), _:
+        case Choice(), _:
+            return _member(form, _with_floats(value))
+        case Flags(), _:
             return form.read(_with_floats(value))
         case Record(), dict():
             fields = [form.field(name) for name in value]
@@ -56,6 +59,18 @@ def from_json(form: Form, value: Any) -> Any:
         case Container(), list() if form.kind not in MAPPINGS:
             return make_container(form.kind, [_inside(f"[{n}]", form.item, item) for n, item in enumerate(value)])
     return _with_floats(value)
+
+
+def _member(form: Choice, value: Any) -> Any:
+    """Return the member of an enum or a literal, whose value may have a type that JSON lacks."""
+    try:
+        return form.read(value)
+    except Problem:
+        text = repr(value)  # 1, 1.0 and True are different
+        for member in form.values():
+            if repr(to_json(form, member)) == text:
+                return member
+        raise
 
 
 def _with_floats(value: Any) -> Any:
@@ -81,10 +96,11 @@ def _inside(step: str, form: Form, value: Any) -> Any:
 
 def _key(form: Form, text: str) -> Any:
     """Return a key, which is JSON in a string unless its own JSON is a string."""
-    with suppress(Problem):
-        form.write(key := from_json(form, text), 0, Walk())
-        return key
     try:
+        with suppress(Problem):
+            form.write(key := from_json(form, text), 0, Walk())
+            hash(key)  # Decimal("sNaN") has none
+            return key
         hash(key := from_json(form, json.loads(text, **EXACT_NUMBERS)))
     except (ValueError, TypeError, RecursionError):
         raise Problem(f"{shown(text)} is not a valid key") from None
@@ -98,6 +114,8 @@ def to_json(form: Form, value: Any) -> Any:
     if isinstance(form, Union) and type(value) in form.classes:
         tag, member = form.classes[type(value)]
         return {tag: to_json(member, value)}
+    if isinstance(form, Choice) and isinstance(value, Enum):
+        return to_json(ANY, value.value)
     if isinstance(form, Record):
         fields = ((name, each.form, getattr(value, name)) for name, each in form.fields.items())
         return {name: to_json(each, item) for name, each, item in fields if item is not OMITTED}
