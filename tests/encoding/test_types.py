@@ -10,7 +10,7 @@ import uuid
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
 from decimal import Decimal
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import Any, Literal, TypedDict, cast
 from unittest import mock
 
@@ -396,6 +396,9 @@ class DeclaredClassTests(SynchronousTestCase):
         types = declare_raft_types(request=Outer, configure=configure)
         value = Outer([HasUnsupported(Unsupported())])
         self.assertEqual(types.decode_request(types.encode_request(value)), value)
+
+    def test_path_needs_no_hook(self) -> None:
+        self.assertEqual(round_trip(list[Path], [Path("a/b")]), [Path("a/b")])
 
     def test_hook_that_loses_information_is_detected_when_encoding(self) -> None:
         def configure(converter: cattrs.Converter) -> None:
