@@ -161,6 +161,16 @@ class CommandTests(MachineTestCase):
         self.apply("ALTER TABLE t ADD false DEFAULT true", "ALTER TABLE t DROP false", "ALTER TABLE u RENAME TO oid")
         self.assert_usable()
 
+    def test_byte_order_mark_is_white_space_as_it_is_for_sqlite(self) -> None:
+        """Some editors put one at the start of a file."""
+        self.apply("CREATE TABLE u (a)", "CREATE INDEX some ON u (a) WHERE true", "INSERT INTO u VALUES (1)")
+        for sql in ('\ufeffALTER TABLE u ADD "true"', "ALTER TABLE u ADD \ufefftrue"):
+            self.assertRaises(sqlite3.NotSupportedError, self.apply, sql)
+        two = 'CREATE TRIGGER g DELETE ON u BEGIN SELECT 1; \ufeffEND; ALTER TABLE u ADD "true"'
+        self.assertRaises(sqlite3.ProgrammingError, self.apply, two)
+        self.assertEqual(self.apply(lambda db: db.execute("\ufeffDELETE FROM u").rowcount), 1)
+        self.assert_usable()
+
     def test_table_with_the_most_columns_can_be_hashed(self) -> None:
         self.apply(f"CREATE TABLE u ({', '.join(f'c{n}' for n in range(2000))})", "INSERT INTO u DEFAULT VALUES")
         before = self.successResultOf(self.machine.state_digest())

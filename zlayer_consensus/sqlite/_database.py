@@ -39,10 +39,11 @@ APPLICATION_ID: Final = slice(68, 72)
 """The place of ``PRAGMA application_id`` in a database file."""
 SCHEMA_PRAGMAS: Final = {"foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_xinfo"}
 _TOKEN: Final = re.compile(
-    r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('(?:[^']|'')*+'|"(?:[^"]|"")*+"|`(?:[^`]|``)*+`|\[[^]]*]|[\w$\x80-\U0010ffff]+|\S)""",
+    r"--[^\n]*|/\*.*?(?:\*/|\Z)|\ufeff|"
+    r"""('(?:[^']|'')*+'|"(?:[^"]|"")*+"|`(?:[^`]|``)*+`|\[[^]]*]|[\w$\x80-\U0010ffff]+|\S)""",
     re.ASCII | re.DOTALL,
 )
-"""A comment, or a token of SQL in the first group."""
+"""A comment, a byte order mark, which SQLite skips between tokens, or a token of SQL in the first group."""
 LOWER_CASE: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
 """As in SQLite. For other letters, the result would depend on the version of Python."""
 _PARAMETER: Final = re.compile(r"[:@$?]([\w$\x80-\U0010ffff]+)", re.ASCII)
@@ -140,11 +141,15 @@ def statements_of(script: str) -> Iterator[tuple[int, str]]:
         if start is None and found[1] not in (None, ";"):
             start = found.start()
             line, counted = line + script.count("\n", counted, start), start
-        elif start is not None and found[1] == ";" and sqlite3.complete_statement(script[start : found.end()]):
+        elif start is not None and found[1] == ";" and _is_complete(script[start : found.end()]):
             yield line, script[start : found.start()]
             start = None
     if start is not None:
         yield line, script[start:]
+
+
+def _is_complete(statement: str) -> bool:
+    return sqlite3.complete_statement(statement.replace("\ufeff", " "))  # unlike the parser, it takes that for a letter
 
 
 def check_script(script: str) -> None:
