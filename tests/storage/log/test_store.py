@@ -30,7 +30,7 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, RecoveredState
 from zlayer_consensus.storage import FileLogStore, Identity, MemLogStore
-from zlayer_consensus.storage._log.identity import write_identity
+from zlayer_consensus.storage._log.identity import read_identity, write_identity
 from zlayer_consensus.testing import SimulatedFileSystem
 
 
@@ -45,6 +45,15 @@ class OpenAndCloseTests(SynchronousTestCase):
         write_identity(self.disk, DIRECTORY, replace(log.identity, cluster_id=b"d" * 16))
         error = self.assertRaises(WrongIdentity, result, store(self.disk).open())
         self.assertEqual("cluster", error.field)
+
+    def test_new_log_does_not_overwrite_the_identity_of_a_directory_that_has_taken_its_place(self) -> None:
+        """A volume may be mounted, or a backup put in place, while a node waits for its cluster."""
+        other = Identity(1, b"b" * 16, b"d" * 16)
+        log = store(self.disk)
+        result(log.open())
+        write_identity(self.disk, DIRECTORY, other)
+        self.assertRaises(StorageFailed, result, log.adopt(Identity(1001, b"", b"c" * 16)))
+        self.assertEqual(read_identity(self.disk, DIRECTORY), other)
 
     def test_existing_directory_keeps_its_node_id(self) -> None:
         """The node id that is passed to the store applies only to a new directory (S-09)."""

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Concatenate, ParamSpec, TypeVar
 
-from ...errors import InvariantBroken, LogCompacted
+from ...errors import InvariantBroken, LogCompacted, StorageFailed
 from ...raft import Entry, LogWrite, RecoveredState, RunId
 from .._file_operations import sync_parent
 from .._files import DiskSpace, IFile, IFileLock, IFileSystem
@@ -174,7 +174,13 @@ class LogWriter:
         used = self._index.summary != Summary() or len(self._index.segments) > 1
         adopted = adopted_identity(self._identity, identity, used, f"{self._layout.directory}/{IDENTITY_NAME}")
         if adopted != self._identity:
-            write_identity(self._file_system, self._layout.directory, adopted)
+            directory = self._layout.directory
+            # The path may lead elsewhere by now, and the identity there would be lost, and with it that node's data.
+            if read_identity(self._file_system, directory) != self._identity:
+                raise StorageFailed(
+                    "use", directory, "a volume was mounted there after the start; start the node again"
+                )
+            write_identity(self._file_system, directory, adopted)
             self._identity = adopted
         return adopted
 
