@@ -106,6 +106,28 @@ class CreateClusterTests(SynchronousTestCase):
         self.cluster.result(self.nodes[2].create_cluster())
         self.assert_one_cluster()
 
+    def test_another_cluster_at_a_listed_address_does_not_take_waiting_nodes_along(self) -> None:
+        self.start(3, (3,), existing=False)
+        self.cluster.leader()
+        self.start(1)
+        self.start(2)
+        self.cluster.run(3.0)
+        self.assertEqual(self.refusal(1), "exists")
+        self.lose_volume(3)
+        self.assert_no_cluster()
+        self.assertIn("finds no cluster", problems_of(self.nodes[1], "not_member")[""])
+        self.cluster.result(self.nodes[1].create_cluster())
+        self.assert_one_cluster()
+
+    def test_node_that_is_listed_later_waits_until_it_is_added(self) -> None:
+        self.start_all()
+        self.cluster.result(self.nodes[1].create_cluster())
+        leader, node = self.cluster.leader(), self.start(4, (*IDS, 4))
+        self.cluster.run(5.0)
+        self.assertEqual([each.remedy for each in node.metrics().problems], ["zconsensus member add 4 node4:7000"])
+        self.cluster.result(leader.add_member(4, self.cluster.address(4)))
+        self.assert_one_cluster()
+
     def test_simultaneous_commands_create_one_cluster(self) -> None:
         self.start_all()
         for each in [self.nodes[node_id].create_cluster() for node_id in (1, 1, 2, 3)]:

@@ -474,15 +474,19 @@ class Bootstrap(Part):
                 break
             if reasons is None:
                 break
-            if self._me.awaited_members and not self._me.identity.cluster_id:
-                self._me.outside = _NO_CLUSTER
-            self._log_waiting(log_limit, "a cluster to join", reasons)
+            if reasons:
+                if self._me.awaited_members and not self._me.identity.cluster_id:
+                    self._me.outside = _NO_CLUSTER
+                self._log_waiting(log_limit, "a cluster to join", reasons)
             await self._lifecycle.sleep(next(delays))
         await self._observers.until(lambda status: status.member(self._me.node_id) is not None)
         self._me.outside = None
 
     async def _find_cluster(self, addresses: Sequence[str]) -> list[str] | None:
-        """Ask each address once, and adopt the first cluster found; return the reasons if there is none."""
+        """Ask each address once, and adopt the first cluster found.
+
+        :return: None if it has adopted one; the reasons if there is none; an empty list if it has to be added first.
+        """
         reasons = [] if addresses else ["there is nobody to ask"]
         for address in addresses:
             try:
@@ -498,9 +502,11 @@ class Bootstrap(Part):
                 continue
             membership, own = self._configuration_in(reply, self._me.name)
             if own is None:
-                await self.adopt(reply.cluster_id, b"", self._me.name)
                 remedy = f"zconsensus member add {self._me.node_id} {self._me.address}"
                 self._me.outside = Outside("it waits to be added to the cluster", remedy)
+                if self._me.awaited_members:
+                    return []  # it may be meant for a cluster that has yet to be created, so it stays without one
+                await self.adopt(reply.cluster_id, b"", self._me.name)
             else:
                 self._me.outside = None
                 await self._enter(reply, membership, own)
