@@ -105,6 +105,8 @@ class ValidConfigurationTests(SynchronousTestCase):
         self.assertFalse(first_start(BOOTSTRAP, cluster__join=["d:1"]).may_start_empty)
         single = [{"id": 1, "peer": "127.0.0.1:7001", "client": "127.0.0.1:8001"}]
         self.assertFalse(first_start(BOOTSTRAP, cluster={"members": single}).may_start_empty)
+        single[0]["client"] = "db.example:8001"
+        self.assertTrue(first_start(BOOTSTRAP, cluster={"members": single}).may_start_empty)
 
     def test_errors_that_only_affect_a_first_start_are_recorded_instead_of_raised(self) -> None:
         """A node that already belongs to a cluster reads its id and the members from its data directory."""
@@ -613,6 +615,8 @@ class EnvironmentTests(DirectoryTestCase):
     def test_errors_name_the_environment_variable(self) -> None:
         self.assert_refused("ZCONSENSUS_NODE__ID", "two", "must be an integer")
         self.assert_refused("ZCONSENSUS_NODE__IDD", "2", 'did you mean "id"?')
+        self.assert_refused("ZCONSENSUS_CLUSTERS__EXISTING", "true", 'did you mean "cluster"?')
+        self.assert_refused("ZCONSENSUS_CLIENTS__SHOP", '{ token = "missing" }', "must name a file")
         self.assert_refused("ZCONSENSUS_NODE__NAME", "1\n[raft]", "control characters")
         self.assert_refused("ZCONSENSUS_CLUSTER__MEMBERS", '[{ peer = "x" }]', 'cluster.members[1].peer = "x"')
         self.assert_refused("ZCONSENSUS_RAFT__MAX_SESSIONS", "9" * 30, "64-bit")

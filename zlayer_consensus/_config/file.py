@@ -53,8 +53,12 @@ class Sources:
     variables: Mapping[str, str] = attrs.field(factory=dict)
 
     def of(self, key: str) -> str:
-        """Return the file or the variable that a setting, or a part of it, comes from."""
-        return self.variables.get(key.partition("[")[0], self.path)
+        """Return the file or the variable that a setting or a table, or a part of it, comes from."""
+        asked = key.partition("[")[0] + "."
+        for each, variable in reversed(list(self.variables.items())):  # the later variable takes precedence
+            if asked.startswith(f"{each}.") or each.startswith(asked):
+                return variable
+        return self.path
 
     def error(self, key: str, value: object, rule: str) -> ConfigFileError:
         """Return the error for a setting that breaks a rule."""

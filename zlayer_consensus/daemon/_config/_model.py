@@ -82,7 +82,8 @@ class NodeConfig:
     @property
     def may_start_empty(self) -> bool:
         """Whether the node would bootstrap a cluster unasked, although it is no trial on loopback."""
-        return not (self.existing or self.join or is_loopback(self.peer_address))
+        is_trial = all(is_loopback(each) for each in (self.peer_address, self.client_address) if each)
+        return not (self.existing or self.join or is_trial)
 
     @property
     def exposure(self) -> str:
