@@ -14,6 +14,7 @@ from msgspec import Struct
 from .._encoding import cbor
 from .._encoding.plain import PlainCodec
 from .._encoding.validation import U64, matching, validate
+from .._util.node_ids import follows
 from ..errors import (
     ConsensusError,
     InvalidMessage,
@@ -21,6 +22,8 @@ from ..errors import (
     OutcomeUnknown,
     PeerRefused,
     PeerUnreachable,
+    SenderUnconfirmed,
+    TargetMismatch,
     error_classes,
 )
 from ..raft import NONCE_BYTES, OptionalId
@@ -156,3 +159,10 @@ def decode_forwarded_error(code: str, payload: bytes) -> ConsensusError:
         return kind(**_ATTRIBUTES.decode(payload))
     except (ValueError, TypeError) as error:
         return OutcomeUnknown(f"the leader replied with an error that cannot be read ({error})")
+
+
+def is_routine(error: Exception) -> bool:
+    """Return whether a refusal is normal while a member restarts or gets a new id. If it lasts, the sender logs it."""
+    if isinstance(error, TargetMismatch):
+        return follows(error.found, error.expected) or follows(error.expected, error.found)
+    return isinstance(error, SenderUnconfirmed)

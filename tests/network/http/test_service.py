@@ -17,7 +17,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 
 from tests.kits.heads import head_for
-from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped, Overloaded
+from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped, Overloaded, TargetMismatch
 from zlayer_consensus.network import (
     Envelope,
     RpcReply,
@@ -363,6 +363,12 @@ class LogTests(ServiceTestCase):
         self.send()
         [line] = self.lines()
         self.assertIn("cluster id bb is not ours", line)
+
+    def test_message_for_another_id_is_logged_unless_the_node_is_changing_between_the_two(self) -> None:
+        for own, target, count in ((4, 1004, 0), (2004, 4, 0), (4, 1005, 1)):
+            self.node.reply = TargetMismatch(own, target)
+            self.send()
+            self.assertEqual(len(self.lines()), count)
 
     def test_request_path_cannot_inject_lines_into_log(self) -> None:
         """Control characters from a peer must not reach the log (A-34)."""

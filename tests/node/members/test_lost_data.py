@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, ClassVar
+from unittest import mock
 
 import pytest
 from twisted.internet.defer import Deferred
@@ -57,6 +58,27 @@ class RemovedMemberTests(LostDataTestCase):
             self.cluster.result(waiting)
             node_id += 1000
             self.assertEqual((node.node_id, self.leader.voter_ids), (node_id, {*self.ids, node_id} - {victim}))
+
+    def test_it_does_not_complain_about_former_members_while_it_catches_up(self) -> None:
+        one, other = (node.node_id for node in self.cluster.followers())
+        for node_id in (one, other):
+            self.bootstrap(self.remove_and_restart_empty(node_id, node_id))
+        self.cluster.run(2.0)
+        lines = log_lines(self)
+        self.cluster.result(self.leader.add_member(f"node-{one}", self.cluster.address(one)))
+        self.cluster.run(2.0)
+        self.assertEqual([line for line in lines if line.startswith(("warn", "error"))], [])
+
+    def test_search_for_a_missing_member_does_not_ask_it_for_that_name(self) -> None:
+        """With TLS, the handshake would fail, and it would log that its certificate is refused."""
+        one, other = (node.node_id for node in self.cluster.followers())
+        self.bootstrap(self.remove_and_restart_empty(one, one))
+        self.cluster.crash(other)
+        network = self.cluster.network.endpoint(self.leader.peer_address)
+        with mock.patch.object(network, "call", wraps=network.call) as call:
+            self.cluster.run(2.0)
+        names = {each.args[1].target_name for each in call.call_args_list if each.args[0] == self.cluster.address(one)}
+        self.assertEqual(names, {""})
 
     def test_repeated_addition_gives_no_second_id_before_the_node_knows_the_first(self) -> None:
         victim = self.follower.node_id

@@ -23,12 +23,12 @@ from twisted.web.server import NOT_DONE_YET
 
 from ..._http import Channel, Head, HttpResponse, Route, header_lines
 from ..._util.admission import RefusalLog, TimeBudget
-from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
+from ...errors import ConsensusError, PeerRefused
 from ...raft import VoteRequest
 from ...tls import certified_name
 from .._codec import SUPPORTED_VERSIONS, Frame, decode_request, encode_reply
 from .._endpoints import ENDPOINTS, request_limits
-from .._errors import encode_error, error_body
+from .._errors import encode_error, error_body, is_routine
 from .._interfaces import Envelope, IRaftService, RpcReply, RpcRequest
 from .._stream._frames import Traffic, request_frame_limits
 from .._stream._server import ServerStream
@@ -218,8 +218,7 @@ class RpcServer:
             status, content, headers = error.status, error_body(error.code, error.message), error.headers
         else:
             status, content = encode_error(error)
-        # Restarts are normal, and a member that stays unconfirmed logs that itself.
-        if isinstance(error, Refused | PeerRefused) and not isinstance(error, SenderUnconfirmed):
+        if isinstance(error, Refused | PeerRefused) and not is_routine(error):
             self._log_refusal(head, status, str(error), body)
         return _reply(status, content, headers)
 

@@ -19,11 +19,11 @@ from twisted.python.failure import Failure
 
 from ..._util.admission import RefusalLog, TimeBudget
 from ..._util.clock import monotonic
-from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
+from ...errors import ConsensusError, PeerRefused
 from ...raft import VoteRequest
 from .._codec import SUPPORTED_VERSIONS
 from .._endpoints import request_limits
-from .._errors import encode_error
+from .._errors import encode_error, is_routine
 from .._http._headers import parse_identities
 from .._interfaces import Envelope, IRaftService
 from .._stream._frames import Traffic, request_frame_limits
@@ -180,7 +180,7 @@ class QuicListener:
         elif status == 500:
             text = "The node failed to handle {name}: {reason}. The caller gets an unknown outcome"
             self._refusals.log(text, LogLevel.error, name=name, reason=str(error))
-        elif isinstance(error, PeerRefused) and not isinstance(error, SenderUnconfirmed):
+        elif isinstance(error, PeerRefused) and not is_routine(error):
             self._refusals.log(
                 "Refused {name} from {host} over QUIC: {reason}", name=name, host=host, reason=str(error)
             )

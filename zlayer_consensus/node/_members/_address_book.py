@@ -9,6 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredList
 
 from ..._util.backoff import backoff
+from ..._util.node_ids import GENERATION, follows
 from ...errors import ClusterMismatch, ConsensusError, MembershipRefused, NotLeader, PeerRefused, PeerUnreachable
 from ...network import Envelope, IdentifyReply, IdentifyRequest, INetwork
 from ...raft import Member, Membership, RaftCore, Role
@@ -16,8 +17,6 @@ from ...storage import ILogStore
 from .._context import NodeContext, Part
 from .._initial_members import name_digest
 
-GENERATION = 1000
-"""The successor of node 2 is node 1002, and its successor node 2002. Ids that people choose are rarely among these."""
 _RETRY_FROM = 0.1
 _RETRY_TO = 5.0
 
@@ -161,7 +160,7 @@ class AddressBook(Part):
         :raises MembershipRefused: if nobody responds there (``unreachable``), or somebody else does (``wrong_node``).
         """
         reply = await self._who_is_at(node_id, address, name, timeout)
-        if reply.node_id != node_id and not (self._needs_new_id(reply) and _follows(node_id, reply.node_id)):
+        if reply.node_id != node_id and not (self._needs_new_id(reply) and follows(node_id, reply.node_id)):
             raise _wrong_node(f"node {reply.node_id}", node_id, address)
         if incarnation and reply.incarnation != incarnation:
             raise _wrong_node(f"a node {node_id} with another data directory", node_id, address)
@@ -249,7 +248,7 @@ class AddressBook(Part):
         if reply.name != member.name:
             return f"is not called {member.name}"
         # The configuration of a successor may still have the id of one of its predecessors.
-        if not _follows(member.node_id, reply.node_id):
+        if not follows(member.node_id, reply.node_id):
             return "has another id"
         # The configured name counts, too: after a restore, the cluster may have been given another one.
         if reply.cluster_name_digest not in map(name_digest, (self._me.cluster_name, self._config.cluster_name)):
@@ -262,6 +261,16 @@ class AddressBook(Part):
         """Return the identity of the node at an address where ``node_id``, an id or a name, is expected."""
         try:
             # Ask for any node, because a node that gets a message for another one logs a warning.
+            if (
+                name
+                and isinstance(node_id, int)
+                and self._named.get(name) != address
+                and address in self._named.values()
+            ):
+                # So does one whose TLS handshake fails. Without the name, a reply can only rule the node out.
+                reply = await self.identify(address, timeout=timeout)
+                if not follows(node_id, reply.node_id):
+                    return reply
             return await self.identify(address, name=name, timeout=timeout)
         except ClusterMismatch as error:
             raise _wrong_node(f"a node of another cluster ({error.expected})", node_id, address) from error
@@ -389,11 +398,6 @@ class AddressBook(Part):
                 address=found,
             )
         return found
-
-
-def _follows(node_id: int, configured: int) -> bool:
-    """Return whether an id is a configured one, or that of one of its successors."""
-    return node_id >= configured and (node_id - configured) % GENERATION == 0
 
 
 def _wrong_node(who: str, node_id: int | str, address: str) -> MembershipRefused:
