@@ -183,8 +183,9 @@ def test_failed_node_reports_the_cause_in_every_later_call(tmp_path: Path) -> No
             node.propose("crash")
         assert isinstance(node.when_stopped(), ApplyFailed)
         for call in (lambda: next(changes), lambda: node.query(Length())):
-            with pytest.raises(zc.NodeStopped, match="KeyError"):
+            with pytest.raises(zc.NodeStopped) as stopped:
                 call()
+            assert stopped.value.cause is stopped.value.__cause__ is node.when_stopped()
 
 
 def test_while_leader_function_can_propose_until_it_is_stopped_or_the_node_shuts_down(node: blocking.Node) -> None:

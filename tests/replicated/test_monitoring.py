@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from unittest.mock import Mock
 
 from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import StringTransport
@@ -18,7 +19,7 @@ from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon import Principal, Right, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._backups import BACKUP_FAILED
-from zlayer_consensus.errors import SnapshotFailed
+from zlayer_consensus.errors import ApplyFailed, MainFailed, MemberUnfit, NodeStopped, SnapshotFailed
 from zlayer_consensus.node import Found
 from zlayer_consensus.replicated._records import SCHEDULE, StoredCall
 
@@ -118,11 +119,24 @@ class MonitoringTests(ServedTestCase):
         self.node.on_state_change(fail)
         self.propose(Ledger.add(1))
         self.patch(self.node.machine, "snapshot", fail)
-        self.cluster.error(self.node.trigger("snapshot"), SnapshotFailed)
+        self.cluster.error(self.node.snapshot(), SnapshotFailed)
         self.node.serving.add_check(lambda _status: [Found(BACKUP_FAILED, "has no new backup: secret")])
         self.assertEqual(self.get("/v1/status", "reader").count(b"secret"), 3)
         for path in ("/v1/status", "/v1/cluster", "/v1/events"):
             self.assertRegex(body := self.get(path, "nobody"), b"task_failed")
+            self.assertNotIn(b"secret", body)
+
+    def test_errors_have_the_text_of_an_exception_only_for_a_client_that_may_read(self) -> None:
+        for error in (SnapshotFailed(1, "secret"), MemberUnfit(1, "secret")):
+            self.patch(self.node, "snapshot", Mock(side_effect=error))
+            bodies = [self.get("/v1/snapshot", name, "{}") for name in ("auditor", "admin")]
+            shown = [(error.code.encode() in each, b"secret" in each) for each in bodies]
+            self.assertEqual(shown, [(True, True), (True, False)])
+
+    def test_stopped_node_tells_no_client_the_text_of_the_exception_that_has_stopped_it(self) -> None:
+        for cause in (ApplyFailed(1, 1, "a command", "secret"), MainFailed("secret"), KeyError("secret")):
+            self.patch(self.node, "snapshot", Mock(side_effect=NodeStopped(cause)))
+            self.assertIn(type(cause).__name__.encode(), body := self.get("/v1/snapshot", "admin", "{}"))
             self.assertNotIn(b"secret", body)
 
     def test_events_about_an_exception_do_not_have_its_text(self) -> None:

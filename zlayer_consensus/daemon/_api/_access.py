@@ -20,7 +20,7 @@ from twisted.web.resource import Resource
 from ..._config.clients import Clients
 from ..._http import ApiError, Head, HttpRequest, Policy, Response, bad
 from ..._util.admission import RefusalLog, RequestKind, abort_all
-from ..._util.rights import NOBODY, Principal
+from ..._util.rights import NOBODY, Principal, Right
 from ...errors import WrongCluster
 from ...node import ConsensusNode
 from ._browsers import BrowserRules
@@ -158,6 +158,10 @@ class Gate:
         if authorization is not None and b" " not in authorization and self.plain_token_paths & set(head.segments[:1]):
             authorization = b"Bearer " + authorization
         return self._clients.identify(authorization, lambda: _certified(head.transport))
+
+    def may_read(self, head: Head) -> bool:
+        """Return whether the client of an admitted request may read the whole state."""
+        return (self.identify(head) or NOBODY).may(Right.READ)
 
     def _check_cluster(self, wanted: bytes, policy: Policy) -> None:
         """Refuse a request for another cluster, without telling an unauthenticated client the id of this one."""

@@ -22,6 +22,7 @@ _log = Logger()
 
 _SITE_CODES: Final = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
 """Error codes for the site's refusals, by status. All other statuses have the code ``invalid_http``."""
+HIDDEN: Final = "only a client that may read sees the reason"
 
 
 class ErrorResponses:
@@ -39,6 +40,8 @@ class ErrorResponses:
         """The HTTP statuses of the application's refusals, by reason. Others get 409."""
         self.renderers: dict[bytes, Callable[[ApiError, Head], HttpResponse | None]] = {}
         """For the protocols of other systems, by the first segment of the path. They return None for our own form."""
+        self.may_read: Callable[[Head], bool] = lambda _head: False
+        """Whether the client of a request may read the state, and so the text of an exception in the application."""
         self._overload = (float("-inf"), "")
         """The time and the description of the latest request that was refused as ``overloaded``."""
 
@@ -74,6 +77,10 @@ class ErrorResponses:
             error = errors.InternalError()
         elif isinstance(error, errors.DomainError):
             error = errors.for_python(error)
+        elif isinstance(error, errors.SnapshotFailed) and not (head and self.may_read(head)):
+            error = errors.SnapshotFailed(error.index, HIDDEN)
+        elif isinstance(error, errors.MemberUnfit) and not (head and self.may_read(head)):
+            error = errors.MemberUnfit(error.node_id, HIDDEN)
         self.counts[error.code] += 1
         if error.code == "overloaded" and self._node is not None:
             reason = error.message if isinstance(error, ApiError) else str(error)

@@ -186,6 +186,7 @@ class Listener:
         self.reports = Reports(node)
         self.components = attrs.evolve(components, errors=self.errors, reports=self.reports)
         self.gate = Gate(node, clients, allowed_hosts, clock)
+        self.errors.may_read = self.gate.may_read
         self.streams = Streams(self.gate, self.errors, clock)
         self.routes: dict[tuple[str, str], tuple[Policy, Callable[[HttpRequest], object]]] = {}
         """By method and path."""

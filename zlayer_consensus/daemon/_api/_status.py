@@ -17,12 +17,12 @@ from ...errors import ExitCode
 from ...node import ConsensusNode, Found, ProblemKind, without_details
 from ...status import BackupStatus, CertificateStatus, ClientsStatus, ClusterStatus, CollectorStatus, Status
 from ._components import Components
+from ._errors import HIDDEN
 
 _NEARLY: Final = 0.8
 """The fraction of a limit above which there is a warning."""
 _OVERLOAD_SECONDS: Final = 60.0
 """How long a refused request is shown as a problem."""
-_HIDDEN: Final = "only a client that may read sees the reason"
 
 CERTIFICATE_EXPIRES: Final = ProblemKind(
     "certificate_expires",
@@ -86,7 +86,7 @@ def without_texts(status: Status) -> Status:
         status,
         methods={name: replace(each, text="") for name, each in status.methods.items()},
         tasks={name: replace(each, text="") for name, each in status.tasks.items()},
-        release=replace(release, unfit=_HIDDEN) if release is not None and release.unfit else release,
+        release=replace(release, unfit=HIDDEN) if release is not None and release.unfit else release,
         problems=tuple(replace(each, text=without_details(each.kind, each.text)) for each in status.problems),
     )
 
