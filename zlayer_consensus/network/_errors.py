@@ -129,7 +129,7 @@ def _parse(body: bytes) -> tuple[str, str, dict[str, Any]]:
 
 def _attribute(name: str, value: object, hint: Any) -> object:
     if name == "cause":
-        return None if value is None else Exception(validate(value, hint))
+        return None if value is None else ConsensusError(validate(value, hint))
     return validate(value, hint)
 
 
