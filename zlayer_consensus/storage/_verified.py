@@ -125,7 +125,8 @@ def _meant_for(contract: Any, machine: object) -> list[str]:
     """Return the methods of a machine that have the names of those of a contract, also if they are misspelt."""
     wanted = [name for name in contract.names() if IMethod.providedBy(contract[name])]
     if contract in (IWorkingDirectory, IPlainState, IEvaluatingMachine):  # their names are common ones
-        return [] if _problem_with(contract, machine) else wanted
+        has_all = all(hasattr(machine, name) for name in wanted)
+        return wanted if has_all and not _problem_with(contract, machine) else []
     names, found = tuple(dir(machine)), list[str]()
     for name in wanted:
         found += [each for each in _similar(name, names) if callable(inspect.getattr_static(machine, each, None))][:1]
