@@ -419,18 +419,22 @@ class ConsoleTests(MachineTestCase):
 
 
 class QueryThreadTests(MachineTestCase):
-    """Each thread for queries is held until the test releases it."""
+    """Each thread for queries is held until the test releases it. Limits of the WAL are an eighth of the real ones."""
+
+    UNIT = (1 << 20) // 8
 
     def setUp(self) -> None:
+        for limit in ("CHECKPOINT_PAGES", "_WAIT_BYTES", "_INLINE_BYTES", "_KEPT_BYTES"):
+            self.patch(_jobs, limit, getattr(_jobs, limit) // 8)
         super().setUp()
         self.threads = self.machine._jobs._query_threads = [HeldExecutor() for _ in range(4)]
         self.connect_queries()
         self.wal = Path(f"{self.machine._reader.path}-wal")
-        self.patch(shutil, "disk_usage", lambda path: SimpleNamespace(free=(200 << 20) - self.wal.stat().st_size))
+        self.patch(shutil, "disk_usage", lambda path: SimpleNamespace(free=200 * self.UNIT - self.wal.stat().st_size))
 
-    def write(self, megabytes: int) -> None:
-        for _ in range(megabytes):
-            self.apply("REPLACE INTO t VALUES (1, zeroblob(1 << 20))", "UPDATE t SET value = value || 1")
+    def write(self, units: int) -> None:
+        for _ in range(units):
+            self.apply(f"REPLACE INTO t VALUES (1, zeroblob({self.UNIT}))", "UPDATE t SET value = value || 1")
 
     def test_query_beyond_1024_concurrent_queries_is_refused_as_overloaded(self) -> None:
         queries = [start_query(self.machine, bool).addErrback(lambda _: None) for _ in range(1024)]
@@ -454,7 +458,7 @@ class QueryThreadTests(MachineTestCase):
         self.threads[0].release()
         self.assertEqual([self.successResultOf(each) for each in (first, second)], [True, True])
         self.write(1)
-        self.assertLessEqual(self.wal.stat().st_size, 16 << 20)
+        self.assertLessEqual(self.wal.stat().st_size, 16 * self.UNIT)
 
     def test_query_is_interrupted_before_the_wal_fills_the_disk(self) -> None:
         query = start_query(self.machine, rows)
@@ -462,18 +466,22 @@ class QueryThreadTests(MachineTestCase):
         self.assertEqual(self.failureResultOf(query, RequestRefused).value.reason, "query_interrupted")
 
     def test_large_commands_do_not_outrun_the_checkpoints(self) -> None:
-        thread = self.machine._jobs._checkpoints = HeldExecutor()
+        """Those in the thread achieve nothing here, as if commands wrote faster than it copies."""
+        writer, thread = self.machine._writer, HeldExecutor()
+        self.machine._jobs._checkpoints = thread
+        self.patch(_jobs, "checkpoint", lambda db, *mode: _contents.checkpoint(db, *mode) if db is writer else (0, 0))
         for number in range(20):
-            self.apply(f"REPLACE INTO t VALUES (1, zeroblob(10000000) || {number})", "UPDATE t SET value = 1 || value")
+            value = f"zeroblob({9 * self.UNIT}) || {number}"
+            self.apply(f"REPLACE INTO t VALUES (1, {value})", "UPDATE t SET value = 1 || value")
             thread.release()
             thread.held = True
-        self.assertLess(self.wal.stat().st_size, 40 << 20)
+        self.assertLess(self.wal.stat().st_size, 40 * self.UNIT)
 
     def test_interrupted_query_that_is_busy_outside_sqlite_lets_the_wal_start_over(self) -> None:
         def busy(db: Database) -> None:
             unread = db.execute("SELECT 1 UNION SELECT 2")
             self.write(150)
-            self.assertLess(self.wal.stat().st_size, 100 << 20)
+            self.assertLess(self.wal.stat().st_size, 100 * self.UNIT)
             errors.append(self.assertRaises(sqlite3.OperationalError, unread.fetchall))
 
         errors: list[Exception] = []
