@@ -18,9 +18,11 @@ def _freeze_older_objects() -> None:
     """
     Make the garbage collector skip objects left by earlier modules, because a full collection would take seconds.
 
-    Doing this once after test collection is not enough, because each simulation unfreezes everything.
+    Doing this once after test collection is not enough, because each simulation unfreezes everything. It has
+    collected its own garbage then, so only young objects are examined.
     """
-    gc.collect()
+    is_unfrozen = gc.get_freeze_count() < 10_000  # Python 3.12 freezes a few objects by itself
+    gc.collect(1 if is_unfrozen else 2)
     gc.freeze()
 
 

@@ -32,6 +32,11 @@ def modules(directory: Path) -> dict[str, ast.Module]:
     return {str(path.relative_to(ROOT)): ast.parse(path.read_text(encoding="utf-8"), str(path)) for path in paths}
 
 
+def tearDownModule() -> None:
+    """Drop the trees, whose many objects would slow down the garbage collections of later tests."""
+    modules.cache_clear()
+
+
 def imports(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Yields line and full name of everything that a module imports, inside functions too."""
     packages = Path(path).parent.parts
