@@ -27,7 +27,9 @@ TcpNetwork = runpy.run_path(str(ROOT / "examples" / "lower_level" / "transport.p
 NOTES = function_application(
     list[str](), list.append, name="notes", types=zc.declare_raft_types(str, client_commands=str)
 )
-QUICK = zc.ConsensusConfig(election_timeout_min_ms=400, election_timeout_max_ms=800, heartbeat_interval_ms=50)
+QUICK = zc.ConsensusConfig(
+    election_timeout_min_ms=400, election_timeout_max_ms=800, heartbeat_interval_ms=50, digest_interval=0.5
+)
 
 
 def members(count: int) -> list[zc.InitialMember]:

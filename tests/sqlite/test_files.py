@@ -96,8 +96,7 @@ class FileTestCase(CliTestCase):
         with served(application, self.root / "new" / "node-1") as address:
             with blocking.ApplicationClient(application, [address], discover=False, timeout=60) as client:
                 results = [client.propose(Shop.run(each)) for each in statements]
-            command = sys.executable, "-m", "zlayer_consensus.cli", "backup", str(backup), "--endpoints", address
-            subprocess.run(command, check=True)
+            self.run_program("backup", backup, "--endpoints", address)
         self.run_program("export", backup, exported)
         return results, exported
 

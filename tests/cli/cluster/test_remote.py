@@ -66,7 +66,8 @@ class RemoteTestCase(CliTestCase):
             self.cluster.reactor = reactor
             options: dict[str, Any] = {"discover": remote.discover, "cluster_id": remote.cluster_id}
             addresses = remote.addresses if TUNNEL in remote.addresses else [ONE]
-            return KeyValueClient(reactor, addresses, timeout=remote.timeout or 10, agent=self.cluster, **options)
+            timeout = remote.timeout or _remote._TIMEOUT
+            return KeyValueClient(reactor, addresses, timeout=timeout, agent=self.cluster, **options)
 
         patcher = patch.object(_remote.Remote, "client", client)
         patcher.start()
