@@ -90,18 +90,18 @@ class MemberTests(ProcessesTestCase):
         leader = await cluster.leader()
         one, other = (node for node in cluster.nodes.values() if node.node_id != leader)
         wrong = (
-            ("refused", f"127.0.0.1:{free_ports(1)[0]}"),
-            (f'"node-{other.node_id}" responds there', other.peer_address),
-            ("does not respond", other.client_address),
+            ("unreachable", "refused", f"127.0.0.1:{free_ports(1)[0]}"),
+            ("wrong_node", f"node {other.node_id} responds", other.peer_address),
+            ("unreachable", "does not respond", other.client_address),
         )
         for node_id in (one.node_id, leader):
-            for reason, address in wrong:
+            for reason, detail, address in wrong:
                 path = f"/v1/members/{node_id}/address"
                 code, _, response = await cluster.request(
                     other.node_id, "PUT", path, body=json.dumps({"peer_address": address}).encode(), headers=JSON
                 )
-                self.assertEqual((code, json.loads(response)["attributes"]["reason"]), (409, "unreachable"), response)
-                self.assertIn(reason, json.loads(response)["attributes"]["detail"])
+                self.assertEqual((code, json.loads(response)["attributes"]["reason"]), (409, reason), response)
+                self.assertIn(detail, json.loads(response)["attributes"]["detail"])
         cluster.kill(other.node_id)
         cluster.restart(other.node_id)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
