@@ -168,3 +168,10 @@ def test_client_finds_the_leader_although_the_first_member_is_cut_off() -> None:
         cluster.partition([1])
         cluster.advance(10)
         assert cluster.client().wait_for_leader(timeout=1) == cluster.wait_for_leader()
+
+
+def test_true_is_not_taken_for_the_id_of_a_learner() -> None:
+    with Cluster(Counter) as cluster:
+        cluster.remove_member(1, retain=True)
+        with pytest.raises(ValueError, match="member must be"):
+            cluster.remove_member(True)
