@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
+from tests.kits.classes import Counter
 from zlayer_consensus import aio, blocking, client, errors
 from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus.cli._demo._local_cluster import free_ports
@@ -25,11 +25,6 @@ TIMEOUT = 60.0
 CONFIG = zc.ConsensusConfig(proposal_timeout=TIMEOUT)
 SIMULATED = ["Cluster", "Cluster.at", "Cluster.client", "Cluster.aio_client", "ConsensusNode"]
 REAL = ["blocking.Node", "aio.Node", "client.ClusterClient", "blocking.ApplicationClient", "aio.ApplicationClient"]
-
-
-@dataclass
-class Counter(zc.Replicated):
-    count: int = 0
 
 
 class Waited(blocking.MemberCalls):

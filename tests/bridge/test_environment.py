@@ -8,12 +8,12 @@ import os
 import subprocess
 import sys
 import traceback
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 import zlayer_consensus as zc
+from tests.kits.classes import Counter
 from tests.kits.deployment import TIMEOUT, wait_for
 from zlayer_consensus import aio, blocking
 from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
@@ -30,16 +30,6 @@ def main(node):
 
 application = zc.Application(zc.FunctionStateMachine({}, print).fresh, main=main)
 """
-
-
-@dataclass
-class Counter(zc.Replicated):
-    count: int = 0
-
-    @zc.command
-    def add(self) -> int:
-        self.count += 1
-        return self.count
 
 
 @pytest.fixture(autouse=True)

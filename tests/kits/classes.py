@@ -107,6 +107,20 @@ class ClassTestCase(SynchronousTestCase):
 
 
 @dataclass
+class Counter(zc.Replicated):
+    count: int = 0
+
+    @zc.command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @zc.query
+    def has_reached(self, count: int) -> bool:
+        return self.count >= count
+
+
+@dataclass
 class Ledger(zc.Replicated):
     """Its command fails for some numbers, after it has changed the state."""
 

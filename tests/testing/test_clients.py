@@ -5,28 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from typing import assert_type
 
 import pytest
 
-import zlayer_consensus as zc
+from tests.kits.classes import Counter
 from zlayer_consensus import errors
 from zlayer_consensus.testing import Cluster
-
-
-@dataclass
-class Counter(zc.Replicated):
-    count: int = 0
-
-    @zc.command
-    def add(self) -> int:
-        self.count += 1
-        return self.count
-
-    @zc.query
-    def has_reached(self, count: int) -> bool:
-        return self.count >= count
 
 
 @pytest.fixture

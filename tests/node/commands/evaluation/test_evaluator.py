@@ -203,6 +203,7 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.run(1)
         for _ in range(5):
             self.cluster.result(self.leader.propose(Methods.add()), 0.3)
+        self.cluster.step = 0.02  # a status is expensive
         self.cluster.until(lambda: not self.leader.metrics().pending_timers)
         self.assert_value(5005)
 
