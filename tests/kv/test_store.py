@@ -485,6 +485,7 @@ class OrderedMapTests(SynchronousTestCase):
 DETERMINISM = """
 import random
 from zlayer_consensus.kv import *
+from zlayer_consensus.kv import KeyValueMachine, encode
 from zlayer_consensus.storage._interfaces import ApplyContext
 machine = KeyValueMachine(history_changes=50)
 draw = random.Random(9)
