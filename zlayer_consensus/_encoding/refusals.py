@@ -32,7 +32,10 @@ def parts_of(error: DomainError) -> list[Any]:
         fields = {name: getattr(error, name) for name in _fields_of(type(error))}
         if "reason" not in fields:  # otherwise the caller would not find the class
             reason = _text(getattr(error, "reason", reason))
-        message = _text(getattr(error, "message", error))
+        text: object = error
+        if fields and type(error).__str__ is Exception.__str__:  # that would show a bare tuple
+            text = f"{type(error).__name__}: " + ", ".join(f"{name}={_shown(value)}" for name, value in fields.items())
+        message = _text(getattr(error, "message", text))
         details = getattr(error, "details", None)
         details = fields | (details if isinstance(details, dict) else {})
         try:
@@ -69,6 +72,13 @@ def _fields_of(kind: type) -> list[str]:
 def _text(value: object) -> str:
     text = str.__str__(value) if isinstance(value, str) else str(value)  # a member of a string enum is its value
     return text.encode(errors="backslashreplace").decode()
+
+
+def _shown(value: object) -> str:
+    try:
+        return str(value)[:200]
+    except Exception:  # also an integer with too many digits
+        return type(value).__name__
 
 
 def _plain(value: Any) -> Any:
