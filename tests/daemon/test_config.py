@@ -621,6 +621,16 @@ class EnvironmentTests(DirectoryTestCase):
         self.assert_refused("ZCONSENSUS_CLUSTER__MEMBERS", '[{ peer = "x" }]', 'cluster.members[1].peer = "x"')
         self.assert_refused("ZCONSENSUS_RAFT__MAX_SESSIONS", "9" * 30, "64-bit")
 
+    def test_variable_with_one_underscore_is_refused_unless_the_setting_has_its_own(self) -> None:
+        self.assert_refused("ZCONSENSUS_CLUSTER_EXISTING", "true", "ZCONSENSUS_CLUSTER__EXISTING")
+        self.assertEqual(
+            self.load(ZCONSENSUS_NODE_ID="1", ZCONSENSUS_NODE__ID="1", ZCONSENSUS_CLUSTER_ID="0").node_id, 1
+        )
+
+    def test_node_that_is_not_listed_is_told_so(self) -> None:
+        with pytest.raises(ConfigFileError, match="cluster.members does not have web-7"):
+            self.load(ZCONSENSUS_NODE__ID="7", ZCONSENSUS_NODE__NAME="web-7")
+
     def test_unrelated_and_empty_variables_are_ignored(self) -> None:
         """The command line client uses the same prefix, and so does Kubernetes for a service of this name."""
         others = {"ZCONSENSUS_ENDPOINTS": "x", "ZCONSENSUS_PORT": "tcp://10.0.0.1:8001", "ZCONSENSUS_NODE__ID": ""}

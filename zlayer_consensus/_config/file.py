@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from typing import Any
 
 import attrs
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
 from .._encoding.checked import convert
 from .._util.variables import names_variable, read_variable
 from ..errors import ConfigError
-from .tables import ConfigFile
+from .tables import AdvertiseTable, BackupConfig, ClusterTable, ConfigFile, ListenTable, NodeTable, StorageConfig
 
 _SECRET_FILES = (".token", ".key")
 """Keys that name a file with a secret. Errors show their value only if the file or variable exists, since it might
@@ -27,6 +27,14 @@ _PATHOLOGICAL = {
 """Input that tomllib takes minutes to parse, or refuses without a line number."""
 _MAX_DEPTH = 8
 _VARIABLE = "ZCONSENSUS_"
+_TABLES = {
+    "node": NodeTable,
+    "listen": ListenTable,
+    "advertise": AdvertiseTable,
+    "cluster": ClusterTable,
+    "storage": StorageConfig,
+    "backup": BackupConfig,
+}
 
 
 class ConfigFileError(ConfigError):
@@ -119,6 +127,7 @@ def with_variables(
 
     :param path: where the document comes from.
     """
+    _refuse_single_underscores(environment)
     variables = _override(document, environment)
     sources = Sources(path, variables)
     _check_extent(sources, "", document, 0)
@@ -155,6 +164,15 @@ def _toml(text: str) -> dict[str, Any]:
         if found := pattern.search(text):
             raise ValueError(f"{what} (at line {text.count(chr(10), 0, found.start()) + 1})")
     return tomllib.loads(text)
+
+
+def _refuse_single_underscores(environment: Mapping[str, str]) -> None:
+    """Refuse a variable that was meant as a setting. Without ``existing``, for example, a node would start empty."""
+    for table, kind in _TABLES.items():
+        for field in structs.fields(kind):
+            wrong, right = (f"{_VARIABLE}{table}{between}{field.name}".upper() for between in ("_", "__"))
+            if environment.get(wrong) and not environment.get(right):
+                raise ConfigFileError(wrong, "", UNSET, f"is not a setting; did you mean {right}?")
 
 
 def _override(document: dict[str, Any], environment: Mapping[str, str]) -> dict[str, str]:

@@ -91,7 +91,8 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
     who = (owner.node_id, owner.name) if owner else (node.id, node.name)
     own = next((each for each in members if each.name == who[1]), None)
     own = own or next((each for each in members if each.node_id == who[0] != 0), None)
-    peer, client = _advertised(file.advertise, own, owner)
+    unlisted = (who[1] or str(who[0])) if members and own is None else ""
+    peer, client = _advertised(file.advertise, own, owner, unlisted)
     config = NodeConfig(
         sources=sources,
         node_id=node.id or (own.node_id if own else 0),
@@ -241,13 +242,20 @@ def _members(file: ConfigFile, clients_optional: bool) -> Iterator[ConfiguredMem
         yield replace(member, name=member.name or default_name(member.node_id))
 
 
-def _advertised(advertise: AdvertiseTable, own: ConfiguredMember | None, owner: Identity | None) -> tuple[str, str]:
-    """Return this node's addresses for peers and for clients. By default, they are those in the list of members."""
+def _advertised(
+    advertise: AdvertiseTable, own: ConfiguredMember | None, owner: Identity | None, unlisted: str
+) -> tuple[str, str]:
+    """Return this node's addresses for peers and for clients. By default, they are those in the list of members.
+
+    :param unlisted: the name or the id of this node, if there is a list that lacks it.
+    """
     peer = advertise.peer or (own.peer_address if own else "")
     client = advertise.client or (own.client_address if own else "")
     if own is None and not (peer and client):
         who = f", which is node {owner.node_id} according to its data directory" if owner else ""
         rule = f'is missing; it must be the "host:port" at which others reach this node{who}'
+        if unlisted:
+            rule += f", because cluster.members does not have {unlisted}"
         raise InvalidValue("advertise.client" if peer else "advertise.peer", UNSET, rule)
     if peer.lower() == client.lower():
         raise InvalidValue("advertise.client", client, "must differ from the peer address")
