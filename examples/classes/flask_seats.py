@@ -3,7 +3,8 @@
 from flask import Flask
 from seats import Seats
 
-from zlayer_consensus import ConsensusError, DomainError, blocking
+import zlayer_consensus as zc
+from zlayer_consensus import blocking
 
 app = Flask(__name__)
 client = blocking.ApplicationClient(Seats)
@@ -19,12 +20,13 @@ def read(seat):
     return {"customer": client.query(Seats.customer(seat))}
 
 
-@app.errorhandler(DomainError)
+@app.errorhandler(zc.RejectedError)
 def refuse(error):
     return {"error": str(error)}, 409
 
 
-@app.errorhandler(ConsensusError)
+@app.errorhandler(zc.TemporaryError)
+@app.errorhandler(zc.IndeterminateError)
 def apologize(error):
     app.logger.error("%s", error)
-    return {"error": "the seats are unavailable"}, 504 if error.may_have_happened else 503
+    return {"error": "the seats are unavailable"}, 503 if isinstance(error, zc.TemporaryError) else 504

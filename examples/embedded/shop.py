@@ -119,5 +119,5 @@ async def totals():
 
 @app.exception_handler(zc.ConsensusError)
 async def refuse(request, error):
-    status = 409 if isinstance(error, zc.DomainError) else 504 if error.may_have_happened else 503
+    status = 409 if isinstance(error, zc.RejectedError) else 504 if isinstance(error, zc.IndeterminateError) else 503
     return PlainTextResponse(str(error), status)
