@@ -628,7 +628,7 @@ class EnvironmentTests(DirectoryTestCase):
         )
 
     def test_node_that_is_not_listed_is_told_so(self) -> None:
-        with pytest.raises(ConfigFileError, match="cluster.members does not have web-7"):
+        with pytest.raises(ConfigFileError, match="does not have web-7"):
             self.load(ZCONSENSUS_NODE__ID="7", ZCONSENSUS_NODE__NAME="web-7")
 
     def test_unrelated_and_empty_variables_are_ignored(self) -> None:

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zlayer_consensus.errors import MembershipRefused
 from zlayer_consensus.node import ConsensusNode
 
-from ...kits.node_cluster import NodeCluster, parts, problems_of
+from ...kits.node_cluster import NodeCluster, log_lines, parts, problems_of
 
 IDS = (1, 2, 3)
 
@@ -60,6 +60,19 @@ class CreateClusterTests(SynchronousTestCase):
         self.cluster.result(self.nodes[2].create_cluster())
         self.assertEqual([self.refusal(node_id) for node_id in (3, 2)], ["exists"] * 2)
         self.assert_one_cluster()
+
+    def test_waiting_nodes_log_the_command_and_no_refusal_once_it_is_given(self) -> None:
+        lines = log_lines(self)
+        self.start_all()
+        self.cluster.run(15.0)
+        self.assertTrue([line for line in lines if "zconsensus bootstrap" in line])
+        for other in (1, 2):  # so node 3 is the last to learn of the cluster
+            self.cluster.network.link(self.nodes[3].peer_address, self.nodes[other].peer_address).rejects = True
+        self.cluster.result(self.nodes[2].create_cluster())
+        self.cluster.run(5.0)
+        self.cluster.network.restore()
+        self.assert_one_cluster()
+        self.assertEqual([line for line in lines if "refuses" in line], [])
 
     def test_single_node_waits_too(self) -> None:
         node = self.start(1, (1,))

@@ -362,7 +362,7 @@ def _libraries(cluster: _ClusterState) -> Iterator[Finding]:
 def _migrations(cluster: _ClusterState) -> Iterator[Finding]:
     """Report migrations that run or are pending. One that has failed is a problem of its member."""
     for node_id, status in sorted((cluster.reports | cluster.responding).items()):
-        if (release := status.release) is None or not release.pending or release.unfit:
+        if (release := status.release) is None or not release.pending or release.unfit or not status.members:
             continue
         name, migrations = cluster.name(node_id), ", ".join(release.pending)
         if release.is_migrating:

@@ -228,7 +228,7 @@ def add_command(
 ) -> None:
     """Add a node as a member, and wait until it has caught up and votes.
 
-    NODE is its name or its id. It must already be running, with the addresses of members in cluster.join. PEER is its
+    NODE is its name or its id. It must already be running, with cluster.join or cluster.existing. PEER is its
     address for the other members, and CLIENT its address for clients, both as host:port. A node without data
     that has the id of a removed member must be given by its name, and gets a new id.
 

@@ -206,6 +206,8 @@ class Remote(Settings):
         """Return advice on an error, as text to append to its message."""
         if isinstance(error, ClusterUnreachable):
             reasons = " ".join(error.reasons.values())
+            if "no cluster" in reasons:
+                return "\nzconsensus doctor says what the nodes wait for"
             if "certificate" in reasons:
                 return "\nname the CA of the nodes' certificates in --authority, and your own in --certificate"
             if self.tls is None and "Connection" in reasons and "refused" not in reasons.lower():

@@ -477,6 +477,7 @@ class Bootstrap(Part):
             if reasons:
                 if self._me.awaited_members and not self._me.identity.cluster_id:
                     self._me.outside = _NO_CLUSTER
+                    reasons = [*reasons, _NO_CLUSTER.remedy]
                 self._log_waiting(log_limit, "a cluster to join", reasons)
             await self._lifecycle.sleep(next(delays))
         await self._observers.until(lambda status: status.member(self._me.node_id) is not None)
