@@ -51,7 +51,7 @@ class Run(Resource):
         failed = 0
 
         def propose(applied: Callable[[], None]) -> None:
-            self._node.propose(self._command(), retry=False).addCallbacks(
+            self._node.propose(self._command(), retry=True).addCallbacks(
                 lambda _: applied(), retry, errbackArgs=(applied,)
             )
 

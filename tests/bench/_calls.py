@@ -75,7 +75,7 @@ class Calls(Resource):
 
     def render_POST(self, request: IRequest) -> int:
         method, *arguments = json.load(request.content)
-        send = self._node.query if method == "left" else partial(self._node.propose, retry=False)
+        send = self._node.query if method == "left" else partial(self._node.propose, retry=True)
         make = getattr(self._kind, method)
         failed = 0
 
