@@ -108,7 +108,7 @@ def check_refusals(caller: Any) -> None:
             with pytest.raises(zc.DomainError) as raised:
                 send(make(how))
             assert repr(raised.value) == repr(REFUSALS[how]())
-        assert str(raised.value) == "Closed: days=[6, 7]"
+            assert how != "attrs" or str(raised.value) == "Closed: days=[6, 7]"
         with pytest.raises(Odd) as odd:
             send(make("odd"))
         assert odd.value.details == {"card": "debit", "most": math.inf, "by": {(1, 2): HUGE}}

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import attrs
-from msgspec import UNSET, structs
+from msgspec import UNSET, Struct, structs
 
 from .._encoding.checked import convert
 from .._util.variables import names_variable, read_variable
@@ -27,7 +27,7 @@ _PATHOLOGICAL = {
 """Input that tomllib takes minutes to parse, or refuses without a line number."""
 _MAX_DEPTH = 8
 _VARIABLE = "ZCONSENSUS_"
-_TABLES = {
+_TABLES: dict[str, type[Struct]] = {
     "node": NodeTable,
     "listen": ListenTable,
     "advertise": AdvertiseTable,
