@@ -21,7 +21,7 @@ WAIT_HEADER: Final = "X-ZLayer-Wait-Ms"
 MAX_CALLS: Final = 64
 """The most calls in one request."""
 MAX_RESPONSE_BYTES: Final = 64 << 20
-"""The most that a client takes in one piece: a frame, a message of a watch, or the body of another response. The
+"""The most that a client takes as one unit: a frame, a message of a watch, or the body of another response. The
 largest of the store is an event with two values of 16 MiB, in base64."""
 MAX_REPLY_BYTES: Final = MAX_RESPONSE_BYTES - (1 << 20)
 """The most data in the replies of one frame, and so the largest result that a node sends."""
