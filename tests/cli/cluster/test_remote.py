@@ -455,7 +455,7 @@ class ClusterCommandTests(RemoteTestCase):
     def test_bootstrap_says_which_version_it_needs_if_the_node_lacks_the_route(self) -> None:
         refusal = RequestRefused("not_found", "there is no such path")
         with patch.object(KeyValueClient, "create_cluster", return_value=fail(refusal)):
-            self.assertIn("after 0.2.0", self.run_program("bootstrap", exit_code=ExitCode.CONFIGURATION).output)
+            self.assertIn("0.3.0 or later", self.run_program("bootstrap", exit_code=ExitCode.CONFIGURATION).output)
 
     def test_member_changes_fail_at_once_without_a_majority(self) -> None:
         """They would otherwise wait for minutes."""

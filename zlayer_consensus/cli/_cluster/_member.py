@@ -188,7 +188,7 @@ def bootstrap_command(remote: Remote, out: Output) -> None:
         except RequestRefused as error:
             if error.reason != "not_found":
                 raise
-            problem = "the node does not know this command; it needs a version after 0.2.0"
+            problem = "the node does not know this command; it needs version 0.3.0 or later"
             raise CommandFailed(problem, ExitCode.CONFIGURATION) from error
 
     cluster_id = remote.ask(create)

@@ -63,7 +63,7 @@ _NO_CLUSTER = Outside(
     "backup",
 )
 _NOT_WAITING = (
-    "does not wait for this command: it is still starting, or needs existing = true, no join, and a version after 0.2.0"
+    "does not wait for this command: it is still starting, or needs existing = true, no join, and 0.3.0 or later"
 )
 _RETRY_FROM = 0.1
 _RETRY_TO = 1.0
