@@ -89,7 +89,14 @@ def _outcomes(response: bytes) -> dict[int, object]:
     return {each.position: each.data if each.status == RESULT else decode_error(each.data)["code"] for each in replies}
 
 
-class FirstReleaseTests(CliTestCase):
+class RestoringTestCase(CliTestCase):
+    def restore(self, name: str, backup: Path, exit_code: int = 0) -> str:
+        options = ["--application", f"{Shelves.__module__}:{_CLASSES[name]}"] if name in _CLASSES else []
+        arguments = ("restore", backup, "--out", self.root / "new" / name, "--member", _MEMBER, "--yes", *options)
+        return self.run_program(*arguments, exit_code=exit_code).output
+
+
+class FirstReleaseTests(RestoringTestCase):
     """
     Compatibility with data and messages recorded from 0.1.0. For another release, add a subclass with its directory.
     """
@@ -99,19 +106,6 @@ class FirstReleaseTests(CliTestCase):
     """The cases that the release has data for."""
     continued: Sequence[str] = ("kv", "plain")
     """The cases whose data directories this version opens. The others move by their backups."""
-
-    def restore(self, name: str, backup: Path, exit_code: int = 0) -> str:
-        options = ["--application", f"{Shelves.__module__}:{_CLASSES[name]}"] if name in _CLASSES else []
-        arguments = ("restore", backup, "--out", self.root / "new" / name, "--member", _MEMBER, "--yes", *options)
-        return self.run_program(*arguments, exit_code=exit_code).output
-
-    def contents_of(self, directory: Path) -> list[Any]:
-        """Return what the log and the snapshots have, without the marks that opening a log adds."""
-        lines = [*self.lines("dump", directory), *self.of_kind("snapshot", "stat", directory)]
-        return [each for each in lines if each["kind"] != "record"]
-
-    def refused(self) -> list[str]:
-        return [name for name in self.recorded if name not in self.continued]
 
     def calls_of_members(self) -> list[Any]:
         """Return the recorded calls, without those by which the members of a class of 0.2.0 compared exceptions."""
@@ -137,29 +131,6 @@ class FirstReleaseTests(CliTestCase):
             self.restore(name, self.release / name / "state.backup")
             with served(case.application, self.root / "new" / name / "node-1") as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
-
-    def test_node_refuses_the_data_directory_of_a_class_or_database_and_leaves_its_data_unchanged(self) -> None:
-        reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
-        for name in self.refused():
-            directory, application = self.unpack(name), (CASES | FORMER_CASES)[name].application
-            before = self.contents_of(directory)
-            with self.assertRaises(ClusterTooOld):  # as in twistd zconsensus --check
-                check_state(application, saved_state(RealFileSystem(), str(directory)), b"")
-            service = reactor.call(partial(node_service, 1, members, directory, application, reactor=reactor))
-            reactor.call(service.startService)
-            error = reactor.call(service.when_stopped)
-            self.assertIsInstance(error, ClusterTooOld)
-            self.assertRegex(str(error), "zconsensus backup .* zconsensus restore")
-            after = self.contents_of(directory)
-            self.assertEqual(after, before)
-        self.flushLoggedErrors()
-
-    def test_backup_of_a_class_or_database_with_commands_after_its_snapshot_is_refused(self) -> None:
-        for name in self.refused():
-            backup = self.root / f"{name}.backup"
-            self.run_program("backup", backup, "--directory", self.unpack(name))
-            self.assertIn("commands or timers after its snapshot", self.restore(name, backup, exit_code=15))
-            self.assertFalse((self.root / "new").exists())
 
     def test_client_batches_recorded_from_the_release_get_the_recorded_results(self) -> None:
         """The recorded commands belong to a session, so they are sent to a node with the release's data directory."""
@@ -244,9 +215,58 @@ class SecondReleaseTests(FirstReleaseTests):
         found = self.run_program("restore", backup, "--out", self.root, "--member", _MEMBER, "--yes", exit_code=2)
         self.assertIn("ran the application Shelves; name it with --application", found.stderr)
 
+
+class ThirdReleaseTests(SecondReleaseTests):
+    """Compatibility with data and messages recorded from 0.3.0."""
+
+    release = RELEASES / "0.3.0"
+    recorded = continued = ("kv", "plain", "class", "database")
+
+    def test_log_tool_shows_the_calls_of_a_class_with_their_results(self) -> None:
+        found = self.run_log("dump", self.unpack("class"), "--payload", "decoded")
+        self.assertIn("add(count=3, item='nut') -> 5", found.stdout)
+
+
+class DirectoriesOfFormerClassesTests(RestoringTestCase):
+    """Before 0.3.0, the log of a class or database had commands, which this version cannot replay."""
+
+    def directories(self) -> Iterator[tuple[str, Path]]:
+        for each in ("0.1.0/sqlite", "0.2.0/sqlite", "0.2.0/class", "0.2.0/database"):
+            case = RELEASES / each
+            yield case.name, unpack(case, self.root / case.parent.name)
+
+    def contents_of(self, directory: Path) -> list[Any]:
+        """Return what the log and the snapshots have, without the marks that opening a log adds."""
+        lines = [*self.lines("dump", directory), *self.of_kind("snapshot", "stat", directory)]
+        return [each for each in lines if each["kind"] != "record"]
+
+    def test_node_refuses_the_data_directory_of_a_class_or_database_and_leaves_its_data_unchanged(self) -> None:
+        reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
+        for name, directory in self.directories():
+            application = (CASES | FORMER_CASES)[name].application
+            before = self.contents_of(directory)
+            with self.assertRaises(ClusterTooOld):  # as in twistd zconsensus --check
+                check_state(application, saved_state(RealFileSystem(), str(directory)), b"")
+            service = reactor.call(partial(node_service, 1, members, directory, application, reactor=reactor))
+            reactor.call(service.startService)
+            error = reactor.call(service.when_stopped)
+            self.assertIsInstance(error, ClusterTooOld)
+            self.assertRegex(str(error), "zconsensus backup .* zconsensus restore")
+            after = self.contents_of(directory)
+            self.assertEqual(after, before)
+        self.flushLoggedErrors()
+
+    def test_backup_of_a_class_or_database_with_commands_after_its_snapshot_is_refused(self) -> None:
+        for name, directory in self.directories():
+            backup = directory.with_name("state.backup")
+            self.run_program("backup", backup, "--directory", directory)
+            self.assertIn("commands or timers after its snapshot", self.restore(name, backup, exit_code=15))
+            self.assertFalse((self.root / "new").exists())
+
     def test_log_tool_shows_the_calls_of_a_class(self) -> None:
         options = ("--application", f"{Shelves.__module__}:Shelves")
-        self.assertIn("Shelves.add(item='nut', count=3)", self.run_log("dump", self.unpack("class"), *options).stdout)
+        directory = unpack(RELEASES / "0.2.0" / "class", self.root)
+        self.assertIn("Shelves.add(item='nut', count=3)", self.run_log("dump", directory, *options).stdout)
 
 
 class CurrentVersionTests(CliTestCase):
