@@ -74,9 +74,9 @@ class SimulationExampleTests(SynchronousTestCase):
         self.assertGreaterEqual(report.verdicts["passed"], 3)
 
 
-class SeatsExampleTests(SynchronousTestCase):
-    def test_tests_of_the_seats_pass(self) -> None:
-        names = vars(example("test_seats")) | vars(example("test_flask_seats"))
+class ExamplesOfTestsTests(SynchronousTestCase):
+    def test_tests_of_the_seats_and_the_shop_pass(self) -> None:
+        names = vars(example("test_seats")) | vars(example("test_flask_seats")) | vars(example("test_shop"))
         tests = [each for name, each in names.items() if name.startswith("test_")]
         self.assertTrue(tests)
         for test in tests:
