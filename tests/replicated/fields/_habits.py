@@ -23,6 +23,7 @@ import pprint
 import random
 import string
 import sys
+import typing
 from collections import ChainMap, Counter, OrderedDict, defaultdict, deque
 from dataclasses import asdict, astuple, dataclass, field, replace
 from datetime import UTC, datetime, timedelta, timezone
@@ -272,6 +273,7 @@ AS_IN_PYTHON = [
     "r = str(self.i), f'{self.d}', '%(a)s' % self.i, '{a}'.format_map(self.i), urlencode(self.i), string.Template('$a').substitute(self.i)",
     "r = str(self.i.keys()), str(self.i.values()), str(self.i.items())",
     "r = isinstance(self.d, dict), isinstance(self.d, collections.abc.MutableMapping), isinstance(self.c, Counter), isinstance(self.ns, list), isinstance(self.s, collections.abc.Set)",
+    "r = isinstance(self.s, typing.AbstractSet), isinstance(self.s, typing.MutableSet)",
     "r = type(self.i)(a=1), self.i.fromkeys('a'), type(self.ns)('ab')",
     "match self.i:\n case {'a': x, **rest}: r = x, rest",
     "match self.i:\n case dict(): r = 1",

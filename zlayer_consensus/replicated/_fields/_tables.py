@@ -11,6 +11,7 @@ from collections.abc import (
     Iterator,
     KeysView,
     MutableMapping,
+    MutableSet,
     ValuesView,
 )
 from functools import cached_property
@@ -358,6 +359,7 @@ def _for_sets(update: Callable[[SetField, Any], None]) -> Callable[..., Any]:
     return method
 
 
+@MutableSet.register  # isinstance with the aliases in typing ignores __class__
 class SetField(_Table):
     """Stands in for a set. Its methods are those of ``set``."""
 
