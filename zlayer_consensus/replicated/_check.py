@@ -13,8 +13,9 @@ from twisted.python.failure import Failure
 
 from .._encoding import cbor
 from .._encoding.evaluated import OWN_PREFIX, Evaluated, EvaluatedKind, method_in, next_checksum
-from .._encoding.shapes import Shape, changes
-from ..node import describe, kept_result, read_sessions
+from .._encoding.shapes import Shape, changed_defaults, changes
+from .._encoding.typed import StateCodec
+from ..node import describe, kept_result, read_sessions, shapes_in
 from ..raft import Entry, EntryKind
 from ..storage import ApplyContext, IWorkingDirectory, SavedState
 from ._listing import call_text
@@ -134,8 +135,23 @@ class StateCopy:
 
         :raises ValueError, ConversionError: if the data cannot be read, or does not fit the class.
         """
-        self._machine.import_former(saved.chunks, saved.point.membership.levels.application)
+        recorded = saved.point.membership
+        schema, version = shapes_in(recorded.schema) if recorded.schema else {}, recorded.levels.application
+        if self._has_files and "migrations" in schema:  # a change of a method alone has raised the version, too
+            version = max(schema["migrations"], default=0)
+        self._machine.import_former(saved.chunks, version)
+        if changed := "; ".join(self._changed_defaults(schema)):
+            raise ValueError(f"{changed}. The backup omits values that equal a default; change it after the restore")
         self._continue_after(saved)
+
+    def _changed_defaults(self, schema: Mapping[str, Any]) -> Iterator[str]:
+        """Yield a sentence for each default on which the fields or timers of 0.2.0 may rely, and which is gone."""
+        definition = self._machine.definition
+        if schema.get("state"):
+            yield from changed_defaults(schema["state"], StateCodec(definition.cls).shape, "state")
+        shapes = definition.types.key_shapes
+        for method in sorted({queue.method for queue in self._machine.records.queues} & shapes.keys()):
+            yield from changed_defaults(schema["request"], shapes[method], "timers")
 
     def _continue_after(self, saved: SavedState) -> None:
         index = saved.point.last.index + len(saved.entries) + 1
