@@ -186,7 +186,7 @@ class SecondReleaseTests(FirstReleaseTests):
     """Compatibility with data and messages recorded from 0.2.0."""
 
     release = RELEASES / "0.2.0"
-    recorded = ("kv", "plain", "sqlite", "class", "database")
+    recorded: Sequence[str] = ("kv", "plain", "sqlite", "class", "database")
 
     def test_requests_of_a_client_of_the_store_get_responses_with_the_recorded_statuses_and_fields(self) -> None:
         """A client ignores new fields, except in an error, whose attributes it passes to the error's class."""
