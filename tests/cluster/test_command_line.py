@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from twisted.internet.testing import StringTransport
 
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.cli._cluster import _guard
+from zlayer_consensus.cli._cluster._lock import _GuardChannel
 from zlayer_consensus.cli._demo._local_cluster import child_environment
 from zlayer_consensus.kv import KeyValue, Put, Revoke
 
@@ -32,6 +34,14 @@ CHECK_ALIVE = (
     f"""exec {sys.executable} -I -S -c 'import os; os.open("alive", os.O_WRONLY | os.O_NONBLOCK)' 2>/dev/null"""
 )
 """Exits with 1 if no process has the pipe open."""
+DIES_AFTER_START = """
+import os, runpy, signal, subprocess, sys
+start = subprocess.Popen
+subprocess.Popen = lambda *args, **kwargs: (start(*args, **kwargs), os.kill(os.getpid(), signal.SIGKILL))
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""Runs a script, and kills it as soon as it has started a process."""
 
 
 @pytest.mark.slow
@@ -243,3 +253,29 @@ class GuardTests(ProcessesTestCase):
                 timeout=WAIT_TIMEOUT,
             )
             self.assertEqual((printed, ours.recv(100)), (b"", b"lost\n"))
+
+    def test_process_group_is_reported_if_guard_dies_as_command_starts(self) -> None:
+        """Otherwise ``zconsensus lock`` could not kill the command, which would run on without the lock."""
+        ours, theirs = socket.socketpair()
+        with ours:
+            with theirs:
+                arguments = [str(theirs.fileno()), str(_guard.now() + 600), "10", "sh", "-c", "echo $$"]
+                guard = subprocess.run(
+                    [sys.executable, "-I", "-S", "-c", DIES_AFTER_START, _guard.__file__, *arguments],
+                    pass_fds=[theirs.fileno()],
+                    stdout=subprocess.PIPE,
+                    timeout=WAIT_TIMEOUT,
+                    check=False,
+                )
+            self.assertEqual((guard.returncode, ours.recv(100)), (-signal.SIGKILL, b"started " + guard.stdout))
+
+    def test_lines_to_guard_wait_until_process_group_is_known(self) -> None:
+        """A write to a dead guard would end the connection before its report is read."""
+        channel, transport = _GuardChannel(), StringTransport()
+        channel.makeConnection(transport)
+        channel.send("deadline 1.0")
+        channel.send("signal 15")
+        self.assertEqual(transport.value(), b"")
+        channel.dataReceived(b"started 1234\n")
+        channel.send("lost")
+        self.assertEqual(transport.value(), b"deadline 1.0\nsignal 15\nlost\n")

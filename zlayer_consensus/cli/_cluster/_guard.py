@@ -8,8 +8,8 @@ The arguments are a socket's descriptor, the deadline, the grace period and the 
 
 - to the guard: ``deadline TIME`` after each renewal of the lease, ``signal NUMBER``, and ``lost``. The end of the
   connection counts as ``lost``.
-- from the guard: ``started PID``, and finally ``exited STATUS`` or ``lost``, once the command's process group has
-  ended. ``failed ERRNO`` means that the command could not be started.
+- from the guard: ``started PID`` before the command runs, and finally ``exited STATUS`` or ``lost``, once the command's
+  process group has ended. ``failed ERRNO`` means that the command could not be started.
 """
 
 from __future__ import annotations
@@ -80,14 +80,18 @@ class _Guard:
             return
         try:
             # Descriptors that the caller has inherited, such as those of make's job server, are passed on.
-            process = subprocess.Popen(command, close_fds=False, process_group=0)
+            process = subprocess.Popen(
+                command,
+                close_fds=False,
+                process_group=0,
+                preexec_fn=self._report_start,  # noqa: PLW1509 - the guard has no threads
+            )
         except OSError as error:
             self._send(f"failed {error.errno}")
             return
         self._group = process.pid
         signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # otherwise, a background process cannot pass the terminal on
         try:
-            self._send(f"started {self._group}")
             while self._status is None and self._may_run():
                 self._receive()
                 self._check_command()
@@ -96,6 +100,10 @@ class _Guard:
             self._end_group()
             _ = _pass_terminal(self._group, self._caller)
         self._send(outcome)
+
+    def _report_start(self) -> None:
+        """Run in the new process before the command does, so the caller can kill it however early the guard dies."""
+        self._send(f"started {os.getpid()}")
 
     def _may_run(self) -> bool:
         self._is_lost = self._is_lost or now() >= self._deadline - self._grace

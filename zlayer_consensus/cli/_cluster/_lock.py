@@ -48,10 +48,14 @@ class _GuardChannel(LineOnlyReceiver):
         """Fires with the words of the guard's last line, once the command is dead; with none if the guard has died."""
         self._group = 0
         self._outcome: list[str] = []
+        self._unsent: list[str] = []
 
     def send(self, line: str) -> None:
-        """Send a line, unless the guard has finished."""
-        if self.connected and not self._outcome:
+        """Send a line once the command has started, unless the guard has finished."""
+        if not self._group:
+            # A write to a dead guard would end the connection, perhaps before the process group has been read.
+            self._unsent.append(line)
+        elif self.connected and not self._outcome:
             self.sendLine(line.encode())
 
     def lineReceived(self, line: bytes) -> None:
@@ -59,6 +63,8 @@ class _GuardChannel(LineOnlyReceiver):
         words = line.decode().split()
         if words[0] == "started":
             self._group = int(words[1])
+            for each in self._unsent:
+                self.send(each)
         else:
             assert self.transport is not None
             self._outcome = words
