@@ -1,5 +1,6 @@
 """The blocking client, with a real node. mypy checks the types that are asserted here."""
 
+import gc
 import threading
 from collections.abc import Generator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
@@ -117,6 +118,7 @@ def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blockin
             for _event in limited.watch("key", start_revision=revision):
                 break
             limited.get("key")  # until this call, the reactor's thread may still refer to the watch
+            gc.collect()  # rarely, a traceback in a reference cycle keeps a frame that has called it
         with limited.watch("key"), pytest.raises(RequestRefused, match="has 1 watches"):
             limited.watch("key").start()
 
