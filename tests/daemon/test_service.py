@@ -40,11 +40,11 @@ from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.daemon._process._failure import explain
 from zlayer_consensus.daemon._process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from zlayer_consensus.daemon.service import Options
+from zlayer_consensus.node import declaration_of
 from zlayer_consensus.node._application import Application
 from zlayer_consensus.node._background import BackgroundTasks
-from zlayer_consensus.node._upgrades import ApplicationVersion
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Member, Membership
-from zlayer_consensus.storage import FileLogStore, InlineExecutor, verify_machine
+from zlayer_consensus.storage import FileLogStore, InlineExecutor
 
 CONFIG = """
 [node]
@@ -140,7 +140,7 @@ class OptionsTests(SynchronousTestCase):
         )
         path = self.write(application=f"{module}:same")
         same = application_named(f"{module}:same", path)
-        release = ApplicationVersion(same, verify_machine(same.make_machine()))
+        release = declaration_of(same, same.make_machine())
         recorded = Membership.initial([Member(1, bytes(16), "127.0.0.1:7001")], release.levels, release.schema)
         log = FileLogStore(load_config(path).data_dir, node_id=1, executor=InlineExecutor(), segment_bytes=1 << 20)
         self.successResultOf(log.open())

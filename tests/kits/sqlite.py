@@ -13,8 +13,9 @@ from zope.interface import implementer
 
 import zlayer_consensus as zc
 from zlayer_consensus._encoding.raft_types import description_of
+from zlayer_consensus.node import Evaluation
 from zlayer_consensus.sqlite import Database, ReplicatedDatabase
-from zlayer_consensus.storage import ApplyContext, Evaluation, IExecutor
+from zlayer_consensus.storage import ApplyContext, IExecutor
 
 NOW_MS = 1_700_000_000_000
 CONTEXT = ApplyContext(2, NOW_MS, 0)

@@ -11,7 +11,7 @@ from tests.kits.disasters import back_up, restore, restore_survivors
 from tests.kits.node_cluster import ChunkedMachine, DiskCluster
 from zlayer_consensus import ApplyContext, ConsensusNode, MemStateMachine, SnapshotRestored
 from zlayer_consensus.errors import ApplyFailed, VersionTooOld
-from zlayer_consensus.node import _upgrades
+from zlayer_consensus.node import _declaration
 from zlayer_consensus.storage import INewCluster
 
 
@@ -79,7 +79,7 @@ class NewClusterTests(SynchronousTestCase):
 
     def test_node_with_older_toolkit_refuses_to_start_after_restore(self) -> None:
         """An older toolkit would not call ``on_new_cluster``, so its state would differ from that of newer members."""
-        self.patch(_upgrades, "TOOLKIT_LEVEL", 1)
+        self.patch(_declaration, "TOOLKIT_LEVEL", 1)
         backup = back_up(self.cluster, self.start_cluster(1, 2, 3))
         restore_survivors(self.cluster, 1, time_ms=77)
         self.assertRaises(VersionTooOld, self.cluster.make, 1)

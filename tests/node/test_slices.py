@@ -65,7 +65,7 @@ class TimeSliceTests(SynchronousTestCase):
         self.patch(MemLogStore, "read", note)
         cluster.make(1, machine=MemStateMachine({}, turns.work))
         cluster.until(lambda: turns.done.total() == 100)
-        self.assertEqual(len(reads), 2)  # the start has searched it for records of exceptions
+        self.assertEqual(len(reads), 1)
 
     def test_many_slow_reads_are_spread_over_several_reactor_turns(self) -> None:
         cluster = NodeCluster(self)

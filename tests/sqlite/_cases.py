@@ -10,8 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.sqlite import NOW_MS, HeldExecutor, apply, database_class, evaluate, migration_of, opened, start_query
 from zlayer_consensus import ApplyContext, DomainError
+from zlayer_consensus.node import Evaluation
 from zlayer_consensus.sqlite import Database
-from zlayer_consensus.storage import Evaluation
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
 RELEASES = Path(__file__).parent.parent / "released"

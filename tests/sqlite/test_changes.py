@@ -14,9 +14,9 @@ from typing import Any
 import zlayer_consensus as zc
 from zlayer_consensus._util.threads import Interrupted
 from zlayer_consensus.errors import StorageFull
+from zlayer_consensus.node import ChangesDiffer, ChangesTooLarge, Evaluation
 from zlayer_consensus.replicated._records import split_changes
 from zlayer_consensus.sqlite import Database, describe_changes
-from zlayer_consensus.storage import ChangesDiffer, ChangesTooLarge, Evaluation
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
 from ..kits.sqlite import MAX_BYTES, NOW_MS, HeldExecutor, Scripted, apply, evaluate, numbered, start_query

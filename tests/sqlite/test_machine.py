@@ -546,15 +546,12 @@ class OtherLibraryTests(MachineTestCase):
         self.assertEqual(self.apply("SELECT * FROM users WHERE lower(mail) = lower('Émile@X')"), [("Émile@x",)])
         self.assertEqual(self.refusal("INSERT INTO users VALUES ('Émile@X')"), "constraint")
 
-    def test_unique_index_that_no_longer_holds_is_named_by_restore_and_by_the_check(self) -> None:
+    def test_unique_index_that_no_longer_holds_is_named_by_restore(self) -> None:
         chunks = self.written_with(str, "ann", "Ann")
         self.apply("INSERT INTO t VALUES (1, 1)")
         failure = self.failureResultOf(restore_snapshot(self.machine, chunks), ConfigError)
         self.assertIn("index by_mail", failure.getErrorMessage())
         self.assertEqual((self.select(), len(self.files())), ([(1, 1)], 1))
-        with self.assertRaisesRegex(ConfigError, "index by_mail"):
-            self.machine.check_snapshot(iter(chunks))
-        self.machine.check_snapshot(iter(self.written_with(str, "ann", "Eve")))
 
 
 class SnapshotTests(MachineTestCase):

@@ -17,8 +17,9 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
 
 from zlayer_consensus._util.threads import Interrupted, interrupt
+from zlayer_consensus.node import Evaluation
 from zlayer_consensus.sqlite import Database
-from zlayer_consensus.storage import Evaluation, ThreadExecutor
+from zlayer_consensus.storage import ThreadExecutor
 
 from ..kits.sqlite import apply, database_class, evaluate, migration_of, start_query
 from ._cases import TABLES, rows

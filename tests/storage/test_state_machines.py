@@ -243,7 +243,6 @@ class StoreArgumentTests(SynchronousTestCase):
             ("IStateVersions", {"on_version": lambda self, context: None}),
             ("INewCluster", {"on_new_cluster": lambda self, context: None}),
             ("IStateDigest", {"state_digest": lambda self: b"1", "digest_kind": "one"}),
-            ("IStateThreads", {"use_threads": lambda self, make_executor: None}),
             ("IWorkingDirectory", {"open": lambda self, directory: None, "close": lambda self: None}),
             ("IRestoresInPlace", {"restores_in_place": True}),
             ("IStopsIfDiverged", {"stops_if_diverged": True}),

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus._config.consensus import ConsensusConfig
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
-from zlayer_consensus.node._upgrades import ApplicationVersion
+from zlayer_consensus.node._state_machine._versions import VersionedDeclaration
 from zlayer_consensus.raft import (
     NO_LOG,
     AppendReply,
@@ -136,7 +136,7 @@ class UpgradeTests(SynchronousTestCase):
         self.assertGreater(outcome.counts["ok new put"], 0)
 
     def test_accepting_new_commands_before_all_nodes_are_upgraded_is_detected(self) -> None:
-        self.patch(ApplicationVersion, "check_command", lambda *_: None)
+        self.patch(VersionedDeclaration, "check_command", lambda *_: None)
         outcome = self.run_with(seed=4)
         self.assertEqual((outcome.verdict, outcome.invariant), ("safety", "versions"), str(outcome))
 

@@ -18,9 +18,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from tests.kits.functions import function_application
-from zlayer_consensus import Application, ApplyContext, IStateMachine
+from zlayer_consensus import Application, ApplyContext, FunctionStateMachine, IStateMachine
 from zlayer_consensus.errors import DomainError, TypesChanged
-from zlayer_consensus.node._commands._applier import Applier
 from zlayer_consensus.node._state._pauses import Pauses
 from zlayer_consensus.testing._difference import difference
 from zlayer_consensus.testing.simulation import Read, Scenario, SimulationFailed, simulate
@@ -258,7 +257,7 @@ class UpgradeTests(StatesTestCase):
         old, new = function_application({"a": 1}, tally), function_application({"a": 2, "z": 0}, tally, version=2)
         scenario = Scenario(old, upgrade_to=new, commands=keys)
         self.passes(scenario, (0,))
-        self.patch(Applier, "_start_from", lambda *_: None)
+        self.patch(FunctionStateMachine, "start_from", lambda *_: None)
         self.assertEqual(self.failure(scenario).invariant, "upgrade")
 
     def test_upgrade_can_add_timers_to_an_application(self) -> None:

@@ -19,8 +19,8 @@ from ..client import Ending
 from ..daemon import NodeService, node_service
 from ..errors import MemberUnfit, NodeNotStarted, NodeStopped
 from ..network import ITransport
-from ..node import Application, Change, ConsensusNode, InitialMember, Leadership, SnapshotRestored
-from ..storage import IEvaluatingMachine, ILogStore, IPlainState, IStateMachineStore
+from ..node import Application, Change, ConsensusNode, IEvaluatingMachine, InitialMember, Leadership, SnapshotRestored
+from ..storage import FunctionStateMachine, ILogStore, IStateMachineStore
 from .methods import Attribute, bind
 from .reactor import PrivateReactor, private_reactor
 
@@ -164,8 +164,8 @@ class BaseNode(Generic[Request, Response, State]):
 
     def _read_state(self, read: Callable[[State], _T], **options: Any) -> Deferred[_T]:
         """Read a copy. The Twisted node leaves that to ``read`` if the state machine is of the user's own class."""
-        reading = self._target.read_state(read, **options)
-        is_copied = any(each.providedBy(self._target.machine) for each in (IPlainState, IEvaluatingMachine))
+        reading, machine = self._target.read_state(read, **options), self._target.machine
+        is_copied = isinstance(machine, FunctionStateMachine) or IEvaluatingMachine.providedBy(machine)
         return reading if is_copied else reading.addCallback(deepcopy)
 
     def _wait_until(self, condition: Any, timeout: float | None) -> Callable[[], Deferred[Any]]:

@@ -9,12 +9,15 @@ from tempfile import TemporaryDirectory, TemporaryFile
 
 import click
 
-from .. import daemon  # which imports its modules when they are used
+from .. import (
+    daemon,  # which imports its modules when they are used
+    node,
+)
 from ..errors import ExitCode
-from ..node import Application, ApplicationVersion, application_of, describe, read_sessions, shapes_in
+from ..node import Application, application_of, describe, read_sessions, shapes_in
 from ..raft import Membership
 from ..replicated import ClassMachine, ReleaseCheck, StateCopy
-from ..storage import BackupFile, encode_backup, verify_machine
+from ..storage import BackupFile, encode_backup
 from ._application import import_application
 from ._exit import CommandFailed
 from ._files import open_regular
@@ -54,7 +57,7 @@ def converted(application: Application, backup: BackupFile, path: str, beside: s
             "it can apply. Restore it with that release, start the nodes, and take a backup while they run",
             ExitCode.OUTDATED,
         )
-    release = ApplicationVersion(application, verify_machine(machine))
+    release = node.declaration_of(application, machine)
     membership = Membership.initial(backup.end.membership.members.values(), release.levels, release.schema)
     with TemporaryFile(dir=beside) as file:
         with (

@@ -10,13 +10,14 @@ from typing import BinaryIO
 
 import click
 
+from .. import node
 from .._util.sync import sync_directory_of, sync_file
 from ..errors import ExitCode
-from ..node import Application, ApplicationVersion, SessionTable, without_sessions
+from ..node import Application, SessionTable, without_sessions
 from ..raft import LogId, Member, Membership, SnapshotPoint
 from ..sqlite import SQLITE_MAGIC, ordinary_file, snapshot_file
 from ..sqlite import describe_changes as describe_changes  # noqa: PLC0414  # for the log tool
-from ..storage import encode_backup, verify_machine
+from ..storage import encode_backup
 from ._exit import CommandFailed
 from ._files import open_regular
 from ._options import FILE, NEW_FILE, common_options
@@ -39,7 +40,7 @@ def backup_of_database(path: str, application: Application, beside: str, time_ms
     :param beside: a directory, which need not exist, on the disk that is to hold temporary files.
     :raises CommandFailed: if the file cannot be the application's state.
     """
-    release = ApplicationVersion(application, verify_machine(application.make_machine()))
+    release = node.declaration_of(application, application.make_machine())
     stand_in = Member(1, bytes(16), "localhost:1", "localhost:2", "file")  # a restore replaces the members
     point = SnapshotPoint(LogId(1, 1), Membership.initial([stand_in], release.levels, release.schema), time_ms, 0)
     while not os.path.isdir(beside):

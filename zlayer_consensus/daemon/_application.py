@@ -15,10 +15,10 @@ from twisted.logger import Logger
 from twisted.web.resource import IResource
 
 from .._config.file import ConfigFileError
-from ..node import Application, ApplicationVersion, as_application, digest_kind_of, refuse_exceptions, without_sessions
+from ..node import Application, ChangesDiffer, as_application, declaration_of
 from ..raft import EntryKind, Membership
 from ..replicated import ClassMachine, ReleaseCheck, StateCopy
-from ..storage import ChangesDiffer, RealFileSystem, SavedState, saved_state, verify_machine
+from ..storage import RealFileSystem, SavedState, saved_state
 from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def check_application(application: Application, config: NodeConfig, cluster_id: 
     :raises ConfigError: if the initial state is too large.
     :raises StorageFailed: if the data directory cannot be read.
     """
-    ApplicationVersion(application, verify_machine(application.make_machine())).check_config(config.consensus)
+    declaration_of(application, application.make_machine()).check_config(config.consensus)
     return check_state(application, saved_state(RealFileSystem(), config.data_dir), cluster_id)
 
 
@@ -53,24 +53,20 @@ def check_state(
     :param cluster_id: the cluster in which it would run.
     :param beside: the directory for the copy; None for the temporary one of the system.
     :raises WrongApplication, VersionTooOld, ClusterTooOld, TypesChanged: if it does not fit the cluster.
-    :raises ConfigError: if the snapshot cannot be taken over with this library.
     """
-    machine = verify_machine(application.make_machine())
-    release = ApplicationVersion(application, machine)
+    machine = application.make_machine()
+    declaration = declaration_of(application, machine)
     memberships = [] if saved.chunks is None else [saved.point.membership]
     for each in memberships + [Membership.decode(e.payload) for e in saved.entries if e.kind == EntryKind.CONFIG]:
-        release.check_cluster(each)
-    refuse_exceptions(saved.entries, saved.point.last.index)
+        declaration.check_cluster(each)
     try:
-        if isinstance(machine.machine, ClassMachine):
+        if isinstance(machine, ClassMachine):
             with (
                 TemporaryDirectory(".tmp", "zconsensus-", beside) as directory,
-                closing(StateCopy(machine.machine, directory)) as copy,
+                closing(StateCopy(machine, directory)) as copy,
             ):
                 copy.load(saved)
                 return copy.check(cluster_id)
-        if machine.library is not None and saved.chunks is not None:
-            machine.library.check_snapshot(without_sessions(saved.chunks))
     except (ValueError, ChangesDiffer) as error:
         return ReleaseCheck(f"it cannot load the data: {_one_line(error)}")
     return ReleaseCheck()
@@ -102,12 +98,11 @@ def application_named(name: str, source: str) -> Application:
     except TypeError as error:
         raise refuse(str(error)) from error
     try:
-        machine = verify_machine(found.make_machine())
+        machine = found.make_machine()
     except Exception as error:
         raise refuse(f"cannot create its state machine ({_one_line(error)})") from error
     try:
-        digest_kind_of(machine)
-        ApplicationVersion(found, machine)
+        declaration_of(found, machine)
     except (TypeError, ValueError) as error:
         raise refuse(str(error)) from error
     return as_application(found)

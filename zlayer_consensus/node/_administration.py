@@ -249,7 +249,7 @@ class Administration(MemberCalls):
     async def _backup(self, parts: Parts, timeout: float | None, forward: bool | None, stale: bool) -> ISnapshotReader:
         if not stale:
             # Once the read index is applied here, a snapshot includes every acknowledged write.
-            await self._reading.read(None, timeout, forward)
+            await self._reading.read(None, timeout, False, forward)
         else:
             if not parts.core.commit_index:
                 raise parts.book.not_leader()

@@ -209,7 +209,7 @@ class Application(Generic[Request, Response, State]):
 
         :raises TypeError: if it is no ``IStateMachine``, or does not implement exactly the interfaces that it declares.
         """
-        return verify_machine(self._make()).machine
+        return verify_machine(self._make())
 
 
 def as_application(

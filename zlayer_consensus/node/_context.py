@@ -10,11 +10,11 @@ from twisted.logger import Logger
 
 from .._config.consensus import ConsensusConfig
 from .._util.admission import TimeBudget
+from ._declaration import Declaration
 from ._events import RecentEvents
 from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
 from ._slow_functions import SlowFunctions
-from ._upgrades import ApplicationVersion
 from ._workers import Worker
 
 
@@ -63,7 +63,7 @@ class NodeContext:
     log: Logger
     events: RecentEvents
     chunk_sizes: ChunkSizes
-    release: ApplicationVersion
+    declaration: Declaration
     make_worker: Callable[[str], Worker]
     slow_functions: SlowFunctions
     check_command: Callable[[Any, Any, int], object] | None = None

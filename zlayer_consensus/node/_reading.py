@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Any, TypeVar
+from operator import itemgetter
+from typing import Any
 
-from twisted.internet.defer import Deferred, fail, maybeDeferred
+from twisted.internet.defer import Deferred, fail
 
 from .._encoding.raft_types import Query
 from .._util.timeouts import check_timeout
@@ -16,20 +17,13 @@ from ._commands._queries import QueryCall
 from ._parts import Parts
 from ._runtime import Runtime
 
-T = TypeVar("T")
-
 
 class Reading:
-    """Starts the reads of a node, for its application and for the clients that it serves.
+    """Starts the reads of a node, for its application and for the clients that it serves."""
 
-    :param answer: the application's ``query`` function.
-    """
-
-    def __init__(self, runtime: Runtime, answer: Callable[[Any, Any], Any] | None) -> None:
+    def __init__(self, runtime: Runtime) -> None:
         self._node, self._lifecycle, self._types = runtime.node, runtime.lifecycle, runtime.types
         self._running, self._clock = runtime.running, runtime.clock
-        evaluating = runtime.machine.evaluating
-        self._query = answer if evaluating is None else lambda _state, query: evaluating.answer(query)
 
     def ask(
         self,
@@ -45,43 +39,34 @@ class Reading:
         seconds = timeout or self._node.config.effective_proposal_timeout
         try:
             check_timeout(timeout)
-            parts, slow = self._running(), self._node.config.method_timeout
-            call = QueryCall(
-                self._query,
-                self._types,
-                query,
-                self._clock,
-                seconds,
-                encoded,
-                parts.counts,
-                parts.pausing,
-                slow,
-                only_true,
-            )
+            processor = self._running().processor
+            call = QueryCall(self._types, query, self._clock, seconds, encoded, only_true)
         except (TypeError, ValueError, ConsensusError) as error:
             return fail(error)
-        if not stale:
-            return self.read(call.read, timeout, forward, is_query=True).addCallback(call.finish)
-        return maybeDeferred(self.read_here, call.read, timeout, is_query=True).addCallback(call.finish)
+        # The result of a read cannot be a Deferred.
+        return self._submit(lambda: [processor.answer(call)], timeout, stale, forward).addCallback(itemgetter(0))
 
     def read(
-        self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool | None, is_query: bool = False
+        self, function: Callable[[Any], Any] | None, timeout: float | None, stale: bool, forward: bool | None
     ) -> Deferred[Any]:
-        """Read the state linearizably. Without an action, fires with the read index."""
+        """Call a function with the state. Without one, fires with the read index."""
+        action = None if function is None else lambda: self._running().processor.read(function)
+        return self._submit(action, timeout, stale, forward)
+
+    def _submit(
+        self, action: Callable[[], Any] | None, timeout: float | None, stale: bool, forward: bool | None
+    ) -> Deferred[Any]:
         try:
             parts = self._running()
             if timeout is not None:
                 check_timeout(timeout)
+            if stale:
+                return parts.reads.submit_stale(action, timeout)
             if forward is False and parts.core.role is not Role.LEADER:
                 raise parts.book.not_leader()
-            return parts.reads.submit(action, timeout, forward is not False, is_query)
+            return parts.reads.submit(action, timeout, forward is not False)
         except (ConsensusError, ValueError) as error:
             return fail(error)
-
-    def read_here(self, read: Callable[[Any], T] | None, timeout: float | None, is_query: bool = False) -> Deferred[T]:
-        """Read this node's own state. Errors may be raised at once."""
-        check_timeout(timeout)
-        return self._running().reads.submit_stale(read, timeout, is_query)
 
     async def wait_for_query(self, query: Query[Any], parts: Parts) -> Any:
         """Return the first true result of a query, in a state that includes all earlier writes."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import time
 from collections.abc import Callable, Coroutine
 from random import Random
@@ -24,7 +23,7 @@ from ..errors import (
 from ..network import INetwork
 from ..raft import Membership, RaftCore
 from ..status import Status
-from ..storage import ILogStore, IStateMachineStore, verify_machine
+from ..storage import ILogStore, IStateMachineStore, IWorkingDirectory, verify_machine
 from ._application import Application
 from ._commands._leader_work import LeaderWork
 from ._context import ChunkSizes, NodeContext
@@ -38,10 +37,8 @@ from ._observers import Observers
 from ._parts import Parts
 from ._slow_functions import SlowFunctions
 from ._state._applied import AppliedState, load_newest_snapshot
-from ._state._digests import digest_kind_of
-from ._state._recorded_digests import newest_recorded_digest
-from ._state._recovery import check_no_exceptions, recover
-from ._upgrades import ApplicationVersion
+from ._state._recovery import recover
+from ._wiring import choose_processor, declaration_of, give_threads
 from ._workers import Worker, workers_for
 
 T = TypeVar("T")
@@ -77,11 +74,11 @@ class Runtime:
         make_worker: Callable[[str], Worker] | None,
     ) -> None:
         self.me = me
-        self.types = application.types
+        self.application, self.types = application, application.types
         self.machine = verify_machine(state_machine.machine)
-        self._digest_kind = digest_kind_of(self.machine)
-        release = ApplicationVersion(application, self.machine)
-        release.check_config(config)
+        declaration = declaration_of(application, self.machine)
+        declaration.check_config(config)
+        give_threads(self.machine, clock)
         # With the clock of a test or a simulation, the results must not depend on real processor time.
         loop_work = time.thread_time if IReactorThreads.providedBy(clock) else None
         make_worker = make_worker or workers_for(clock)
@@ -104,7 +101,7 @@ class Runtime:
             events=events,
             chunk_sizes=chunk_sizes or ChunkSizes(),
             check_command=application.check_command,
-            release=release,
+            declaration=declaration,
             make_worker=make_worker,
             slow_functions=SlowFunctions(self.lifecycle, config),
         )
@@ -142,29 +139,22 @@ class Runtime:
         if recovered.snapshot is not None:
             await load_newest_snapshot(node, store, applied)
         if recovered.configs:  # before the core compares the versions, which means nothing between two applications
-            node.release.check_name(Membership.decode(recovered.configs[0].payload))
+            node.declaration.check_name(Membership.decode(recovered.configs[0].payload))
         for entry in recovered.configs:  # those that it would replay
             if applied.index < entry.index <= recovered.hard_state.commit:
-                node.release.check_cluster(Membership.decode(entry.payload))
-        if self.machine.evaluating is None:
-            await check_no_exceptions(log_store, applied.index, recovered.last.index)
-        if node.config.digest_interval and (kind := self._digest_kind):
-            applied.unchecked = await newest_recorded_digest(log_store, kind, applied.index, recovered.last.index)
-        if applied.unchecked is not None and applied.unchecked.entry > recovered.hard_state.commit:
-            # The record proves that the entry is committed, so the check does not have to wait for a leader.
-            hard_state = recovered.hard_state._replace(commit=applied.unchecked.entry)
-            recovered = dataclasses.replace(recovered, hard_state=hard_state)
+                node.declaration.check_cluster(Membership.decode(entry.payload))
+        make_processor, recovered = await choose_processor(node, self.application, self.machine, log_store, recovered)
         core = RaftCore(
             node_id=me.node_id,
             config=node.config,
             start=recovered,
             random=self._random,
             now=node.clock.seconds(),
-            levels=node.release.levels,
-            schema=node.release.schema,
-            initial_state=node.release.initial_state,
+            levels=node.declaration.levels,
+            schema=node.declaration.schema,
+            initial_state=node.declaration.initial_state,
         )
-        node.release.check_cluster(core.settled_membership)
+        node.declaration.check_cluster(core.settled_membership)
         if me.node_id in core.committed_membership.tombstones:
             raise NodeRemoved(me.node_id)  # no other node would notify it again (H-47)
         self.parts = Parts(
@@ -173,7 +163,7 @@ class Runtime:
             log_store=log_store,
             store=store,
             network=self.network,
-            types=self.types,
+            make_processor=make_processor,
             recovered=recovered,
             run_ids=run_ids,
             applied=applied,
@@ -210,7 +200,7 @@ class Runtime:
         if self._opened:
             await self.lifecycle.close_in_time("the log store", self.log_store.close, config.bulk_timeout)
             # Deleting a working copy of gigabytes takes long on a sound disk, too.
-            deleting = config.effective_snapshot_timeout if self.machine.has_working_directory else 0
+            deleting = config.effective_snapshot_timeout if IWorkingDirectory.providedBy(self.machine) else 0
             limit = config.bulk_timeout + deleting
             await self.lifecycle.close_in_time("the state machine's store", self.store.close, limit)
 
@@ -244,8 +234,8 @@ class Runtime:
             "node_id": self.me.node_id,
             "name": self.me.name,
             "version": VERSION,
-            "application": self.node.release.name,
-            "library": "" if self.machine.library is None else self.machine.library.library,
+            "application": self.node.declaration.name,
+            "library": self.node.declaration.library,
             "stopped": self.lifecycle.over,
             "term_jumps": self.observers.term_jumps,
             "loop": self._probe.metrics(),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Any, Protocol, TypeVar, Unpack
 
-from twisted.internet.defer import Deferred, fail, maybeDeferred
+from twisted.internet.defer import Deferred, fail
 
 from .._encoding.raft_types import Query
 from ..errors import (
@@ -64,11 +64,7 @@ class Serving:
         except ConsensusError as error:
             return fail(error)
         behind = applied.index < session  # the id is the index of the registration
-        reading = (
-            self._reading.read(None, timeout, forward)
-            if behind
-            else maybeDeferred(self._reading.read_here, None, timeout)
-        )
+        reading = self._reading.read(None, timeout, not behind, forward)
         return reading.addCallback(lambda _: applied.sessions.owner_of(session))
 
     def check_session(
@@ -171,8 +167,7 @@ class Serving:
         :meta private:
         """
         parts = self._runtime.running()
-        is_final = parts.releases is None or (parts.core.leads and parts.releases.is_leading)
-        return None if is_final else parts.book.not_leader()
+        return None if parts.processor.is_final() else parts.book.not_leader()
 
     def add_check(self, check: Check) -> None:
         """Include the problems that a function finds in the node's status and log. The daemon adds its own so.

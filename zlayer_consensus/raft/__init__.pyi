@@ -51,7 +51,6 @@ from ._types import ElectedTerm as ElectedTerm
 from ._types import Entry as Entry
 from ._types import ENTRY_OVERHEAD as ENTRY_OVERHEAD
 from ._types import EntryKind as EntryKind
-from ._types import FAILURE as FAILURE
 from ._types import FeatureLevels as FeatureLevels
 from ._types import FIRST_LEVELS as FIRST_LEVELS
 from ._types import HardState as HardState
@@ -72,5 +71,4 @@ from ._types import schema_id as schema_id
 from ._types import SchemaId as SchemaId
 from ._types import Term as Term
 from ._types import TOOLKIT_LEVEL as TOOLKIT_LEVEL
-from ._types import decode_failure as decode_failure
 from ._types import CANNOT_LEAD as CANNOT_LEAD

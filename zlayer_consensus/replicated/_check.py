@@ -12,10 +12,10 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from .._encoding import cbor
-from .._encoding.evaluated import OWN_PREFIX, Evaluated, EvaluatedKind, method_in, next_checksum
+from .._encoding.method_calls import OWN_PREFIX, method_in
 from .._encoding.shapes import Shape, changed_defaults, changes
 from .._encoding.typed import StateCodec
-from ..node import describe, kept_result, read_sessions, shapes_in
+from ..node import Evaluated, EvaluatedKind, describe, kept_result, next_checksum, read_sessions, shapes_in
 from ..raft import Entry, EntryKind
 from ..storage import ApplyContext, IWorkingDirectory, SavedState
 from ._listing import call_text

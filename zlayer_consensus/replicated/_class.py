@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 from .._encoding.annotations import annotations_of
-from .._encoding.evaluated import OWN_PREFIX
+from .._encoding.method_calls import OWN_PREFIX
 from .._encoding.raft_types import Describable
 from .._util.addresses import name_rule
 from .._util.functions import check_function

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple, Protocol
 from zope.interface import implementer
 
 from .._encoding import cbor
-from .._encoding.evaluated import method_in
+from .._encoding.method_calls import method_in
 from ..errors import DomainError, UnknownCall
-from ..node import call_failed, describe
-from ..storage import ApplyContext, ChangesTooLarge, Evaluation, IDraft, IStoredCall
+from ..node import ChangesTooLarge, Evaluation, IDraft, IStoredCall, call_failed, describe
+from ..storage import ApplyContext
 from ._definition import Definition
 from ._methods import Call
 from ._records import (

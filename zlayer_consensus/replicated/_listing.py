@@ -7,7 +7,7 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, Final
 
-from .._encoding.evaluated import method_in, without_types
+from .._encoding.method_calls import method_in, without_types
 from ..errors import DomainError
 from ._records import PAUSE, RETURNED, SCHEDULE, TASK, TIMER, Records, StoredCall, task_id
 from ._running import StoredCalls

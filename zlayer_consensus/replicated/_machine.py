@@ -12,10 +12,11 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
-from .._encoding.evaluated import method_in
+from .._encoding.method_calls import method_in
 from ..errors import ConversionError
+from ..node import IDraft, ITask
 from ..status import ReleaseStatus, TaskStatus
-from ..storage import ApplyContext, IDraft, IExecutor, InlineExecutor, ITask
+from ..storage import ApplyContext, IExecutor, InlineExecutor
 from ._definition import Definition
 from ._draft import Draft, Workspace
 from ._methods import DEFAULT_CONCURRENCY, Task
@@ -46,8 +47,8 @@ _MANY_RECORDS: Final = 2000
 class ClassMachine(ABC):
     """The records of a class, and the running of its methods. A subclass keeps the application's data.
 
-    It provides ``IStateMachine``, ``IEvaluatingMachine``, ``IStateThreads`` and ``IMeasured``, and declares them. The
-    subclass saves :attr:`records` in its snapshots, includes them in its digests, and replaces them in ``restore``.
+    It provides ``IEvaluatingMachine``, and declares that. The subclass saves :attr:`records` in its snapshots, includes
+    them in its digests, and replaces them in ``restore``.
     """
 
     def __init__(self, definition: Definition) -> None:
@@ -58,7 +59,7 @@ class ClassMachine(ABC):
         self.use_threads(lambda _name: InlineExecutor())
 
     def use_threads(self, make_executor: Callable[[str], IExecutor]) -> None:
-        """See :meth:`IStateThreads.use_threads`."""
+        """See :meth:`IEvaluatingMachine.use_threads`."""
         self._make_executor = make_executor
 
     def _in_thread(self, name: str, function: Callable[[], T]) -> Deferred[T]:
@@ -264,5 +265,5 @@ class ClassMachine(ABC):
         return self.definition.types.decode_logged(call, result)
 
     def measure(self) -> tuple[int, int]:
-        """See :meth:`IMeasured.measure`."""
+        """See :meth:`IEvaluatingMachine.measure`."""
         return self.records.count_timers(), self._size()

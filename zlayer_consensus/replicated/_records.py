@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 from sortedcontainers import SortedList
 
 from .._encoding import cbor
-from .._encoding.evaluated import method_in
+from .._encoding.method_calls import method_in
 from ._schedules import NEVER_MS, moment_at
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from zope.interface import implementer
 
-from .._encoding.evaluated import method_in
+from .._encoding.method_calls import method_in
 from ..errors import DomainError
-from ..storage import ITask
+from ..node import ITask
 from ._definition import Definition
 from ._draft import text_of
 from ._methods import Call

@@ -9,8 +9,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import closing
 from copy import deepcopy
 from functools import partial
-from itertools import chain, count
-from tempfile import TemporaryDirectory
+from itertools import count
 from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred
@@ -18,25 +17,16 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from .._encoding.raft_types import ThreadedQuery
 from ..errors import NodeStopped, StorageFailed
+from ..node import IEvaluatingMachine, ThreadedQuery
 from ..replicated import ClassMachine, Definition, RecordChange, Records, Workspace
-from ..storage import (
-    IEvaluatingMachine,
-    IExecutor,
-    IExplainsDigests,
-    IMeasured,
-    IStateLibrary,
-    IStateMachine,
-    IStateThreads,
-    IWorkingDirectory,
-)
+from ..storage import IExecutor, IWorkingDirectory
 
-from ._library import LIBRARY, LIBRARY_ID  # isort: skip  # first, for its error if the extra is missing
+from ._library import LIBRARY  # isort: skip  # first, for its error if the extra is missing
 from . import _contents
 from ._adoption import adopt, convert_former
 from ._connections import Reader, ThreadReader
-from ._database import APPLICATION_ID, STATE_KIND
+from ._database import STATE_KIND
 from ._jobs import Jobs
 from ._workspace import DatabaseWorkspace
 from ._writer import Writer
@@ -44,9 +34,7 @@ from ._writer import Writer
 T = TypeVar("T")
 
 
-@implementer(
-    IStateMachine, IEvaluatingMachine, IExplainsDigests, IMeasured, IStateLibrary, IStateThreads, IWorkingDirectory
-)
+@implementer(IEvaluatingMachine, IWorkingDirectory)
 class DatabaseMachine(ClassMachine):
     """Keeps the state of a :class:`ReplicatedDatabase` in a working copy, with its records in a table of their own."""
 
@@ -69,7 +57,7 @@ class DatabaseMachine(ClassMachine):
     # Opening and closing
 
     def use_threads(self, make_executor: Callable[[str], IExecutor]) -> None:
-        """See :meth:`IStateThreads.use_threads`."""
+        """See :meth:`IEvaluatingMachine.use_threads`."""
         super().use_threads(make_executor)
         self._changes = make_executor("sqlite changes")
         self._snapshots = make_executor("sqlite snapshots")
@@ -153,7 +141,7 @@ class DatabaseMachine(ClassMachine):
 
     # Reads
 
-    def answer(self, query: Any) -> object:
+    def answer(self, query: Any) -> ThreadedQuery:
         """See :meth:`IEvaluatingMachine.answer`. Cancelling the query's Deferred interrupts it."""
 
         def start(convert: Callable[[object], object]) -> Deferred[object]:
@@ -189,7 +177,7 @@ class DatabaseMachine(ClassMachine):
         return self._jobs.start(self._digests, _contents.digest)
 
     def explain(self, one: bytes, other: bytes) -> str:
-        """See :meth:`IExplainsDigests.explain`."""
+        """See :meth:`IEvaluatingMachine.explain`."""
         return _contents.explain(_contents.tables_of(self._reader), one, other)
 
     # Snapshots
@@ -267,18 +255,6 @@ class DatabaseMachine(ClassMachine):
             raise ValueError(f"SQLite cannot read it: {error}") from error
         writer = Writer(path)
         self._replace(writer, _contents.records_of(writer))
-
-    def check_snapshot(self, chunks: Iterator[bytes]) -> None:
-        """See :meth:`IStateLibrary.check_snapshot`."""
-        first = next(chunks, b"")
-        if int.from_bytes(first[APPLICATION_ID]) == LIBRARY_ID:
-            return
-        with TemporaryDirectory(prefix="zconsensus-") as directory:
-            path = os.path.join(directory, "copy.sqlite")
-            for chunk in chain([first], chunks):
-                _contents.append_chunk(path, chunk)
-            with closing(Writer(path)) as writer:
-                _contents.take_over(writer)
 
     def adopt(self, source: str, directory: str) -> str:
         """Make a snapshot out of an ordinary file; see :func:`~._adoption.adopt`."""

@@ -15,11 +15,10 @@ from math import inf
 from secrets import token_hex
 from typing import Any, Final, TypeVar
 
-from .._encoding.evaluated import MAX_ENTRY_BYTES
 from .._util.threads import Interrupted, application_frames
 from ..errors import DomainError
-from ..node import describe
-from ..storage import ApplyContext, ChangesTooLarge
+from ..node import MAX_ENTRY_BYTES, ChangesTooLarge, describe
+from ..storage import ApplyContext
 from ._changes import Changes, Section, Values
 from ._connections import Handle, single_statement
 from ._database import Database, Migration, Parameters, Rows, plain_values, shortened, statements_of

@@ -13,8 +13,8 @@ from typing import Any, Final
 import apsw
 
 from ..errors import StorageFailed, StorageFull
+from ..node import ChangesDiffer
 from ..replicated import RecordChange
-from ..storage import ChangesDiffer
 from ._changes import Section, Statement, Values, decode_changes, outcome_of
 from ._connections import RECORDS, STATEMENT_ERRORS, Connection, single_statement, skip_rows
 from ._database import LOWER_CASE, Parameters, Rows, quoted, shortened, words_of

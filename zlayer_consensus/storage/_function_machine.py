@@ -12,13 +12,13 @@ from zope.interface import alsoProvides, implementer
 from .._encoding.shapes import Shape
 from .._encoding.typed import StateCodec, is_class_type
 from .._util.functions import check_function, signature_of
-from ._interfaces import ApplyContext, IPlainState, IStateMachine, IStateTimers
+from ._interfaces import ApplyContext, IStateMachine, IStateTimers
 from ._verified import verify_machine
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 
 
-@implementer(IStateMachine, IPlainState)
+@implementer(IStateMachine)
 class FunctionStateMachine:
     """A state machine that consists of a state and a function, which changes the state in place.
 
@@ -64,6 +64,10 @@ class FunctionStateMachine:
         self._codec = _state_codec(initial_state, state_type)
         self.state_shape = self._codec.shape
         self.cluster_shape: Shape | None = None
+        """The shape that the cluster has recorded, which every snapshot must fit. The node sets it.
+
+        :meta private:
+        """
         self._initial = b"".join(self._codec.chunks(initial_state))
         self.state: Any = copy.deepcopy(initial_state)
 
@@ -90,11 +94,14 @@ class FunctionStateMachine:
         return FunctionStateMachine(*self._arguments, **self._named)
 
     def encode_initial_state(self) -> bytes:
-        """See :meth:`IPlainState.encode_initial_state`."""
+        """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since."""
         return self._initial
 
     def start_from(self, data: bytes) -> None:
-        """See :meth:`IPlainState.start_from`."""
+        """Replace the state with an encoded initial state, which an older version of the type may have written.
+
+        :raises ConversionError: if ``data`` is not a state of this type. The state is then unchanged.
+        """
         reader = self._codec.reader()
         reader.feed(data)
         self.state = reader.finish()
@@ -104,11 +111,17 @@ class FunctionStateMachine:
         return iter([chunk for chunk in self.snapshot_steps() if chunk])
 
     def snapshot_steps(self) -> Iterator[bytes]:
-        """See :meth:`IPlainState.snapshot_steps`."""
+        """Encode the state in short steps, each of which yields a chunk of the snapshot, or empty bytes.
+
+        :raises ConversionError: in a step, if the state cannot be saved, or does not fit the cluster's version.
+        """
         return self._codec.chunks(self.state, self.cluster_shape)
 
     def digest_steps(self) -> Iterator[bytes]:
-        """See :meth:`IPlainState.digest_steps`."""
+        """Hash the state in short steps. The last one yields the digest, all others empty bytes.
+
+        :raises ConversionError: in a step, if the state cannot be encoded.
+        """
         return self._codec.digest(self.state)
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
@@ -149,7 +162,7 @@ def machine_from(machine: Any, apply: Callable[..., Any] | None) -> IStateMachin
     :raises TypeError: if they are neither.
     """
     if apply is None:
-        return verify_machine(machine).machine
+        return verify_machine(machine)
     if IStateMachine.providedBy(machine):
         raise TypeError(f"{type(machine).__qualname__} is a state machine; it has an apply already")
     return FunctionStateMachine(machine, apply)

@@ -6,7 +6,7 @@ Deferred that these methods return only stops waiting for the result; the operat
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -14,9 +14,7 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
-from .._encoding.shapes import Shape
 from ..raft import ClusterId, Entry, Incarnation, LogId, LogWrite, OptionalId, RecoveredState, RunId, SnapshotPoint
-from ._executor import IExecutor
 from ._files import DiskSpace
 
 
@@ -260,74 +258,6 @@ class IRestoresInPlace(Interface):
     """
 
 
-class IStateLibrary(Interface):
-    """Names a library that computes the state, and whose versions may give different results. Optional.
-
-    ``zconsensus status`` warns while members have different libraries.
-    """
-
-    library: str = Attribute("Its name and version, for operators.")
-
-    def check_snapshot(chunks: Iterator[bytes]) -> None:
-        """Raise the exception that ``restore`` would, if this library cannot take over a snapshot. May block.
-
-        ``twistd zconsensus --check`` calls this with the newest snapshot, on a machine that no node uses.
-        """
-
-
-class IExplainsDigests(IStateDigest):
-    """A state machine whose digests show where two states differ."""
-
-    def explain(one: bytes, other: bytes) -> str:
-        """Name the parts of the state in which two digests differ; an empty string if that is not known."""
-
-
-class IMeasured(Interface):
-    """A state machine that adds figures to the status."""
-
-    def measure() -> tuple[int, int]:
-        """Return the number of pending timers, and the approximate size of the state in bytes. It must be quick."""
-
-
-class IPlainState(Interface):
-    """A state machine whose state is one object of a declared type, as that of :class:`FunctionStateMachine` is.
-
-    Reads get the object instead of the machine. The node hashes and saves it in steps, and applies nothing meanwhile.
-    """
-
-    state: Any = Attribute("The current state. Restoring a snapshot replaces the object.")
-    state_shape: Shape = Attribute("The description of the state's type, as plain data.")
-    cluster_shape: Shape | None = Attribute(
-        "The shape that the cluster has recorded, which every snapshot must fit; None for the machine's own. The node "
-        "sets it."
-    )
-
-    def encode_initial_state() -> bytes:
-        """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since."""
-
-    def start_from(data: bytes) -> None:
-        """Replace the state with an encoded initial state, which an older version of the type may have written.
-
-        :raises ConversionError: if ``data`` is not a state of this type. The state is then unchanged.
-        """
-
-    def snapshot_steps() -> Iterator[bytes]:
-        """Encode the state in short steps, each of which yields a chunk of the snapshot, or empty bytes.
-
-        A node calls this instead of ``snapshot``.
-
-        :raises ConversionError: in a step, if the state cannot be saved, or does not fit ``cluster_shape``.
-        """
-
-    def digest_steps() -> Iterator[bytes]:
-        """Hash the state in short steps. The last one yields the digest, all others empty bytes.
-
-        Fields that have their constant default do not affect the digest. :class:`IStateDigest` takes precedence.
-
-        :raises ConversionError: in a step, if the state cannot be encoded.
-        """
-
-
 class IStateTimers(Interface):
     """Lets a state machine act at a cluster time, even if nobody proposes a command.
 
@@ -353,20 +283,6 @@ class IStateTimers(Interface):
         10 ms apart.
 
         :return: any value, for the node's subscribers. It is neither encoded nor copied.
-        """
-
-
-class IStateThreads(Interface):
-    """Lets a state machine run blocking work in threads. Optional, provided in addition to :class:`IStateMachine`."""
-
-    def use_threads(make_executor: Callable[[str], IExecutor]) -> None:
-        """Receive a source of threads. A :class:`FileStateMachine` with a ``reactor`` calls this when it is created.
-
-        Other stores do not call it, nor do ``Cluster`` and the simulator. The machine must then do its work at once, as
-        an :class:`InlineExecutor` does.
-
-        :param make_executor: returns a new executor, whose thread has the given name and starts with its first call.
-            The machine has to stop the executors that it has used, for example in :meth:`IWorkingDirectory.close`.
         """
 
 

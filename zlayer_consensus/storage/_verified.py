@@ -1,4 +1,4 @@
-"""Verifies a state machine against its contracts, and records which of them it provides."""
+"""Verifies a state machine against its contracts."""
 
 from __future__ import annotations
 
@@ -8,25 +8,16 @@ from difflib import get_close_matches
 from functools import lru_cache
 from typing import Any, Final
 
-import attrs
 from zope.interface.exceptions import Invalid
 from zope.interface.interfaces import IMethod
 from zope.interface.verify import verifyObject
 
-from ._evaluation import IEvaluatingMachine
 from ._interfaces import (
-    IExplainsDigests,
-    IMeasured,
     INewCluster,
-    IPlainState,
-    IRestoresInPlace,
     IStateDigest,
-    IStateLibrary,
     IStateMachine,
-    IStateThreads,
     IStateTimers,
     IStateVersions,
-    IStopsIfDiverged,
     IWorkingDirectory,
 )
 
@@ -36,15 +27,10 @@ _WITH_METHODS: Final = (
     IStateDigest,
     IStateVersions,
     INewCluster,
-    IStateThreads,
     IWorkingDirectory,
-    IStateLibrary,
-    IPlainState,
-    IEvaluatingMachine,
 )
-_SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cluster", "use_threads")
+_SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cluster")
 """The methods whose result nobody awaits."""
-_ITERATORS: Final = ("snapshot", "snapshot_steps", "digest_steps")
 _SIMILARITY: Final = 0.9
 """From this ratio of ``difflib`` on, a name counts as misspelt: ``on_verison`` does, and ``version`` does not."""
 _FORMER_ATTRIBUTES: Final = {
@@ -56,27 +42,8 @@ _FORMER_ATTRIBUTES: Final = {
 """Attributes that version 0.1.0 read, and what has replaced them. Ignoring one could expose a half-restored state."""
 
 
-@attrs.frozen
-class VerifiedMachine:
-    """A state machine, by the contracts that it provides. An attribute is None or False if it lacks that contract."""
-
-    machine: IStateMachine
-    timers: IStateTimers | None
-    digest: IStateDigest | None
-    versions: IStateVersions | None
-    new_cluster: INewCluster | None
-    library: IStateLibrary | None
-    evaluating: IEvaluatingMachine | None
-    explains: IExplainsDigests | None
-    measured: IMeasured | None
-    plain: IPlainState | None
-    has_working_directory: bool
-    stops_if_diverged: bool
-    restores_in_place: bool
-
-
-def verify_machine(machine: Any) -> VerifiedMachine:
-    """Check that a state machine implements exactly the contracts that it declares.
+def verify_machine(machine: Any) -> IStateMachine:
+    """Check that a state machine implements exactly the contracts that it declares; return it.
 
     :raises TypeError: if it does not. Otherwise a method would never be called, or would stop every node when it is.
     """
@@ -100,31 +67,14 @@ def verify_machine(machine: Any) -> VerifiedMachine:
     for attribute, remedy in _FORMER_ATTRIBUTES.items():
         if getattr(machine, attribute, False):
             raise TypeError(f"the attribute {attribute} of {name} has no effect: remove it, and {remedy}")
-
-    def provided(contract: Any) -> Any:
-        return machine if contract.providedBy(machine) else None
-
-    return VerifiedMachine(
-        machine,
-        timers=provided(IStateTimers),
-        digest=provided(IStateDigest),
-        versions=provided(IStateVersions),
-        new_cluster=provided(INewCluster),
-        library=provided(IStateLibrary),
-        has_working_directory=IWorkingDirectory.providedBy(machine),
-        evaluating=provided(IEvaluatingMachine),
-        explains=provided(IExplainsDigests),
-        measured=provided(IMeasured),
-        plain=provided(IPlainState),
-        stops_if_diverged=IStopsIfDiverged.providedBy(machine),
-        restores_in_place=IRestoresInPlace.providedBy(machine),
-    )
+    verified: IStateMachine = machine
+    return verified
 
 
 def _meant_for(contract: Any, machine: object) -> list[str]:
     """Return the methods of a machine that have the names of those of a contract, also if they are misspelt."""
     wanted = [name for name in contract.names() if IMethod.providedBy(contract[name])]
-    if contract in (IWorkingDirectory, IPlainState, IEvaluatingMachine):  # their names are common ones
+    if contract is IWorkingDirectory:  # its names are common ones
         has_all = all(hasattr(machine, name) for name in wanted)
         return wanted if has_all and not _problem_with(contract, machine) else []
     names, found = tuple(dir(machine)), list[str]()
@@ -151,6 +101,6 @@ def _problem_with(contract: Any, machine: object) -> str:
     for method in contract.names():
         if method in _SYNCHRONOUS and inspect.iscoroutinefunction(getattr(machine, method)):
             return f"{method} must not be a coroutine function: it runs to its end, without I/O"
-        if method not in _ITERATORS and inspect.isgeneratorfunction(getattr(machine, method)):
+        if method != "snapshot" and inspect.isgeneratorfunction(getattr(machine, method)):
             return f"{method} must not be a generator function: its body would never run"
     return ""

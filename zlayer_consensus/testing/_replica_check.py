@@ -13,7 +13,7 @@ from .._encoding.raft_types import RaftTypes
 from .._encoding.refusals import parts_of
 from ..errors import ConversionError, DomainError
 from ..node import CommandApplied, ConsensusNode, TimerFired
-from ..storage import IPlainState, IStateDigest
+from ..storage import FunctionStateMachine, IStateDigest
 from ._difference import difference
 from ._node_internals import NodeInternals
 
@@ -48,7 +48,11 @@ class ReplicaCheck:
 
         def checked(answer: Any, state: object, query: Any) -> object:
             self._queries[kind := type(query)] += 1
-            if not self.is_enabled or self._queries[kind] > _CHECKED or not IPlainState.providedBy(node.machine):
+            if (
+                not self.is_enabled
+                or self._queries[kind] > _CHECKED
+                or not isinstance(node.machine, FunctionStateMachine)
+            ):
                 return answer(state, query)
             before = _digest(node)
             try:
@@ -91,11 +95,11 @@ class ReplicaCheck:
             first, expected = seen.setdefault(node.metrics().last_applied, (node, digest))
             if _differ(expected, digest):
                 where = ""
-                if IPlainState.providedBy(machine) and (found := difference(machine.state, _state_of(first))):
+                if isinstance(machine, FunctionStateMachine) and (found := difference(machine.state, _state_of(first))):
                     where = ": {} is {} and {}".format(*found)
                 self.is_enabled = False
                 raise AssertionError(f"the nodes {node.node_id} and {first.node_id} differ{where}. {_RULE}")
-            if first is node and IPlainState.providedBy(machine):
+            if first is node and isinstance(machine, FunctionStateMachine):
                 for _ in machine.snapshot_steps():
                     pass
 
@@ -109,7 +113,7 @@ class ReplicaCheck:
 
 
 def _state_of(node: ConsensusNode) -> object:
-    return IPlainState(node.machine).state
+    return node.machine.state
 
 
 def _digest(node: ConsensusNode) -> tuple[object, object] | None:
@@ -119,7 +123,7 @@ def _digest(node: ConsensusNode) -> tuple[object, object] | None:
         _ = maybeDeferred(machine.state_digest).addCallbacks(found.append, lambda _: None)
         return (machine.digest_kind, found[0]) if found else None
     with suppress(ConversionError):  # the snapshot at the end reports it
-        if IPlainState.providedBy(machine):
+        if isinstance(machine, FunctionStateMachine):
             return "", list(machine.digest_steps())[-1]
     return None
 

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from tests.cli._releases import Jobs, Seats, write_data
 from tests.kits.cli import MEMBERSHIP, config, log_in, write
 from zlayer_consensus._encoding import cbor
-from zlayer_consensus._encoding.evaluated import Evaluated, EvaluatedKind
 from zlayer_consensus.cli import program
+from zlayer_consensus.node import Evaluated, EvaluatedKind
 from zlayer_consensus.node._replies import kept_result
 from zlayer_consensus.raft import Entry, EntryKind, Membership
 

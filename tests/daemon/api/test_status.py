@@ -17,6 +17,7 @@ from zlayer_consensus.daemon._api._errors import ErrorResponses
 from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.kv import _reports
 from zlayer_consensus.node import _problems
+from zlayer_consensus.node._evaluation import _problems as class_problems
 from zlayer_consensus.status import Problem, Status
 
 PROBLEMS_PAGE = Path(__file__).absolute().parents[3] / "docs" / "reference" / "problems.rst"
@@ -43,7 +44,8 @@ class ProblemTests(SynchronousTestCase):
             self.assertEqual([each.text for each in problems(site=site)], expected)
 
     def test_documentation_lists_every_problem_kind_with_its_exit_code(self) -> None:
-        values = (value for module in (_problems, _status, _backups, _reports) for value in vars(module).values())
+        modules = (_problems, class_problems, _status, _backups, _reports)
+        values = (value for module in modules for value in vars(module).values())
         kinds = {each.name: int(each.exit_code) for each in values if isinstance(each, _problems.ProblemKind)}
         rows = re.findall(r"   \* - ``(\w+)``\n     - (\d+)\n", PROBLEMS_PAGE.read_text(encoding="utf-8"))
         self.assertEqual({name: int(code) for name, code in rows}, kinds)

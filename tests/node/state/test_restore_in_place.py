@@ -111,7 +111,8 @@ class RestoreInPlaceTests(NodeTestCase):
         seen: list[int] = []
         reads = parts(self.node).reads
 
-        def read(machine: Any) -> int:
+        def read() -> int:
+            machine = self.node.machine
             seen.append(len(machine.state))
             if len(seen) == 1:
                 self.cluster.clock.rightNow += 1.0  # uses up the time slice, so the other reads wait for the next turn

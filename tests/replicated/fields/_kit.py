@@ -10,10 +10,11 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 import zlayer_consensus as zc
+from zlayer_consensus.node import Evaluation
 from zlayer_consensus.replicated._definition import definition_of
 from zlayer_consensus.replicated._fields import FieldsMachine, describe_changes
 from zlayer_consensus.replicated._records import split_changes
-from zlayer_consensus.storage import ApplyContext, Evaluation
+from zlayer_consensus.storage import ApplyContext
 
 CONTEXT = ApplyContext(1, 1000, 1000)
 CLUSTER_ID = b"cluster"

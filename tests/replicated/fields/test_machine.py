@@ -24,8 +24,8 @@ from zlayer_consensus._encoding import cbor
 from zlayer_consensus._encoding.typed import StateCodec
 from zlayer_consensus._util.threads import Interrupted
 from zlayer_consensus.errors import ConversionError
+from zlayer_consensus.node import ChangesTooLarge
 from zlayer_consensus.replicated._fields import describe_changes
-from zlayer_consensus.storage import ChangesTooLarge
 
 from ._kit import CONTEXT, Member, Scripted, outcome, restore
 
@@ -99,7 +99,7 @@ def filled(size: int) -> Member:
 class CallTests(SynchronousTestCase):
     def test_the_machine_has_what_its_interfaces_declare(self) -> None:
         machine = Member(Shop).machine
-        self.assertEqual([verifyObject(each, machine) for each in providedBy(machine)], [True] * 5)
+        self.assertEqual([verifyObject(each, machine) for each in providedBy(machine)], [True])
 
     def test_one_item_or_an_end_is_changed_without_decoding_or_logging_others(self) -> None:
         member = filled(100)

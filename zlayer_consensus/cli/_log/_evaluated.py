@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..._encoding.evaluated import OWN_PREFIX, Evaluated, EvaluatedKind, method_in, without_types
+from ..._encoding.method_calls import OWN_PREFIX, method_in, without_types
 from ...errors import CallFailed, StorageError, for_python
-from ...node import application_of, open_reply, shapes_in
+from ...node import Evaluated, EvaluatedKind, application_of, open_reply, shapes_in
 from ...storage import any_membership
 from .._output import amount, plain
 from ._directory import DataDirectory

@@ -9,7 +9,7 @@ from typing import Any
 from ..._encoding import cbor
 from ..._encoding.raft_types import Command
 from ...node import decode_registration
-from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, decode_failure, schema_id
+from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, schema_id
 from .._application import import_application
 from .._output import plain, printable
 from ._evaluated import EvaluatedEntries
@@ -96,9 +96,6 @@ class Payloads:
             return _shown(payload, _session, dict, _describe_session, "session_settings")
         if not payload or (entry.kind == EntryKind.NOOP and not any(payload)):  # `doctor` writes such entries
             return {}, ""
-        if entry.kind == EntryKind.NOOP and self._reads_own and (record := decode_failure(payload)):
-            index, kind = record[0], record[1].partition(" ")[0]
-            return {"failure": {"index": index, "exception": kind}}, _cut(f"FAILURE of entry {index} with {kind}")
         if entry.kind == EntryKind.NOOP and self._reads_own:
             return _shown(payload, _restore_note, dict, _describe_restore, "restore")
         if entry.kind == EntryKind.COMMAND and self._reads_own and self._evaluated is not None:

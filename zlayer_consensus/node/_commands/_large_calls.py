@@ -15,7 +15,7 @@ from .._clock import Timer
 from .._context import NodeContext, Part
 from .._deadlines import Deadlines
 from .._lifecycle import end_all
-from ._evaluation._runner import Job, Runner, time_limit_error
+from ._runner import Job, Runner, time_limit_error
 
 T = TypeVar("T")
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from traceback import FrameSummary, StackSummary, TracebackException, extract_tb, format_list
-from typing import Any, Final
+from typing import Final
 
 from msgspec import structs
 
-from ..._encoding.raft_types import Call
 from ..._util.admission import RefusalLog
 from ..._util.text import safe_text
 from ..._util.threads import application_frames
@@ -17,18 +16,13 @@ from ...errors import CallFailed, DomainError
 from ...status import MethodStatus, Status
 from .._context import NodeContext
 from .._problems import CALLS_FAIL, SLOW_METHOD, Found
-from .._replies import describe
+from .._replies import call_failed, describe
 
 SLOW_SECONDS: Final = 0.5
 """A method that takes longer is reported."""
 _SHOWN_SECONDS: Final = 600.0
 """For so long after its last exception, a method is reported as a problem."""
 _SLOW_SHOWN_SECONDS: Final = 60.0
-
-
-def method_name(call: Any) -> str:
-    """Return the name of a call's method, or at the lower level that of its class."""
-    return str(call.method.name if isinstance(call, Call) else type(call).__qualname__)
 
 
 def traceback_of(error: BaseException, stack: list[FrameSummary] | None = None) -> str:
@@ -93,6 +87,13 @@ class MethodCounts:
         counts.failed_at_ms = int(self._node.wall_clock() * 1000)
         if not is_replayed:
             self._failed_at[method] = self._node.clock.seconds()
+
+    def raised(self, method: str, error: BaseException, stack: list[FrameSummary] | None = None) -> CallFailed:
+        """Count and log the exception of a query; return the error for its caller."""
+        failed = call_failed(error)
+        self.failed(method, failed)
+        self.log_exception(method, error, stack)
+        return failed
 
     def log_exception(self, method: str, error: BaseException, stack: list[FrameSummary] | None = None) -> None:
         """Log the traceback of a call that has run here, unless one of its method was logged recently."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from copy import deepcopy
 from functools import partial
 from typing import Any, TypeVar
 
@@ -20,6 +19,7 @@ from .._members._address_book import AddressBook
 from .._state._applied import AppliedState
 from .._state._space import Space
 from ._applier import Applier
+from ._processor import ICommandProcessor
 
 T = TypeVar("T")
 
@@ -30,9 +30,7 @@ _AGAIN_SECONDS = 0.05
 class Read(Deferred[Any]):
     """A read whose result a caller waits for. Cancelling it ends the wait."""
 
-    action: Callable[[Any], Any] | None
-    is_query: bool
-    """Whether the action does not need the state as its argument."""
+    action: Callable[[], Any] | None
     forward: bool
     deadline: float
     timeout: float
@@ -45,10 +43,7 @@ class Read(Deferred[Any]):
 
 
 class Reads(Part):
-    """Gathers reads, asks the core for a read index, and executes them once that index is applied.
-
-    :param may_read: returns whether code of the application may read the state, or raises ``MemberUnfit``.
-    """
+    """Gathers reads, asks the core for a read index, and executes them once that index is applied."""
 
     def __init__(
         self,
@@ -60,7 +55,7 @@ class Reads(Part):
         book: AddressBook,
         space: Space,
         applier: Applier,
-        may_read: Callable[[], bool],
+        processor: ICommandProcessor,
     ) -> None:
         super().__init__(node)
         self._budget = node.budget
@@ -71,8 +66,7 @@ class Reads(Part):
         self._book = book
         self._space = space
         self._applier = applier
-        self.may_read = may_read
-        self._slow = node.slow_functions
+        self._processor = processor
         self._gathered: list[Read] = []
         self._waiting: dict[Deferred[int], list[Read]] = {}
         self.count = 0
@@ -84,45 +78,40 @@ class Reads(Part):
         """Reads that have their index applied, and wait until the application may read."""
         self._held_timer = Timer(node.clock, self._release_held)
 
-    def submit(
-        self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool, is_query: bool = False
-    ) -> Read:
+    def submit(self, action: Callable[[], Any] | None, timeout: float | None, forward: bool) -> Read:
         """Add a read. The caller has checked the timeout.
 
-        :param action: called with the state machine; returns the result. None returns the read index.
+        :param action: reads the state, and returns the result. With None, that is the read index.
         :raises ConsensusError: if the read is refused at once.
         """
-        read = self._begin(action, timeout, forward, is_query)
+        read = self._begin(action, timeout, forward)
         if not self._gathered:
             self._clock.callLater(0, self._flush)
         self._gathered.append(read)
         return read
 
-    def submit_stale(
-        self, action: Callable[[Any], Any] | None, timeout: float | None, is_query: bool = False
-    ) -> Deferred[Any]:
+    def submit_stale(self, action: Callable[[], Any] | None, timeout: float | None) -> Deferred[Any]:
         """Read this node's state without a read index: at once, unless the state is being replaced or checked.
 
         :raises ConsensusError: if the read is refused at once.
         """
         if self._state.readable and action is None:
             return succeed(self._state.index)
-        if self._state.readable and action is not None and self.may_read():
-            return execute(self.call, action, is_query)
-        read = self._begin(action, timeout, False, is_query)
+        if self._state.readable and action is not None and self._processor.may_read():
+            return execute(action)
+        read = self._begin(action, timeout, False)
         token: Deferred[int] = Deferred()
         self._waiting[token] = [read]
         self._await(0, token)
         return read
 
-    def _begin(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool, is_query: bool) -> Read:
+    def _begin(self, action: Callable[[], Any] | None, timeout: float | None, forward: bool) -> Read:
         config = self._config
         if self.count >= config.max_pending_reads:
             raise Overloaded("reads", config.max_pending_reads)
         self.count += 1
         read = Read()
         read.action = action
-        read.is_query = is_query
         read.forward = forward
         read.timeout = config.effective_proposal_timeout if timeout is None else timeout
         read.deadline = self._clock.seconds() + read.timeout
@@ -178,7 +167,7 @@ class Reads(Part):
             if read.called:
                 continue
             try:
-                value = index if read.action is None else self.call(read.action, read.is_query)
+                value = index if read.action is None else read.action()
             except BaseException:
                 read.errback(Failure())  # the caller's own function, and so the caller's own exception
             else:
@@ -187,7 +176,7 @@ class Reads(Part):
     def _without_held(self, batch: list[Read]) -> list[Read]:
         """Return the reads that can be executed. The others fail if this member is unfit, and otherwise wait."""
         try:
-            if self.may_read():
+            if self._processor.may_read():
                 return batch
             self._held += [read for read in batch if read.action is not None]
             self._held_timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
@@ -205,34 +194,14 @@ class Reads(Part):
             self._await(0, token)
 
     def read_now(self, read: Callable[[Any], T]) -> T:
-        """Like :meth:`call`, for a check or a report that cannot wait.
+        """Return a function of the present state, for a check or a report that cannot wait.
 
         :raises NotLeader, MemberUnfit: if the application may not read the state.
         """
-        if not self.may_read():
+        if not self._processor.may_read():
             raise self._book.not_leader()
-        evaluating, plain = self._state.verified.evaluating, self._state.verified.plain
-        if evaluating is not None:
-            result: T = evaluating.read(read)
-            return result
-        return read(self._state.machine if plain is None else plain.state)
-
-    def call(self, read: Callable[[Any], T], is_query: bool = False) -> T:
-        """Call ``read`` with the present state, and return the result. See ``ConsensusNode.read_state``.
-
-        Raises any exception of ``read``, and a ``TypeError`` if the result cannot be copied.
-        """
-        plain, seconds = self._state.verified.plain, self._clock.seconds
-        started, returned = seconds(), None
-        try:
-            if plain is None:
-                return read(self._state.machine) if is_query else self.read_now(read)
-            value = read(plain.state)
-            returned = seconds()
-            return _copy(value)
-        finally:
-            if (now := seconds()) - started > self._slow.limit:
-                self._slow.read(read, now - started, 0.0 if returned is None else now - returned)
+        result: T = self._processor.read(read)
+        return result
 
     def _failed(self, failure: Failure, token: Deferred[int]) -> None:
         batch = self._waiting.pop(token, None)
@@ -273,11 +242,3 @@ class Reads(Part):
         held, self._held = self._held, []
         for batch in (gathered, again, held, *waiting.values()):
             self._refuse(batch, NodeStopped(self._lifecycle.cause))
-
-
-def _copy(value: T) -> T:
-    try:
-        return deepcopy(value)
-    except Exception as error:
-        rule = "results of reads are copied: return a list, a dict or the like"
-        raise TypeError(f"{type(value).__qualname__} cannot be copied; {rule}") from error

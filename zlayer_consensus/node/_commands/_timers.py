@@ -11,7 +11,6 @@ from .._clock import Timer
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._state._applied import AppliedState
-from .._upgrades import shapes_in
 
 _SPACING_SECONDS = 0.01
 """How long the leader waits after an applied entry before it asks for the next timer. This limits the rate of timer
@@ -32,7 +31,7 @@ _TASK = "running timers"
 class Timers(Part):
     """Appends a ``TIMER`` entry when the machine's next timer is due, or when the cluster time has to be recorded.
 
-    It only decides when replicas look at their timers. What is due at an entry follows from the state; see ``Applier``.
+    It only decides when replicas look at their timers. What is due at an entry follows from the state.
 
     :param next_timer: see :meth:`IStateTimers.next_timer`.
     :param evaluate: has the leader evaluate what is due. With it, ``TIMER`` entries only record the time.
@@ -94,9 +93,6 @@ class Timers(Part):
 
     def _check(self) -> None:
         core = self._core
-        schema = core.settled_membership.schema
-        if schema and not shapes_in(schema)["timers"]:
-            return  # members of an earlier version without timers would stop at the entry
         try:
             due_ms = self._next_timer()
             # A later deadline of a backlog is progress. One that on_timer has set to its own time is not.

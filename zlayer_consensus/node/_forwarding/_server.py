@@ -11,7 +11,6 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ..._encoding import cbor
-from ..._encoding.raft_types import RaftTypes
 from ...errors import (
     ConsensusError,
     ConversionError,
@@ -36,7 +35,6 @@ from ...network import (
 )
 from ...raft import EntryKind, HardState, NewEntry, RaftCore, Role, RunId
 from .._clock import Timer
-from .._commands._command_check import CommandCheck
 from .._commands._proposal import Applied, Proposal, check_session
 from .._commands._proposals import Proposals
 from .._context import NodeContext, Part
@@ -77,21 +75,17 @@ class ForwardServer(Part):
         self,
         node: NodeContext,
         core: RaftCore,
-        types: RaftTypes,
         book: AddressBook,
         proposals: Proposals,
         admin: Admin,
-        command_check: CommandCheck,
         applied: AppliedState,
         start: HardState,
     ) -> None:
         super().__init__(node)
         self._core = core
-        self._types = types
         self._book = book
         self._proposals = proposals
         self._admin = admin
-        self._command_check = command_check
         self._applied = applied
         self._duplicates = DuplicateFilter(node.me.node_id, start)
         self._operations = 0
@@ -183,10 +177,9 @@ class ForwardServer(Part):
         return results.ended
 
     def _submit(self, forwarded: ForwardedProposal) -> Proposal:
-        """Submit one forwarded proposal.
+        """Submit one forwarded proposal. The processor checks a command before it gets into the log.
 
-        :raises Exception: whatever the application's conversion raises for a command that it cannot decode. Such a
-            command must never get into the log, where it would stop every node.
+        :raises ConsensusError, ValueError: if it is refused at once.
         """
         payload, kind, session, sequence, timeout_ms, frees = forwarded
         if kind not in (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.NOOP):
@@ -199,12 +192,8 @@ class ForwardServer(Part):
             payload = SessionSettings.of(self._config).encode(owner)
         elif kind == EntryKind.NOOP:
             payload = bytes(len(payload))  # any other content is the note of a restore
-        elif len(payload) <= self._config.max_proposal_bytes and self._applied.verified.evaluating is None:
-            command = self._types.decode_request(payload)
-            self._node.release.check_command(command, self._core.settled_membership)
-            self._command_check.check(command, session, sequence)
         proposal = self._proposals.submit(NewEntry(payload, kind, session, sequence, frees), timeout_ms / 1000)
-        proposal.forward, proposal.indexed = False, True
+        proposal.forward, proposal.indexed, proposal.unchecked = False, True, kind == EntryKind.COMMAND
         return proposal
 
     async def operate(self, envelope: Envelope, request: OperateRequest) -> OperateReply:

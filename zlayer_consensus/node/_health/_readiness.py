@@ -87,8 +87,8 @@ class Readiness(Part):
         if self._lifecycle.leaving:
             return "the node is stopping"
         core, me = self._core, self._me.node_id
-        if (expected := self._state.unchecked) is not None:
-            return f"it replays its log, and has yet to check its state after entry {expected.entry}"
+        if self._state.withheld:
+            return self._state.withheld
         lag = self._lag()
         if lag and self._receiver.waits_for_room():
             return "it has no disk space for the snapshot that it needs"
@@ -107,7 +107,7 @@ class Readiness(Part):
     def has_passed_barrier(self) -> bool:
         """Return whether any barrier was completed since the start."""
         _ = self._lag()  # notes the barriers that have become complete
-        return self._complete > float("-inf") and self._state.unchecked is None
+        return self._complete > float("-inf") and not self._state.withheld
 
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""

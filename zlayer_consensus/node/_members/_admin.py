@@ -28,10 +28,10 @@ from ...raft import (
 )
 from ...status import Status
 from .._context import NodeContext, Part
+from .._declaration import application_of
 from .._driver import Driver
 from .._log_limit import LogLimit
 from .._observers import Observers
-from .._upgrades import application_of
 from . import _operations as ops
 from ._address_book import AddressBook
 

@@ -34,13 +34,13 @@ from ...network import IdentifyReply
 from ...raft import NO_LOG, AddLearner, Member, Membership, RaftCore, default_name, schema_id
 from ...storage import ILogStore
 from .._context import NodeContext, Part
+from .._declaration import Declaration
 from .._driver import Driver
 from .._initial_members import BY_COMMAND, InitialMember, cluster_id_of, decode_members, encode_members
 from .._local_member import Outside
 from .._log_limit import LogLimit
 from .._observers import Observers
 from .._problems import RELEASE_DIFFERS, Found
-from .._upgrades import ApplicationVersion
 from ._address_book import AddressBook
 
 
@@ -175,7 +175,7 @@ class Bootstrap(Part):
 
     async def _check_members(self, listed: bytes) -> Membership:
         """Ask each member once; return the initial configuration if all have no data, and agree with this node."""
-        members, release = decode_members(listed)[1], self._node.release
+        members, declaration = decode_members(listed)[1], self._node.declaration
         self._check_list(members)
         found, missing = {self._me.node_id: self._me.identity.incarnation}, []
         for member in members:
@@ -191,12 +191,12 @@ class Bootstrap(Part):
                     f"{_where(member)} is {member.name} in the list, but calls itself {reply.name} at "
                     f"{reply.peer_address}"
                 )
-            if difference := _difference(reply, release):
+            if difference := _difference(reply, declaration):
                 raise BootstrapMismatch(f"node {member.node_id} {difference}")
             found[member.node_id] = reply.incarnation
         if missing:
             raise MembershipRefused("unreachable", "; ".join(missing))
-        return _initial(members, found, release)
+        return _initial(members, found, declaration)
 
     async def _start_awaited(self, initial: Membership) -> None:
         """Write the first entry of the cluster for which this node waits, unless that is under way or too late."""
@@ -255,7 +255,7 @@ class Bootstrap(Part):
 
     async def _agree(self, members: list[InitialMember], listed: bytes) -> Membership | IdentifyReply:
         """Ask until all members have responded; return the initial configuration, or a reply from a running cluster."""
-        delays, release = backoff(_RETRY_FROM, _RETRY_TO), self._node.release
+        delays, declaration = backoff(_RETRY_FROM, _RETRY_TO), self._node.declaration
         log_limit = LogLimit(self._clock.seconds(), _FIRST_LOG_AFTER)
         while True:
             found = {self._me.node_id: self._me.identity.incarnation}
@@ -269,14 +269,14 @@ class Bootstrap(Part):
                     missing.append(f"{_where(member)} {reply}")
                 elif reply.cluster_id and reply.membership:
                     return self._existing(member, reply, members, listed)
-                elif difference := _difference(reply, release):
+                elif difference := _difference(reply, declaration):
                     text = f"cannot bootstrap the cluster: node {member.node_id} {difference}"
                     self._problems.report(Found(RELEASE_DIFFERS, text, str(member.node_id)))
                 else:
                     self._problems.resolve(RELEASE_DIFFERS, str(member.node_id))
                     found[member.node_id] = reply.incarnation
             if len(found) == len(members):
-                return _initial(members, found, release)
+                return _initial(members, found, declaration)
             if missing:
                 self._log_waiting(log_limit, "the other initial members", missing)
             await self._lifecycle.sleep(next(delays))
@@ -366,7 +366,7 @@ class Bootstrap(Part):
             raise BootstrapMismatch(
                 f"node {reply.node_id} sent a configuration that cannot be read: {error}"
             ) from error
-        self._node.release.check_name(membership)
+        self._node.declaration.check_name(membership)
         node_id, members = self._me.node_id, membership.members
         for member in members.values():
             if member.incarnation == self._me.identity.incarnation:
@@ -440,7 +440,7 @@ class Bootstrap(Part):
             origin = (found.members or listed) if own.node_id == self._me.node_id else b""
             await self._belong_to(found.cluster_id, origin, own.name, own.node_id)
             return  # the leader sends the log
-        self._node.release.check_cluster(found)  # another member may have written it
+        self._node.declaration.check_cluster(found)  # another member may have written it
         cluster_id = cluster_id_of(decode_members(listed)[0], found)
         await self._belong_to(cluster_id, listed, name)
         # Without an origin, a leader was faster, and sends the log.
@@ -515,10 +515,10 @@ class Bootstrap(Part):
         return reasons
 
 
-def _initial(members: list[InitialMember], incarnations: dict[int, bytes], release: ApplicationVersion) -> Membership:
+def _initial(members: list[InitialMember], incarnations: dict[int, bytes], declaration: Declaration) -> Membership:
     """Return the first configuration of a cluster."""
     voters = [Member(m.node_id, incarnations[m.node_id], m.peer_address, m.client_address, m.name) for m in members]
-    return Membership.initial(voters, release.levels, release.schema)
+    return Membership.initial(voters, declaration.levels, declaration.schema)
 
 
 def _is_initial(membership: Membership, reply: IdentifyReply, listed: bytes) -> bool:
@@ -531,16 +531,16 @@ def _check_blank(node_id: int, cluster_id: bytes) -> None:
         raise MembershipRefused("exists", f"node {node_id} belongs to cluster {cluster_id.hex()} already")
 
 
-def _difference(reply: IdentifyReply, release: ApplicationVersion) -> str:
+def _difference(reply: IdentifyReply, declaration: Declaration) -> str:
     """Return how the release of another node differs from this node's; an empty string if it does not."""
-    if reply.application != release.name:
-        return f"runs {reply.application}, and this node runs {release.name}"
-    if reply.levels.application != release.version:
-        return f"runs application version {reply.levels.application}, and this node runs version {release.version}"
-    if reply.levels.toolkit != release.levels.toolkit:
-        return f"has toolkit level {reply.levels.toolkit}, and this node has {release.levels.toolkit}"
-    if reply.schema_id != schema_id(release.schema):
-        return f"runs {release.name} with other types or other code than this node"
+    if reply.application != declaration.name:
+        return f"runs {reply.application}, and this node runs {declaration.name}"
+    if reply.levels.application != (version := declaration.levels.application):
+        return f"runs application version {reply.levels.application}, and this node runs version {version}"
+    if reply.levels.toolkit != declaration.levels.toolkit:
+        return f"has toolkit level {reply.levels.toolkit}, and this node has {declaration.levels.toolkit}"
+    if reply.schema_id != schema_id(declaration.schema):
+        return f"runs {declaration.name} with other types or other code than this node"
     return ""
 
 

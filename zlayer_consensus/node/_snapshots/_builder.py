@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -21,14 +20,15 @@ from ...errors import (
     StorageFull,
 )
 from ...raft import RaftCore, SnapshotPoint
-from ...storage import IPlainState, ISnapshotWriter, IStateMachineStore
+from ...storage import ISnapshotWriter, IStateMachineStore
+from .._commands._applier import Applier
+from .._commands._processor import ICommandProcessor
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._lifecycle import end_all
 from .._problems import SNAPSHOT_FAILED, Found
 from .._replies import describe
 from .._state._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
-from .._state._pauses import Pauses
 from .._state._space import Space
 
 _DEFAULT_ENTRIES = 10_000
@@ -59,7 +59,8 @@ class SnapshotBuilder(Part):
         store: IStateMachineStore,
         applied: AppliedState,
         space: Space,
-        pauses: Pauses,
+        processor: ICommandProcessor,
+        applier: Applier,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -67,7 +68,8 @@ class SnapshotBuilder(Part):
         self._store = store
         self._applied = applied
         self._space = space
-        self._pauses = pauses
+        self._processor = processor
+        self._applier = applier
         self._rest_until = 0.0
         self._write_seconds = 0.0
         """How long the last snapshot took. It is not known after a start, so the first one does not wait."""
@@ -89,7 +91,7 @@ class SnapshotBuilder(Part):
 
     def consider(self) -> None:
         """Start a snapshot if a request waits for one, or the policy says so."""
-        if not self._may_start or self._applied.is_ahead:
+        if not self._may_start or self._is_ahead:
             return
         if self._published() < self._wanted:
             self._wanted = 0
@@ -124,7 +126,12 @@ class SnapshotBuilder(Part):
 
     @property
     def _may_start(self) -> bool:
-        return self._task is None and not self._lifecycle.over and self._applied.unchecked is None
+        return self._task is None and not self._lifecycle.over and not self._applied.withheld
+
+    @property
+    def _is_ahead(self) -> bool:
+        """Whether the machine may not have exactly the changes up to the applied index."""
+        return self._applier.is_ahead or bool(self._processor.why_no_snapshot())
 
     def start(self) -> None:
         """Start a snapshot, unless one is under way, or nothing was applied since the newest."""
@@ -133,13 +140,13 @@ class SnapshotBuilder(Part):
 
     async def request(self) -> None:
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
-        while self._applied.unchecked is not None:
+        while self._applied.withheld:
             await self._lifecycle.sleep(_CHECK_POLL_SECONDS)
         wanted = self._applied.index
         while self._published() < wanted:
             if not self._lifecycle.running:
                 raise NodeStopped(self._lifecycle.cause)
-            if self._applied.is_ahead:
+            if self._is_ahead:
                 self._wanted = wanted
                 await self._lifecycle.sleep(self._config.heartbeat_interval)
                 continue
@@ -161,12 +168,10 @@ class SnapshotBuilder(Part):
             return
         if members_differ:
             reason = "the members' states differ"
-        elif self._applied.unchecked is not None:
+        elif self._applied.withheld:
             reason = "it has not checked its state yet"
-        elif self._applied.upgrading:
-            reason = "it is preparing its state for a new version"
-        elif self._applied.parts:
-            reason = "it has only a part of a migration"
+        elif reason := self._processor.why_no_snapshot():
+            pass
         else:
             try:
                 await self._lifecycle.task(self.request()).addTimeout(_SHUTDOWN_SECONDS, self._clock)
@@ -191,7 +196,7 @@ class SnapshotBuilder(Part):
 
     def _start(self) -> None:
         applied = self._applied
-        if applied.index <= self._published() or applied.is_ahead:
+        if applied.index <= self._published() or self._is_ahead:
             return
         point = SnapshotPoint(
             applied.last, self._core.membership_at(applied.index), applied.time_ms, applied.elapsed_ms
@@ -201,25 +206,15 @@ class SnapshotBuilder(Part):
         sessions = applied.sessions.snapshot(self._node.chunk_sizes.session_bytes)
         try:
             with _saving(applied.index):
-                chunks = _Joined(sessions, self._capture(), applied.index)
+                chunks = _Joined(sessions, self._processor.snapshot(self._rest_after), applied.index)
         except ConsensusError:
             self._ended(Failure())
             return
         task = self._task = Deferred.fromCoroutine(self._build(point, chunks))
         _ = task.addBoth(self._ended)
 
-    def _capture(self) -> Iterator[Any]:
-        """Return the chunks of the present state, as ``IStateMachine.snapshot`` does."""
-        applied = self._applied
-        if applied.verified.plain is None:
-            return applied.machine.snapshot(applied.version)
-        return _Encoded(Deferred.fromCoroutine(self._encode(applied.verified.plain)))
-
-    async def _encode(self, machine: IPlainState) -> list[bytes]:
-        """Encode the state into memory, so that applying does not have to wait for the disk."""
-        chunks, seconds = await self._pauses.run("a snapshot", machine.snapshot_steps())
-        self._rest_until = self._clock.seconds() + _REST_FACTOR * seconds
-        return chunks
+    def _rest_after(self, paused: float) -> None:
+        self._rest_until = self._clock.seconds() + _REST_FACTOR * paused
 
     async def _build(self, point: SnapshotPoint, chunks: _Joined) -> int | None:
         """Write and publish a snapshot; return how many of the applied bytes it covers; None if it was not needed."""
@@ -331,24 +326,6 @@ def _saving(index: int) -> Iterator[None]:
         raise
     except Exception as error:
         raise SnapshotFailed(index, describe(error)) from error
-
-
-class _Encoded(Iterator[Any]):
-    """Yields a Deferred that fires when the state is encoded, and then the chunks of the encoded state."""
-
-    def __init__(self, encoding: Deferred[list[bytes]]) -> None:
-        self._encoding = encoding
-        self._chunks: deque[Any] = deque([encoding])
-        _ = encoding.addCallback(self._chunks.extend)
-
-    def __next__(self) -> Any:
-        if not self._chunks:
-            raise StopIteration
-        return self._chunks.popleft()
-
-    def close(self) -> None:
-        _ = self._encoding.addErrback(lambda _: None)  # the snapshot has ended, with this error or another
-        self._encoding.cancel()
 
 
 class _Joined(Iterator[Any]):

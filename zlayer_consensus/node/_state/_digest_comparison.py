@@ -7,12 +7,40 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from struct import Struct
+from typing import NamedTuple
 
 from ...network import DigestAt, DigestReply
 from ...raft import Membership, has_quorum
 
 FAILED = b""
 """Stands for a digest that could not be taken. Without it, the upgrade that repairs the fault could never finish."""
+_HEAD = Struct("<QB")
+"""The index, and the length of the digest. The digest follows, and then the kind in UTF-8."""
+
+
+class RecordedDigest(NamedTuple):
+    """The digest that the state of every voter had after an entry. A ``DIGEST`` entry with a payload records it.
+
+    It describes a committed entry, so it is true even if the record is never committed itself.
+    """
+
+    entry: int
+    kind: str
+    digest: bytes
+
+    def encode(self) -> bytes:
+        """Return the payload of the record."""
+        return _HEAD.pack(self.entry, len(self.digest)) + self.digest + self.kind.encode()
+
+    @classmethod
+    def decode(cls, payload: bytes) -> RecordedDigest | None:
+        """Return the record in the payload of a ``DIGEST`` entry, or None if there is none."""
+        if len(payload) < _HEAD.size:
+            return None
+        entry, length = _HEAD.unpack_from(payload)
+        rest = payload[_HEAD.size :]
+        return cls(entry, rest[length:].decode(errors="replace"), rest[:length])
 
 
 def majority_digests(membership: Membership, kind: str, reports: Mapping[int, DigestReply]) -> dict[int, bytes]:

@@ -6,8 +6,7 @@ leader collects them all. While they differ, it raises an alarm, and the feature
 Every member also asks the others itself whether a majority has its digest, so that it relies on nobody's claim. If a
 majority has another, it stops only if its state machine asks for that: during an upgrade, the majority may be wrong.
 
-The leader records in the log the digests that all voters have. A node that replays its log must reproduce the newest
-of them, or it stops. So new code cannot change the past unnoticed, even if all members get it at once.
+The leader records in the log the digests that all voters have, so that a later replay can be checked.
 """
 
 from __future__ import annotations
@@ -18,22 +17,18 @@ from collections.abc import Callable
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted.python.failure import Failure
 
-from ...errors import ConversionError, ReplayDiverged, StateDiverged
-from ...network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
+from ...errors import ConversionError, StateDiverged
+from ...network import MAX_DIGEST_BYTES, MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
 from ...raft import MAX_INDEX, EntryKind, Membership, NewEntry, RaftCore
 from ...status import DigestStatus
-from ...storage import VerifiedMachine
+from ...storage import IStopsIfDiverged
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._members._peers import Peers
 from .._problems import STATES_DIFFER, Found
 from ._applied import AppliedState
-from ._digest_comparison import FAILED, describe_difference, majority_digests, unanimous_digest
-from ._pauses import Pauses
-from ._recorded_digests import RecordedDigest
+from ._digest_comparison import FAILED, RecordedDigest, describe_difference, majority_digests, unanimous_digest
 
-_WHOLE_STATE = "whole state 1"
-"""The kind of digest that a ``FunctionStateMachine`` has by default."""
 _POLL_SECONDS = 0.25
 _FRESH_SECONDS = 2.0
 """For so long after its own digest, a member keeps asking for the others'. Later ones wait for the next interval."""
@@ -49,7 +44,7 @@ _HASHING, _COMPARING = "hashing the state", "comparing digests"
 class Digests(Part):
     """Takes digests at ``DIGEST`` entries, which the leader appends, and compares them with the other members'.
 
-    :param checked: called when the replay has reproduced the recorded digest.
+    :param digest, explain: those of the processor.
     """
 
     def __init__(
@@ -59,18 +54,18 @@ class Digests(Part):
         driver: Driver,
         peers: Peers,
         state: AppliedState,
-        pauses: Pauses,
-        checked: Callable[[], object],
+        digest: Callable[[], object],
+        explain: Callable[[bytes, bytes], str],
     ) -> None:
         super().__init__(node)
         self._core = core
         self._driver = driver
         self._peers = peers
         self._state = state
-        self._pauses = pauses
-        self._checked = checked
+        self._digest_of_state = digest
+        self._explain = explain
         self._tasks = node.lifecycle.background_tasks
-        self._kind = digest_kind_of(state.verified)
+        self._kind = node.declaration.digest_kind
         self._enabled = bool(self._kind and node.config.digest_interval)
         self._kept = deque[DigestAt](maxlen=MAX_DIGESTS)
         """The latest digests. The older ones are compared with those of members that lag."""
@@ -100,6 +95,8 @@ class Digests(Part):
         """How often this node has found that members have begun to differ."""
         self._is_wanted = False
         """Whether to compare without waiting for the interval."""
+        self._wanted_after = 0
+        """An operator waits for a comparison of the states after this entry."""
         self._states_agree(0 if self._enabled else MAX_INDEX)
 
     def _states_agree(self, index: int) -> None:
@@ -115,9 +112,12 @@ class Digests(Part):
         """Return whether a majority has had this node's digest after an index, and none has differed since."""
         return not self._enabled or (self._agreed > index and not self.members_differ)
 
-    def compare_soon(self) -> None:
-        """Have the leader compare the states without waiting for the interval, though not without a rest."""
-        self._is_wanted = self._core.leads
+    def compare_soon(self, after: int = 0) -> None:
+        """Have the leader compare the states without waiting for the interval, though not without a rest.
+
+        :param after: an entry after which a digest is needed, even if the state has not changed.
+        """
+        self._is_wanted, self._wanted_after = self._core.leads, max(after, self._wanted_after)
 
     def entries_applied(self) -> None:
         """Stop holding the feature levels if the replay has ended."""
@@ -148,36 +148,17 @@ class Digests(Part):
                 self._recorded = record.entry
             return
         index = self._entry = self._state.index
-        expected = self._state.unchecked
-        if expected is not None and expected.entry == index:
-            work = self._check_replay(expected)
-        elif self._kind and index > self._replayed and self._has_rested(_SKIP_FACTOR * self._cost):
-            work = self._keep_digest(index)
-        else:
-            return
-        self._hashing = self._lifecycle.task(work)
-        _ = self._hashing.addBoth(self._hashed)
-
-    async def _check_replay(self, expected: RecordedDigest) -> None:
-        """Stop the node unless its state has the recorded digest. No later entry is applied meanwhile."""
-        resume = self._pauses.pause()
-        try:
-            digest = await self._hash()
-        finally:
-            resume()
-        if digest == expected.digest:
-            self._state.unchecked = None
-            self._checked()
-        else:
-            self._lifecycle.fail(ReplayDiverged(expected.entry, digest, expected.digest))
+        if self._kind and index > self._replayed and self._has_rested(_SKIP_FACTOR * self._cost):
+            self._hashing = self._lifecycle.task(self._keep_digest(index))
+            _ = self._hashing.addBoth(self._hashed)
 
     async def _keep_digest(self, index: int) -> None:
-        self._kept.append(DigestAt(index, await self._hash()))
+        self._kept.append(DigestAt(index, await self.take()))
 
     def _has_rested(self, seconds: float) -> bool:
         return bool(self._clock.seconds() >= self._hashed_at + seconds)
 
-    async def _hash(self) -> bytes:
+    async def take(self) -> bytes:
         """Return the digest of the present state, or ``FAILED``."""
         started, digest = self._clock.seconds(), FAILED
         try:
@@ -196,15 +177,9 @@ class Digests(Part):
         return digest
 
     async def _digest(self) -> bytes:
-        """Ask the machine for its digest, or else hash its whole state in slices."""
-        machine = self._state.verified
-        if machine.digest is not None:
-            digest: object = machine.digest.state_digest()
-            if isinstance(digest, Deferred):
-                digest = await digest
-        else:
-            assert machine.plain is not None  # otherwise there is no kind of digest
-            [digest], _ = await self._pauses.run("a digest", machine.plain.digest_steps())
+        digest = self._digest_of_state()
+        if isinstance(digest, Deferred):
+            digest = await digest
         if not isinstance(digest, bytes) or not 0 < len(digest) <= MAX_DIGEST_BYTES:
             raise ValueError(f"state_digest must return 1 to {MAX_DIGEST_BYTES} bytes")
         return digest
@@ -287,7 +262,7 @@ class Digests(Part):
                 continue
             if own == majority[index]:
                 self._agreed = max(self._agreed, index)
-            elif self._state.verified.stops_if_diverged:
+            elif IStopsIfDiverged.providedBy(self._state.machine):
                 self._lifecycle.fail(StateDiverged(index, own, majority[index]))
                 return
         # A difference is not over just because the other side no longer responds.
@@ -296,8 +271,7 @@ class Digests(Part):
 
     def _difference(self, reports: dict[int, DigestReply]) -> str:
         names = {node_id: member.name for node_id, member in self._core.membership.members.items()}
-        machine = self._state.verified.explains
-        return describe_difference(self._me.node_id, reports, names, None if machine is None else machine.explain)
+        return describe_difference(self._me.node_id, reports, names, self._explain)
 
     def _is_urgent(self) -> bool:
         """Return whether a rise of the feature levels waits for a comparison."""
@@ -320,7 +294,7 @@ class Digests(Part):
             needed = self._entry <= (core.rise_waits_since or 0) or self._is_missed(reports)
         else:
             # An operator is waiting after a restart and after a rise.
-            is_prompt = self._is_missed(reports) or self._state.rose_at > self._entry
+            is_prompt = self._is_missed(reports) or self._wanted_after > self._entry
             rest = (_URGENT_REST_FACTOR if is_prompt else _REST_FACTOR) * self._cost
             needed = regular and (self._state.changed_at > self._entry or is_prompt)
         unanimous = unanimous_digest(core.membership, self._kind, reports)
@@ -366,16 +340,3 @@ class Digests(Part):
         else:
             self._problems.resolve(STATES_DIFFER)
         self._alarm = alarm
-
-
-def digest_kind_of(machine: VerifiedMachine) -> str:
-    """Return the kind of an application's digest, or an empty string if it has none.
-
-    :raises TypeError: if the kind is not short, printable text.
-    """
-    if machine.digest is None:
-        return "" if machine.plain is None else _WHOLE_STATE
-    kind: object = machine.digest.digest_kind
-    if not isinstance(kind, str) or not 0 < len(kind) <= MAX_DIGEST_KIND or not kind.isprintable():
-        raise TypeError(f"digest_kind must be 1 to {MAX_DIGEST_KIND} printable characters, not {kind!r}")
-    return kind

@@ -12,11 +12,10 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from ..._encoding.raft_types import PausingQuery
 from ..._encoding.typed import field_names
 from ..._util.threads import Interrupted
 from ...errors import ConversionError
-from ...storage import IEvaluatingMachine, IMeasured, IStateDigest, IStateMachine, IStateThreads
+from ...node import IEvaluatingMachine, PausingQuery
 from .._definition import Definition
 from .._draft import Workspace
 from .._machine import ClassMachine
@@ -38,7 +37,7 @@ _BYTES_PER_ITEM: Final = 1 << 10
 _DIGEST_BYTES: Final = 16
 
 
-@implementer(IStateMachine, IEvaluatingMachine, IStateThreads, IMeasured, IStateDigest)
+@implementer(IEvaluatingMachine)
 class FieldsMachine(ClassMachine):
     """The encoded fields of a class, and its records.
 
@@ -49,6 +48,7 @@ class FieldsMachine(ClassMachine):
     state_kind = "fields"
     one_batch_at_a_time = False
     digest_kind = "fields 1"
+    library = ""
 
     def __init__(self, definition: Definition) -> None:
         super().__init__(definition)
@@ -169,6 +169,10 @@ class FieldsMachine(ClassMachine):
             return total.digest()[:_DIGEST_BYTES]
 
         return self._in_thread("digest", digest)
+
+    def explain(self, one: bytes, other: bytes) -> str:
+        """See :meth:`IEvaluatingMachine.explain`. A hash of everything shows nothing."""
+        return ""
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`IStateMachine.restore`."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from zope.interface import implementer
@@ -13,7 +12,7 @@ from ...errors import ConfigError
 from .._executor import IExecutor, ThreadExecutor
 from .._files import IFileSystem, RealFileSystem
 from .._function_machine import machine_from
-from .._interfaces import IStateMachineStore, IStateThreads
+from .._interfaces import IStateMachineStore
 from ._store import SnapshotStore
 from .files import SnapshotDirectory
 from .format import PART_BYTES
@@ -76,8 +75,6 @@ class FileStateMachine(SnapshotStore):
             raise ConfigError("buffer_bytes", buffer_bytes, "must be a positive integer")
         if executor is None and reactor is None:
             raise ConfigError("executor", None, "is needed if there is no reactor")
-        if reactor is not None and IStateThreads.providedBy(machine):
-            machine.use_threads(partial(ThreadExecutor, reactor))
         path = os.fspath(directory).rstrip("/") or "/"
         files = RealFileSystem(lambda: self._state != "closed")
         self.syncs = files.syncs

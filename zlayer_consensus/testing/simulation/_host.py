@@ -502,7 +502,9 @@ class Process:
     def _config(self) -> ConsensusConfig:
         """Return the settings of the run, with room for the initial state."""
         config, scenario = self._context.config, self._scenario
-        largest = max(config.max_proposal_bytes, len(scenario.initial_state), len(scenario.new.release.initial_state))
+        largest = max(
+            config.max_proposal_bytes, len(scenario.initial_state), len(scenario.new.declaration.initial_state)
+        )
         return attrs.evolve(
             config,
             hold_feature_levels=self.host.holds_back,

@@ -19,7 +19,7 @@ from ...errors import ConversionError, DomainError
 from ...raft import Entry
 from ...storage import (
     ApplyContext,
-    IPlainState,
+    FunctionStateMachine,
     IRestoresInPlace,
     IStateMachine,
     IStateVersions,
@@ -164,7 +164,7 @@ class Ledger:
             return
         try:
             summary = summarize(machine)
-            state = b"".join(machine.snapshot_steps()) if IPlainState.providedBy(machine) else b""
+            state = b"".join(machine.snapshot_steps()) if isinstance(machine, FunctionStateMachine) else b""
         except ConversionError as error:
             raise self._unsaved(source, raw, context, error) from error
         self._add(Executed(raw, context, previous, outcome, summary, state, source))
@@ -252,7 +252,7 @@ class Ledger:
             )
         except ConversionError as error:
             text = f"apply has returned {short(result)}, which cannot be sent: {error}"
-            is_state = IPlainState.providedBy(machine) and type(result) is type(machine.state)
+            is_state = isinstance(machine, FunctionStateMachine) and type(result) is type(machine.state)
             raise self._checker.violated("responses", f"{text}; {RULE}" if is_state else text) from error
 
     def _too_often(self, raw: bytes, done: list[int]) -> Exception:
@@ -475,7 +475,7 @@ class Ledger:
         Only for the state of a function: for a class, reads may be all that compares the states of the two versions.
         """
         old, entry = self._scenario.old, self.entries.get(self.last_change(index))
-        if old is self._scenario.new or not IPlainState.providedBy(machine):
+        if old is self._scenario.new or not isinstance(machine, FunctionStateMachine):
             return False
         replica = self._replica(old)
         if entry is not None:
@@ -553,7 +553,7 @@ class Ledger:
 
 
 def _seen(read: Callable[[Any], Any], machine: IStateMachine) -> Any:
-    return by_value(ask(read, machine.state if IPlainState.providedBy(machine) else machine))
+    return by_value(ask(read, machine.state if isinstance(machine, FunctionStateMachine) else machine))
 
 
 def by_value(outcome: Any) -> Any:

@@ -9,7 +9,7 @@ from twisted.internet.defer import maybeDeferred
 
 from ...errors import DomainError
 from ...node import Change, ConsensusNode, SnapshotRestored
-from ...storage import ApplyContext, IPlainState, IStateTimers, IStateVersions
+from ...storage import ApplyContext, FunctionStateMachine, IStateTimers, IStateVersions
 from .._contracts._state_machine import result_now
 from ._checker import Checker
 from ._ledger import Ledger, Source
@@ -56,7 +56,7 @@ class Replica:
             replaced["next_timer"] = lambda: None if timers_hidden() else machine.next_timer()
         if IStateVersions.providedBy(machine):
             replaced["on_version"] = self._on_version
-        if not IPlainState.providedBy(machine):  # the ledger saves such a state after every command
+        if not isinstance(machine, FunctionStateMachine):  # the ledger saves such a state after every command
             replaced["snapshot"] = self._snapshot
         self.watched: Any = Proxy(machine, replaced)
         """The proxy of the machine that is passed to the node."""

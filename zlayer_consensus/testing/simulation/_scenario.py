@@ -11,10 +11,10 @@ from typing import Any
 from ..._encoding import raft_types
 from ..._encoding.typed import Codec
 from ...errors import CommandTooNew, ConversionError, UnknownCall
-from ...node import Application, ApplicationVersion, as_application
+from ...node import Application, Declaration, as_application, declaration_of
 from ...raft import Membership
 from ...replicated import Task
-from ...storage import IPlainState, IStateMachine, verify_machine
+from ...storage import FunctionStateMachine, IStateMachine
 from ..linearizability import Model
 from ._actions import Action, Logged, Propose, Read
 from ._plan import Plan
@@ -157,14 +157,14 @@ class Scenario:
     def replica(self, version: Version) -> IStateMachine:
         """Return a machine outside the cluster in the cluster's initial state, to compare the nodes with."""
         machine = version.application.make_machine()
-        if IPlainState.providedBy(machine) and version.release.initial_state != self.initial_state:
+        if isinstance(machine, FunctionStateMachine) and version.declaration.initial_state != self.initial_state:
             machine.start_from(self.initial_state)
         return machine
 
     @property
     def initial_state(self) -> bytes:
         """The initial state that a cluster records; empty for a state machine class."""
-        return self.old.release.initial_state
+        return self.old.declaration.initial_state
 
 
 class Version:
@@ -184,9 +184,9 @@ class Version:
         self._later = later
 
     @cached_property
-    def release(self) -> ApplicationVersion:
+    def declaration(self) -> Declaration:
         """The version as a node describes it."""
-        return ApplicationVersion(self.application, verify_machine(self.application.make_machine()))
+        return declaration_of(self.application, self.application.make_machine())
 
     def has_task(self, name: str) -> bool:
         """Return whether it is a release of a class, and has a task with this name."""
@@ -233,4 +233,4 @@ class Version:
 def _check_upgrade(old: Version, new: Version) -> None:
     if new.application.description is None and new.number <= old.number:
         raise ValueError(f"upgrade_to must have a higher version than {old.number}: Application(..., version=...)")
-    new.release.check_cluster(Membership(levels=old.release.levels, schema=old.release.schema))
+    new.declaration.check_cluster(Membership(levels=old.declaration.levels, schema=old.declaration.schema))

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 from twisted.internet.defer import maybeDeferred
 
-from ...._encoding.evaluated import OWN_PREFIX, Evaluated, EvaluatedKind, method_in, next_checksum
-from ...._encoding.raft_types import PausingQuery, Query
+from ...._encoding.method_calls import OWN_PREFIX, method_in
+from ...._encoding.raft_types import Query
 from ....errors import CallFailed, ConversionError, DomainError, for_python
-from ....node import call_failed, open_reply
+from ....node import ChangesDiffer, Evaluated, EvaluatedKind, PausingQuery, call_failed, next_checksum, open_reply
 from ....raft import Entry, EntryKind, LogId
 from ....replicated import TASK, split_changes, task_id
-from ....storage import ApplyContext, ChangesDiffer
+from ....storage import ApplyContext
 from ..._contracts._state_machine import digest_of, result_now
 from ..._difference import short
 from .._actions import Action, Logged

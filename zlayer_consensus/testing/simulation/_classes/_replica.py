@@ -10,12 +10,12 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
-from ...._encoding.evaluated import method_in
+from ...._encoding.method_calls import method_in
 from ...._encoding.raft_types import Command, Query
 from ....errors import CallFailed, DomainError, UnknownCall
-from ....node import Change, ConsensusNode, SnapshotRestored
+from ....node import Change, ConsensusNode, ITask, SnapshotRestored
 from ....replicated import RETURNED, TASK, task_id
-from ....storage import ApplyContext, ITask
+from ....storage import ApplyContext
 from ..._contracts._state_machine import digest_of
 from ..._node_internals import NodeInternals
 from .._replica import Proxy

@@ -44,7 +44,7 @@ class Threads:
         self._writers: list[SimulatedExecutor] = []
 
     def make_executor(self, name: str) -> IExecutor:
-        """See :meth:`IStateThreads.use_threads`."""
+        """See :meth:`IEvaluatingMachine.use_threads`."""
         executor = _Executor(self)
         if name == "sqlite changes":
             self._writers.append(executor)

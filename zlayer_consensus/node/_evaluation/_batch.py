@@ -7,15 +7,17 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from ...._encoding.evaluated import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, method_in, next_checksum
-from ....errors import ConsensusError, DomainError, OutOfSpace, UnknownCall
-from ....raft import EntryKind, NewEntry
-from ....storage import ApplyContext, ChangesTooLarge, Evaluation, IDraft, IStoredCall
-from ..._replies import kept_failure, kept_refusal, kept_result
-from ..._state._applied import SLICE_SECONDS
-from .._method_counts import SLOW_SECONDS
-from .._proposal import MAX_FREEING_BYTES
-from ._runner import Job, still_running_error
+from ..._encoding.method_calls import method_in
+from ...errors import ConsensusError, DomainError, OutOfSpace, UnknownCall
+from ...raft import EntryKind, NewEntry
+from ...storage import ApplyContext
+from .._commands._method_counts import SLOW_SECONDS
+from .._commands._proposal import MAX_FREEING_BYTES
+from .._commands._runner import Job, still_running_error
+from .._replies import kept_failure, kept_refusal, kept_result
+from .._state._applied import SLICE_SECONDS
+from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, next_checksum
+from ._interfaces import ChangesTooLarge, Evaluation, IDraft, IStoredCall
 
 _OVERHEAD: Final = len(Evaluated(0, 0, b"", kept_result(b"")).encode())
 

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from zope.interface import Attribute, Interface
 
-from ..status import ReleaseStatus, TaskStatus
-from ._interfaces import ApplyContext
+from ...status import ReleaseStatus, TaskStatus
+from ...storage import ApplyContext, IExecutor, IStateDigest, IStateMachine
 
 
 class Evaluation(NamedTuple):
@@ -30,6 +30,29 @@ class ChangesTooLarge(Exception):
 
 class ChangesDiffer(Exception):
     """Committed changes have another effect at this member than at the leader. None of their batch was applied."""
+
+
+class ThreadedQuery(NamedTuple):
+    """What a machine returns for a query that runs in a thread, where a large result can be converted as well.
+
+    :param start: gets the function that converts the result, and returns a Deferred for what that returns.
+    """
+
+    start: Callable[[Callable[[object], object]], Any]
+
+
+class PausingQuery(NamedTuple):
+    """What a machine returns for a query that runs in the node's thread for queries, while nothing is applied.
+
+    :param run: gets the function that converts the result, and returns what that returns.
+    :param revoke: called on the reactor's thread at the time limit. Entries are applied again afterwards, and the query
+        must not affect the state or other queries if it goes on.
+    :param progress: says what the query has spent its time on, or returns an empty string.
+    """
+
+    run: Callable[[Callable[[object], object]], object]
+    revoke: Callable[[], object]
+    progress: Callable[[], str]
 
 
 class IStoredCall(Interface):
@@ -95,16 +118,30 @@ class IDraft(Interface):
         """
 
 
-class IEvaluatingMachine(Interface):
+class IEvaluatingMachine(IStateMachine, IStateDigest):
     """A state machine with two halves: a draft *evaluates* calls at the leader, and ``apply`` applies their changes.
 
-    Provided in addition to :class:`IStateMachine`. ``apply`` then gets a list with the changes of consecutive entries,
-    and runs no code of the application. It may return a Deferred, and may fail with :class:`ChangesDiffer`. A read
-    that starts before that has fired sees either none or all of the changes.
+    ``apply`` gets a list with the changes of consecutive entries, and runs no code of the application. It may return a
+    Deferred, and may fail with :class:`ChangesDiffer`. A read that starts before that has fired sees either none or all
+    of the changes.
     """
 
     state_kind: str = Attribute("Names the format of the state and of its changes. The log records it.")
     one_batch_at_a_time: bool = Attribute("Whether a batch can be evaluated only when all earlier ones are applied.")
+    library: str = Attribute("The name and version of a library whose versions may compute different states, or empty.")
+
+    def use_threads(make_executor: Callable[[str], IExecutor]) -> None:
+        """Receive a source of threads, before the machine is opened. Without one, it does its work at once.
+
+        :param make_executor: returns a new executor, whose thread has the given name and starts with its first call.
+            The machine has to stop the executors that it has used.
+        """
+
+    def measure() -> tuple[int, int]:
+        """Return the number of pending timers, and the approximate size of the state in bytes. It must be quick."""
+
+    def explain(one: bytes, other: bytes) -> str:
+        """Name the parts of the state in which two digests differ; an empty string if that is not known."""
 
     def draft() -> IDraft:
         """Return a draft of the applied state. It is not affected when the changes that it has produced are applied."""
@@ -141,8 +178,8 @@ class IEvaluatingMachine(Interface):
     def count_tasks(elapsed_ms: int) -> dict[str, TaskStatus]:
         """Return the tasks by method. All count as waiting."""
 
-    def answer(query: Any) -> object:
-        """Return a ``ThreadedQuery`` or a ``PausingQuery`` that answers a query."""
+    def answer(query: Any) -> ThreadedQuery | PausingQuery:
+        """Return what answers a query."""
 
     def read(function: Callable[[Any], Any]) -> Any:
         """Call a function with the applied state as a query sees it; return a copy of its result."""

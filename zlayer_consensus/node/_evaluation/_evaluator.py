@@ -8,23 +8,26 @@ from functools import partial
 from traceback import FrameSummary
 from typing import Final, NamedTuple
 
-from ...._encoding.evaluated import Evaluated, EvaluatedKind, next_checksum
-from ....errors import ConsensusError, DomainError
-from ....raft import NO_LOG, LogId, NewEntry, RaftCore
-from ....storage import ApplyContext, Evaluation, IDraft, IEvaluatingMachine
-from ..._clock import Timer
-from ..._context import NodeContext, Part
-from ..._driver import Driver
-from ..._replies import describe
-from ..._state._applied import AppliedState
-from ..._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
-from .._appended import AppendedProposals
-from .._command_check import DECODED_PER_TURN, CommandCheck
-from .._method_counts import MethodCounts
-from .._proposal import Proposal
+from ..._encoding.method_calls import OWN_PREFIX, method_in
+from ..._encoding.raft_types import RaftTypes
+from ...errors import ConsensusError, ConversionError, DomainError, InvalidMessage, UnknownCall
+from ...raft import NO_LOG, LogId, NewEntry, RaftCore
+from ...storage import ApplyContext
+from .._clock import Timer
+from .._commands._appended import AppendedProposals
+from .._commands._command_check import CommandCheck
+from .._commands._method_counts import MethodCounts
+from .._commands._proposal import Proposal
+from .._commands._runner import Job, Runner, still_running_error, time_limit_error
+from .._context import NodeContext, Part
+from .._replies import describe
+from .._state._applied import AppliedState
+from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
+from ._applying import DECODED_PER_TURN
 from ._batch import Batch, Done
+from ._entry import Evaluated, EvaluatedKind, next_checksum
+from ._interfaces import Evaluation, IDraft, IEvaluatingMachine
 from ._releases import Releases
-from ._runner import Job, Runner, still_running_error, time_limit_error
 
 _PAUSE_FACTOR: Final = 10
 """After a timer has reached ``method_timeout``, those of its method pause for so many times that limit."""
@@ -53,9 +56,9 @@ class Evaluator(Part):
         self,
         node: NodeContext,
         core: RaftCore,
-        driver: Driver,
         state: AppliedState,
         machine: IEvaluatingMachine,
+        types: RaftTypes,
         space: Space,
         appended: AppendedProposals,
         command_check: CommandCheck,
@@ -65,9 +68,9 @@ class Evaluator(Part):
     ) -> None:
         super().__init__(node)
         self._core = core
-        self._driver = driver
         self._state = state
         self._machine = machine
+        self._types = types
         self._space = space
         self._appended = appended
         self._command_check = command_check
@@ -245,7 +248,7 @@ class Evaluator(Part):
                 proposal.release()
             elif full and not new.frees:
                 refused.append((proposal, full))
-            elif error := self._command_check.refusal(new):
+            elif error := self._refusal(new):
                 refused.append((proposal, error))
             else:
                 key = new.session, new.sequence
@@ -255,6 +258,19 @@ class Evaluator(Part):
                 proposal.term = self._core.term  # from now on, its deadline leaves the outcome unknown
                 self._running.append(proposal)
         return calls
+
+    def _refusal(self, new: NewEntry) -> ConsensusError | None:
+        """Return why ``check_command`` refuses a call. It sees no repetition, nor a command of the toolkit's own."""
+        if not self._command_check.exists or self._state.sessions.has_applied(new.session, new.sequence):
+            return None
+        try:
+            if not method_in(new.payload).startswith(OWN_PREFIX):
+                self._command_check.check(self._types.decode_request(new.payload), new.session, new.sequence)
+        except ConversionError as error:
+            return UnknownCall(method_in(new.payload), error.problem)
+        except Exception as error:  # the constructor of an argument may raise anything
+            return error if isinstance(error, ConsensusError) else InvalidMessage(describe(error))
+        return None
 
     # Ending a batch
 
@@ -283,8 +299,7 @@ class Evaluator(Part):
         entries = [each.outcome for each in done if isinstance(each.outcome, NewEntry)]
         if stack is not None or given_up is not None:  # the draft lacks that call, and its thread may still use it
             self.forget()
-        self._appended.add(accepted, self._core.last.index + 1, self._core.term)
-        self._append(entries, [each for each in done if each.method])
+        self._append(entries, accepted, [each for each in done if each.method])
         _fail((proposal, each.outcome) for proposal, each in outcomes if isinstance(each.outcome, ConsensusError))
         if self._has_work():
             self._timer.start_by(self._clock.seconds())
@@ -317,7 +332,9 @@ class Evaluator(Part):
         elif done.error is not None:
             self._counts.log_exception(done.method, done.error, stack)
 
-    def _append(self, entries: list[NewEntry], have_run: Iterable[Done] = ()) -> None:
+    def _append(
+        self, entries: list[NewEntry], proposals: Iterable[Proposal] = (), have_run: Iterable[Done] = ()
+    ) -> None:
         if not entries:
             return
         self._last = LogId(self._core.term, self._core.last.index + len(entries))
@@ -327,7 +344,7 @@ class Evaluator(Part):
             self._pending.append(_Pending(self._last.index, sum(len(each.payload) for each in entries), calls))
             self._pending_bytes += self._pending[-1].size
             self._pending_calls.update(calls)
-        self._driver.propose(entries)  # last, because a single node may apply them during the call
+        self._appended.append(proposals, entries)  # last, because a single node may apply them during the call
 
     # Migrations
 

@@ -4,20 +4,13 @@ from __future__ import annotations
 
 from enum import IntEnum
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from zlib import crc32
-
-from . import cbor
-from .plain import CBOR_DEPTH, Problem, unwrap
 
 MAX_ENTRY_BYTES: Final = 8 << 20
 """The limit for the call, the result and the changes of one command together."""
-OWN_PREFIX: Final = "_zconsensus_"
-"""Begins the names of the commands and queries that every class has for the toolkit's own use."""
 _HEAD: Final = Struct("<BIII")
 """The kind, the checksum, and the lengths of the call and of the outcome."""
-_NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
-"""In CBOR, the length of a longer text follows its first byte."""
 
 
 class EvaluatedKind(IntEnum):
@@ -72,24 +65,3 @@ class Evaluated(NamedTuple):
 def next_checksum(payload: bytes) -> int:
     """Return the checksum by which the next entry refers to this one. It covers all earlier ones, by ``builds_on``."""
     return crc32(payload)
-
-
-def without_types(data: bytes) -> Any:
-    """Decode a call or a result without its class. An object is a dict.
-
-    A dict is not hashable, so a value with an object as a key or in a set is returned in its wire form.
-    """
-    wire = cbor.loads(data, max_depth=CBOR_DEPTH)
-    try:
-        return unwrap(wire)
-    except Problem:
-        return wire
-
-
-def method_in(call: bytes) -> str:
-    """Return the name of the method in an encoded call, without decoding its arguments; empty if it has none."""
-    if len(call) < 2 or call[0] != 0xA1 or not 0x60 < call[1] <= 0x79:
-        return ""
-    start = 2 + _NAME_LENGTH_BYTES.get(call[1], 0)
-    length = int.from_bytes(call[2:start]) if start > 2 else call[1] - 0x60
-    return call[start : start + length].decode(errors="replace")

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
+from twisted.python.failure import Failure
 
-from ...._encoding.evaluated import Evaluated, EvaluatedKind, method_in, next_checksum
-from ...._encoding.raft_types import RaftTypes
-from ....errors import CallFailed, ConsensusError, DomainError, InvariantBroken, for_python
-from ....raft import Entry, EntryKind
-from ....status import Status
-from ....storage import ApplyContext, IEvaluatingMachine
-from ..._context import NodeContext, Part
-from ..._members._address_book import AddressBook
-from ..._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY, Found
-from ..._replies import KeptReply, open_reply
-from ..._state._applied import AppliedState
-from ..._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
-from .._command_check import DECODED_PER_TURN
-from .._method_counts import MethodCounts
+from ..._encoding.method_calls import method_in
+from ..._encoding.raft_types import RaftTypes
+from ...errors import CallFailed, ConsensusError, DomainError, InvariantBroken, for_python
+from ...raft import Entry, EntryKind
+from ...status import Status
+from ...storage import ApplyContext
+from .._commands._method_counts import MethodCounts
+from .._commands._processor import Outcome
+from .._context import NodeContext, Part
+from .._members._address_book import AddressBook
+from .._observers import Observers
+from .._problems import Found
+from .._replies import KeptReply, open_reply
+from .._state._applied import AppliedState
+from .._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
+from ._entry import Evaluated, EvaluatedKind, next_checksum
+from ._interfaces import ChangesDiffer, IEvaluatingMachine
+from ._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY
 
+DECODED_PER_TURN: Final = 32 << 10
+"""A batch ends when a check or a subscriber needs this many bytes decoded in the event loop."""
 _MAX_BATCH: Final = 256
 """The most entries whose changes are applied together. Their callers get their results in one turn of the loop."""
 _CLOCK_SECONDS: Final = 60.0
@@ -31,23 +38,25 @@ _VOID_SECONDS: Final = 3600.0
 """For so long, a void entry is reported."""
 
 
-class Step(NamedTuple):
+class _Step(NamedTuple):
     """A committed entry with an evaluated command.
 
     :param checksum: that of the state after it; None if it changes nothing, not even that.
     """
 
     entry: Entry
+    elapsed_ms: int
     session: int
     sequence: int
     evaluated: Evaluated
     checksum: int | None
 
 
-class Changes(Part):
-    """The part of the ``Applier`` for evaluated commands.
+class ChangeApplier(Part):
+    """Applies the changes of evaluated commands in batches. They count as applied when all of them are visible.
 
     :param voided: called for an entry that builds on another state, so that the leader forgets its draft.
+    :param unfit: called with the reason if this member cannot apply changes. It then applies nothing any more.
     """
 
     def __init__(
@@ -58,7 +67,9 @@ class Changes(Part):
         types: RaftTypes,
         book: AddressBook,
         counts: MethodCounts,
+        observers: Observers,
         voided: Callable[[], object],
+        unfit: Callable[[str], object],
     ) -> None:
         super().__init__(node)
         self._state = state
@@ -66,22 +77,43 @@ class Changes(Part):
         self._types = types
         self._book = book
         self._counts = counts
+        self._subscribers = observers.subscribers
         self._voided = voided
+        self._unfit = unfit
+        self.parts: list[bytes] = []
+        """The changes in the parts of a migration whose last part has not been applied."""
         self._problems.add_check(self._find_problems)
 
-    def apply(self, entries: Sequence[Entry], has_subscribers: bool) -> tuple[list[Step], Deferred[None] | None]:
-        """Apply the changes of the commands with which the entries begin, or of as many as fit into a batch.
+    def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
+        """See :meth:`ICommandProcessor.apply`."""
+        state, started = self._state, self._clock.seconds()
+        if entries[first].kind != EntryKind.COMMAND:
+            if entries[first].term != state.term:
+                self.parts.clear()  # their leader cannot complete them
+            return [Outcome(entries[first])]
+        steps, changes = self._batch(entries[first : first + _MAX_BATCH])
+        context = ApplyContext(steps[-1].entry.index, state.time_ms, state.elapsed_ms)
+        applying: Deferred[None] | None = self._machine.apply(changes, context) if changes else None
+        if applying is None:
+            return succeed(self._outcomes(steps, started))
 
-        :return: those entries, each to be passed to :meth:`finish`; and what to wait for before that, if anything.
-        """
-        state, checksum = self._state, self._state.sessions.checksum
-        steps: list[Step] = []
+        def failed(failure: Failure) -> Iterable[Outcome]:
+            failure.trap(ChangesDiffer)
+            self._unfit(f"it cannot apply entry {steps[0].entry.index} or one that follows: {failure.value}")
+            return ()
+
+        return applying.addCallbacks(lambda _: self._outcomes(steps, started), failed)
+
+    def _batch(self, entries: Sequence[Entry]) -> tuple[list[_Step], list[bytes]]:
+        """Return the commands with which the entries begin, or as many as fit into a batch; and their changes."""
+        checksum, has_subscribers = self._state.sessions.checksum, bool(self._subscribers)
+        steps: list[_Step] = []
         changes: list[bytes] = []
         decoded = 0
-        for entry in entries[:_MAX_BATCH]:
+        for entry in entries:
             if entry.kind != EntryKind.COMMAND or decoded >= DECODED_PER_TURN:
                 break
-            _, _, session, sequence, payload = entry.command()
+            _, elapsed_ms, session, sequence, payload = entry.command()
             try:
                 evaluated = Evaluated.decode(payload)
             except ValueError as error:
@@ -94,19 +126,16 @@ class Changes(Part):
                 checksum = next_checksum(payload)
                 if own := self._join(evaluated) if is_part else evaluated.changes:
                     changes.append(own)
-            steps.append(Step(entry, session, sequence, evaluated, checksum if is_valid else None))
+            steps.append(_Step(entry, elapsed_ms, session, sequence, evaluated, checksum if is_valid else None))
             if is_part:
                 break
-            state.parts.clear()
+            self.parts.clear()
             decoded += has_subscribers * (len(evaluated.call) + len(evaluated.outcome))
-        state.ahead_to = steps[-1].entry.index
-        if not changes:
-            return steps, None
-        return steps, state.machine.apply(changes, ApplyContext(state.ahead_to, state.time_ms, state.elapsed_ms))
+        return steps, changes
 
     def _join(self, part: Evaluated) -> bytes:
         """Keep a part of a migration; return all its changes if that is the last one."""
-        parts = self._state.parts
+        parts = self.parts
         if not int.from_bytes(part.outcome):
             parts.clear()
         if int.from_bytes(part.outcome) != len(parts):
@@ -114,15 +143,23 @@ class Changes(Part):
         parts.append(part.changes)
         if part.kind != EvaluatedKind.LAST_PART:
             return b""
-        whole, self._state.parts = b"".join(parts), []
+        whole, self.parts = b"".join(parts), []
         return whole
 
-    def finish(self, step: Step, has_subscribers: bool) -> tuple[Any, Change | None]:
+    def _outcomes(self, steps: list[_Step], started: float) -> Iterable[Outcome]:
+        seconds = (self._clock.seconds() - started) / len(steps)
+        for step in steps:
+            value, change = self._finish(step)
+            kind, _, call, _, changes = step.evaluated
+            has_changed = step.checksum is not None and bool(changes) and kind != EvaluatedKind.PART
+            yield Outcome(step.entry, has_changed, change, call, value, None, seconds)
+
+    def _finish(self, step: _Step) -> tuple[object, Change | None]:
         """Record an entry whose changes are visible; return the outcome for its caller, and what subscribers get."""
-        entry, session, sequence, (kind, _, call, outcome, changes), checksum = step
-        state, sessions = self._state, self._state.sessions
+        entry, elapsed_ms, session, sequence, (kind, _, call, outcome, _), checksum = step
+        sessions, elapsed_ms = self._state.sessions, max(elapsed_ms, self._state.elapsed_ms)
         if kind == EvaluatedKind.REPETITION:
-            known = sessions.look_up(session, sequence, state.elapsed_ms, call)
+            known = sessions.look_up(session, sequence, elapsed_ms, call)
             # It can still be new to its session, if the call that it repeats has done nothing.
             return KeptReply(known) if isinstance(known, bytes) else known or self._book.not_leader(), None
         if checksum is None:
@@ -131,16 +168,14 @@ class Changes(Part):
             self._voided()
             return self._book.not_leader(), None
         sessions.checksum = checksum
-        if changes and kind != EvaluatedKind.PART:
-            state.changed_at = entry.index
         if kind >= EvaluatedKind.PART:
             return None, SnapshotRestored(entry.index) if kind == EvaluatedKind.LAST_PART else None
         if session:
-            sessions.record(session, sequence, state.elapsed_ms, call, entry.index, outcome)
+            sessions.record(session, sequence, elapsed_ms, call, entry.index, outcome)
         result, refusal = open_reply(outcome)
         error = None if refusal is None else _failure_or(refusal)
         self._counts.applied(method_in(call), error, entry.index)
-        if not has_subscribers:
+        if not self._subscribers:
             return KeptReply(outcome), None
         error = self._types.own_refusal(error) if isinstance(error, DomainError) else error
         applied = CommandApplied(entry.index, *self._machine.decode_logged(call, result), error)

@@ -248,8 +248,8 @@ class FieldsTests(EvaluatorTestCase):
 
     def test_entry_that_builds_on_another_state_is_void_at_every_member_with_an_alarm(self) -> None:
         self.propose(Methods.add())
-        evaluator: Any = parts(self.leader).evaluator
-        evaluator._checksum += 1
+        processor: Any = parts(self.leader).processor
+        processor.evaluator._checksum += 1
         self.cluster.error(self.leader.propose(Methods.add(50)), zc.NotLeader)
         self.assertEqual(self.propose(Methods.add()), 2)
         for node in self.cluster.nodes.values():

@@ -10,19 +10,20 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
-from ...._util.admission import RefusalLog
-from ...._util.retries import pauses
-from ....errors import CallFailed, ConsensusError, DomainError
-from ....raft import NewEntry, RaftCore
-from ....status import Status, TaskStatus
-from ....storage import IEvaluatingMachine, ITask
-from ..._clock import Timer
-from ..._context import NodeContext, Part
-from ..._problems import TASK_HANGS, Found
-from ..._state._applied import AppliedState
-from ..._workers import Worker
-from .._method_counts import traceback_of
-from .._proposal import MAX_FREEING_BYTES
+from ..._util.admission import RefusalLog
+from ..._util.retries import pauses
+from ...errors import CallFailed, ConsensusError, DomainError
+from ...raft import NewEntry, RaftCore
+from ...status import Status, TaskStatus
+from .._clock import Timer
+from .._commands._method_counts import traceback_of
+from .._commands._proposal import MAX_FREEING_BYTES
+from .._context import NodeContext, Part
+from .._problems import Found
+from .._state._applied import AppliedState
+from .._workers import Worker
+from ._interfaces import IEvaluatingMachine, ITask
+from ._problems import TASK_HANGS
 from ._releases import Releases
 
 _POLL_SECONDS: Final = 0.25

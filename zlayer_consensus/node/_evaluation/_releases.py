@@ -12,18 +12,19 @@ from typing import Any, Final
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredList
 
-from ....errors import ConsensusError, MemberUnfit
-from ....raft import CANNOT_LEAD, RaftCore
-from ....status import ReleaseStatus, Status
-from ....storage import IEvaluatingMachine
-from ..._clock import Timer
-from ..._context import NodeContext, Part
-from ..._driver import Driver
-from ..._problems import UNFIT, Found
-from ..._replies import describe
-from ..._state._applied import AppliedState
-from ..._state._space import Space
-from .._method_counts import traceback_of
+from ...errors import ConsensusError, MemberUnfit
+from ...raft import CANNOT_LEAD, RaftCore
+from ...status import ReleaseStatus, Status
+from .._clock import Timer
+from .._commands._method_counts import traceback_of
+from .._context import NodeContext, Part
+from .._driver import Driver
+from .._problems import Found
+from .._replies import describe
+from .._state._applied import AppliedState
+from .._state._space import Space
+from ._interfaces import IEvaluatingMachine
+from ._problems import UNFIT
 
 _POLL_SECONDS: Final = 0.25
 _REFRESH_SECONDS: Final = 5.0
@@ -188,7 +189,7 @@ class Releases(Part):
         self._hold_time()
         core, own = self._core, self._own()
         leads = core.leads and self._state.term == core.term
-        if self._is_asking or not (leads or (own.pending and self._state.verified.library is not None)):
+        if self._is_asking or not (leads or (own.pending and self._machine.library)):
             return
         about = core.term, leads, core.membership, own
         if about != self._asked_about or self._clock.seconds() >= self._ask_again_at:
@@ -211,8 +212,7 @@ class Releases(Part):
             self._is_asking = False
 
     def _compare_libraries(self) -> None:
-        library = self._state.verified.library
-        own = "" if library is None else library.library
+        own = self._machine.library
         other = next((each for each in self._others.values() if each.library != own), None)
         self._libraries = ""
         if other is not None:

@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 
 from twisted.python.failure import Failure
 
-from ....status import Status
-from ..._clock import Timer
-from ..._context import NodeContext, Part
-from ..._problems import METHOD_HANGS, Found
-from ..._workers import Worker
+from ...status import Status
+from .._clock import Timer
+from .._context import NodeContext, Part
+from .._problems import METHOD_HANGS, Found
+from .._workers import Worker
 
 _INTERRUPT_SECONDS: Final = 1.0
 """How often a method is interrupted once it has passed its limit. It may catch the exception."""

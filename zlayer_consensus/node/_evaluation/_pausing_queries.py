@@ -11,27 +11,29 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...._encoding.raft_types import PausingQuery
-from ....errors import DeadlineExceeded, DomainError, NodeStopped
-from ..._clock import Timer
-from ..._context import NodeContext, Part
-from ..._deadlines import Deadlines
-from ..._lifecycle import end_all
-from ..._replies import call_failed
-from ..._state._applied import SLICE_SECONDS
-from ..._state._pauses import Pauses
-from .._method_counts import SLOW_SECONDS, MethodCounts
-from ._runner import Job, Runner, still_running_error, time_limit_error
+from ...errors import DeadlineExceeded, DomainError, NodeStopped
+from .._clock import Timer
+from .._commands._method_counts import SLOW_SECONDS, MethodCounts
+from .._commands._queries import QueryCall
+from .._commands._runner import Job, Runner, still_running_error, time_limit_error
+from .._context import NodeContext, Part
+from .._deadlines import Deadlines
+from .._lifecycle import end_all
+from .._state._applied import SLICE_SECONDS
+from .._state._pauses import Pauses
+from ._interfaces import PausingQuery
 
 
 class _Asked(Deferred[Any]):
     """A query whose result a caller waits for. Cancelling it ends the wait."""
 
-    method: str
-    query: PausingQuery
-    convert: Callable[[object], object]
-    deadline: float
-    timeout: float
+    def __init__(self, method: str, query: PausingQuery, call: QueryCall) -> None:
+        super().__init__()
+        self.method = method
+        self.query = query
+        self.convert = call.convert
+        self.deadline = call.deadline
+        self.timeout = call.timeout
 
     def expire(self) -> None:
         """Fail, because the deadline has passed."""
@@ -58,24 +60,14 @@ class PausingQueries(Part):
         self._queue: deque[_Asked] = deque()
         self._running: list[_Asked] = []
 
-    def ask(
-        self, method: str, query: PausingQuery, convert: Callable[[object], object], deadline: float, timeout: float
-    ) -> Deferred[Any]:
+    def ask(self, method: str, query: PausingQuery, call: QueryCall) -> Deferred[Any]:
         """Answer a query from the present state or a later one; fires with the converted result.
 
-        :param deadline, timeout: of the caller.
         :raises DomainError: if it refuses.
         :raises CallFailed: if it raises anything else, or does not end within ``method_timeout``.
         """
-        asked = _Asked()
-        asked.method, asked.query, asked.convert, asked.deadline, asked.timeout = (
-            method,
-            query,
-            convert,
-            deadline,
-            timeout,
-        )
-        self._deadlines.add(asked, timeout == self._config.effective_proposal_timeout)
+        asked = _Asked(method, query, call)
+        self._deadlines.add(asked, call.timeout == self._config.effective_proposal_timeout)
         self._queue.append(asked)
         if len(self._queue) == 1 and not self._running:
             self._timer.start(0)
@@ -130,9 +122,7 @@ class PausingQueries(Part):
         error = answer.error
         self._counts.report_if_slow(asked.method, answer.seconds, answer.progress)
         if error is not None and not isinstance(error, DomainError):
-            self._counts.log_exception(asked.method, error, stack)
-            error = call_failed(error)
-            self._counts.failed(asked.method, error)
+            error = self._counts.raised(asked.method, error, stack)
         if not asked.called:
             asked.callback(answer.value if error is None else Failure(error))
 

@@ -284,7 +284,8 @@ class LongMigrationTests(ReleaseTestCase):
 
     def test_parts_of_a_leader_that_is_killed_have_no_effect_and_no_snapshot_lies_between_parts(self) -> None:
         new = self.restart(self.one, Renamed)
-        self.cluster.until(lambda: len(parts(self.leader).applied.parts) > 5)
+        processor: Any = parts(self.leader).processor
+        self.cluster.until(lambda: len(processor.applier.parts) > 5)
         self.cluster.isolate(new)
         self.kill(self.one)
         snapshot = self.leader.snapshot()
@@ -332,7 +333,7 @@ class DatabaseTests(ReleaseTestCase):
         self.assertEqual(self.query(self.first.rows(), self.leader), [("a",)])
 
     def test_no_migration_runs_while_a_member_has_another_library(self) -> None:
-        self.patch(self.cluster.nodes[self.other].machine, "library", "SQLite 1.0")
+        self.patch(self.cluster.nodes[self.other]._node.declaration, "library", "SQLite 1.0")
         new = self.restart(self.one, database(jobs=JOBS, priority=PRIORITY))
         self.assert_unfit(new, f"node {self.other} has SQLite 1.0")
         self.propose(self.first.add("b"), self.leader)

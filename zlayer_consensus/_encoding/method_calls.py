@@ -1,0 +1,34 @@
+"""What can be read from the encoded call of a method without the types of its class."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from . import cbor
+from .plain import CBOR_DEPTH, Problem, unwrap
+
+OWN_PREFIX: Final = "_zconsensus_"
+"""Begins the names of the commands and queries that every class has for the toolkit's own use."""
+_NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
+"""In CBOR, the length of a longer text follows its first byte."""
+
+
+def without_types(data: bytes) -> Any:
+    """Decode a call or a result without its class. An object is a dict.
+
+    A dict is not hashable, so a value with an object as a key or in a set is returned in its wire form.
+    """
+    wire = cbor.loads(data, max_depth=CBOR_DEPTH)
+    try:
+        return unwrap(wire)
+    except Problem:
+        return wire
+
+
+def method_in(call: bytes) -> str:
+    """Return the name of the method in an encoded call, without decoding its arguments; empty if it has none."""
+    if len(call) < 2 or call[0] != 0xA1 or not 0x60 < call[1] <= 0x79:
+        return ""
+    start = 2 + _NAME_LENGTH_BYTES.get(call[1], 0)
+    length = int.from_bytes(call[2:start]) if start > 2 else call[1] - 0x60
+    return call[start : start + length].decode(errors="replace")

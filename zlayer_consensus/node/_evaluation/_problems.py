@@ -1,0 +1,65 @@
+"""The problems that only a class can have."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from twisted.logger import LogLevel
+
+from ...errors import ExitCode
+from .._problems import ProblemKind
+
+TIMERS_FAIL: Final = ProblemKind(
+    "timers_fail",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "They change nothing, and are tried again, after ten minutes at most.",
+    "fix the application; the leader's log has the traceback",
+    ended="no longer has timers of {subject} that fail",
+)
+SCHEDULE_FAILS: Final = ProblemKind(
+    "schedule_fails",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "The run changes nothing, and is tried again until the next one is due.",
+    "fix the application; the leader's log has the traceback",
+    ended="no longer has a run of {subject} that fails",
+)
+SCHEDULE_AHEAD: Final = ProblemKind(
+    "schedule_ahead",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It does not run again before that time.",
+    "correct the clocks of the members, and then reset the schedule with zconsensus timers",
+)
+TASKS_FAIL: Final = ProblemKind(
+    "tasks_fail",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "They are tried again, after ten minutes at most.",
+    "repair what they call, or fix the application; the leader's log has the traceback",
+    ended="no longer has tasks of {subject} that fail",
+)
+TASK_HANGS: Final = ProblemKind(
+    "task_hangs",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Each keeps one of the slots of its method.",
+    "give what it waits for a timeout; to run it again, restart this node",
+    ended="no longer has tasks of {subject} that hang",
+)
+UNFIT: Final = ProblemKind(
+    "unfit",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It still votes and stores entries, but is not ready.",
+    "restart it with a corrected release, or with the former one",
+    ended="runs methods again",
+)
+VOID_ENTRY: Final = ProblemKind(
+    "void_entry",
+    ExitCode.BROKEN_INVARIANT,
+    LogLevel.critical,
+    "All members skip it, so its command has done nothing.",
+    "this is a defect of zlayer-consensus: keep the logs, and report it",
+)

@@ -1,0 +1,201 @@
+"""Applies committed entries to a state machine: its commands and timers, and what it needs to know of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.python.failure import Failure
+
+from ..._encoding.raft_types import RaftTypes
+from ...errors import ApplyFailed, ClusterTooOld, ConsensusError, DomainError, StorageFailed
+from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership
+from ...storage import ApplyContext, FunctionStateMachine, INewCluster, IStateTimers, IStateVersions
+from .._commands._processor import Outcome
+from .._context import NodeContext, Part
+from .._declaration import shapes_in
+from .._observers import Observers
+from .._replies import KeptReply, describe, kept_reply
+from .._state._applied import AppliedState
+from .._state_changes import CommandApplied, SnapshotRestored, TimerFired
+
+_FAILURE: Final = b"failure:"
+"""Begins a no-op with which version 0.2.0 has recorded an exception as the result of an entry, whose index follows."""
+
+
+class MachineApplier(Part):
+    """Calls the state machine for one entry at a time. Any exception but a refusal of a command stops the node.
+
+    :param version_rose: called with the index of each entry that raises the version.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        state: AppliedState,
+        types: RaftTypes,
+        observers: Observers,
+        version_rose: Callable[[int], object],
+    ) -> None:
+        super().__init__(node)
+        self._state = state
+        self._types = types
+        self._subscribers = observers.subscribers
+        self._version_rose = version_rose
+        self._slow = node.slow_functions
+        self.is_applying = False
+        """Whether a method of the machine is running."""
+        self.is_upgrading = False
+        """Whether ``on_version`` was called for the next entry, and has not ended."""
+        self.restored()
+
+    def restored(self) -> None:
+        """Take on the version of the snapshot that was loaded."""
+        self._restored_at = self._state.index
+        self._work_at(self._state.membership)
+
+    def _work_at(self, recorded: Membership) -> None:
+        self.version = recorded.levels.application
+        """The version of the application at which the cluster works, for ``apply`` and for snapshots."""
+        if recorded.schema and isinstance(machine := self._state.machine, FunctionStateMachine):
+            machine.cluster_shape = shapes_in(recorded.schema)["state"]
+
+    def command(self, entry: Entry) -> Outcome:
+        """Apply a command, unless its session has done so before."""
+        time_ms, elapsed_ms, session, sequence, payload = entry.command()
+        context = ApplyContext(entry.index, time_ms, max(elapsed_ms, self._state.elapsed_ms), self.version)
+        if not session:
+            return self._execute(entry, payload, context)
+        known = self._state.sessions.look_up(session, sequence, context.elapsed_ms, payload)
+        if known is not None:
+            return Outcome(entry, False, None, payload, KeptReply(known) if isinstance(known, bytes) else known)
+        _, _, change, _, value, codec, seconds = self._execute(entry, payload, context)
+        reply = kept_reply(entry.index, value, codec)
+        self._state.sessions.keep(session, sequence, payload, entry.index, reply)
+        return Outcome(entry, True, change, payload, reply, None, seconds)
+
+    def _execute(self, entry: Entry, payload: bytes, context: ApplyContext) -> Outcome:
+        """Call ``apply``.
+
+        :raises ApplyFailed: if it raises anything but a refusal. The applied index does not move then (H-81), because
+            the state may be half changed, and other nodes may not have failed.
+        """
+        command: Any = None
+        result, refusal, started = None, None, self._clock.seconds()
+        self.is_applying = True
+        try:
+            command = self._types.decode_request(payload)
+            result = self._state.machine.apply(command, context)
+        except DomainError as error:
+            refusal = error  # a result like any other
+        except BaseException as error:  # the reactor would only log it, and the entry would be applied again
+            raise self._failed(entry, self._describe(payload), error) from error
+        finally:
+            self.is_applying = False
+            if (seconds := self._clock.seconds() - started) > self._slow.limit:
+                self._slow.applied("apply", seconds, f"entry {entry.index}, {_named(command)}")
+        change = CommandApplied(entry.index, command, result, refusal) if self._subscribers else None
+        if refusal is not None:
+            return Outcome(entry, True, change, payload, refusal, None, seconds)
+        return Outcome(entry, True, change, payload, result, self._types.response_codec(command), seconds)
+
+    def other(self, entry: Entry) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
+        """Apply an entry that is no command."""
+        machine, kind, payload = self._state.machine, entry.kind, entry.payload
+        if kind == EntryKind.CONFIG:
+            return self._configure(entry, Membership.decode(payload))
+        if kind == EntryKind.TIMER and IStateTimers.providedBy(machine):
+            return [self._run_timers(entry, IStateTimers(machine))]
+        if kind == EntryKind.INITIAL and payload != self._node.declaration.initial_state:
+            assert isinstance(machine, FunctionStateMachine)  # the node has refused a cluster with another kind
+            self._call(entry, "the initial state", machine.start_from, payload)
+            return [Outcome(entry, False, SnapshotRestored(entry.index))]
+        if kind == EntryKind.NOOP and payload.startswith(NEW_CLUSTER) and INewCluster.providedBy(machine):
+            self._call(entry, "the start of a new cluster", INewCluster(machine).on_new_cluster, self._context(entry))
+            return [Outcome(entry, True, SnapshotRestored(entry.index))]
+        is_record = kind == EntryKind.NOOP and payload.startswith(_FAILURE)
+        if is_record and (index := int.from_bytes(payload[len(_FAILURE) :][:8])) > self._restored_at:
+            raise ClusterTooOld(f"entry {index} of its log needs exceptions_are_results, which was removed")
+        return [Outcome(entry)]
+
+    def _context(self, entry: Entry) -> ApplyContext:
+        return ApplyContext(entry.index, entry.time_ms, max(entry.elapsed_ms, self._state.elapsed_ms), self.version)
+
+    def _call(self, entry: Entry, what: str, method: Callable[..., Any], *arguments: object) -> Any:
+        self.is_applying = True
+        try:
+            return method(*arguments)
+        except BaseException as error:  # as in _execute
+            raise self._failed(entry, what, error) from error
+        finally:
+            self.is_applying = False
+
+    def _run_timers(self, entry: Entry, machine: IStateTimers) -> Outcome:
+        """Call ``on_timer`` if the machine has a timer that is due by this entry."""
+        context, started = self._context(entry), self._clock.seconds()
+
+        def run() -> Outcome:
+            due_ms = machine.next_timer()
+            if due_ms is not None and due_ms <= context.elapsed_ms:
+                return Outcome(entry, True, TimerFired(entry.index, machine.on_timer(context)))
+            return Outcome(entry)
+
+        outcome: Outcome = self._call(entry, "a timer", run)
+        if (seconds := self._clock.seconds() - started) > self._slow.limit:
+            self._slow.applied("on_timer", seconds, f"entry {entry.index}")
+        return outcome
+
+    def _configure(self, entry: Entry, recorded: Membership) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
+        """Call ``on_version`` if a configuration sets or raises the version."""
+        version, is_first = recorded.levels.application, not self._state.membership.members
+        machine = IStateVersions(self._state.machine, None) if is_first or version > self.version else None
+
+        def configured() -> Iterable[Outcome]:
+            self.is_upgrading = False
+            if not is_first and version > self.version:
+                self._version_rose(entry.index)
+            self._work_at(recorded)
+            return [Outcome(entry) if machine is None else Outcome(entry, True, SnapshotRestored(entry.index))]
+
+        def prepared(_result: object) -> Iterable[Outcome]:
+            self._log.info("node {node} has prepared its state, and applies commands again", node=self._me.node_id)
+            return configured()
+
+        def failed(failure: Failure) -> None:
+            self._lifecycle.check_running()  # the machine may have given up because the node stops
+            self._call(entry, f"the change to application version {version}", failure.raiseException)
+
+        if machine is None:
+            return configured()
+        self.is_upgrading = self.is_applying = True
+        work: Deferred[Any] = maybeDeferred(machine.on_version, self._context(entry)._replace(version=version))
+        self.is_applying = False
+        ended: list[None] = []
+        _ = work.addCallbacks(ended.append, failed)
+        if ended:
+            return configured()
+        if not work.called:
+            text = "node {node} prepares its state for application version {version}; commands wait until it is done"
+            self._log.info(text, node=self._me.node_id, version=version)
+        return work.addCallback(prepared)
+
+    def _describe(self, payload: bytes) -> str:
+        size = f"({len(payload)} byte{'s' * (len(payload) != 1)})"
+        try:
+            return f"{_named(self._types.decode_request(payload))} {size}"
+        except Exception:  # whatever the conversion raises: another version may be able to read it
+            return f"a command that does not decode {size}"
+
+    def _failed(self, entry: Entry, what: str, error: BaseException) -> ConsensusError:
+        """Log the exception of the application that is being handled; return the error that stops the node."""
+        self._log.failure(
+            "The application of node {node} failed at entry {index}", node=self._me.node_id, index=entry.index
+        )
+        if isinstance(error, StorageFailed):  # the disk needs attention, not the application
+            return error
+        return ApplyFailed(entry.index, entry.term, what, describe(error))
+
+
+def _named(command: object) -> str:
+    return f"a command of type {type(command).__qualname__}"

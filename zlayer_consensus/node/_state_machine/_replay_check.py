@@ -1,0 +1,94 @@
+"""A node that replays its log must reproduce the newest digest that the log records, or it stops.
+
+So new code cannot change the past unnoticed, even if all members get it at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from twisted.internet.defer import Deferred
+
+from ...errors import ReplayDiverged
+from ...raft import EntryKind
+from ...storage import ILogStore
+from .._context import NodeContext, Part
+from .._state._applied import AppliedState
+from .._state._digest_comparison import RecordedDigest
+from .._state._digests import Digests
+from .._state._pauses import Pauses
+
+_SEARCH_ENTRIES, _SEARCH_BYTES = 1024, 1 << 20
+"""The log is searched backwards in ranges of so many entries, each in reads of at most so many bytes."""
+
+
+class ReplayCheck(Part):
+    """Withholds the state from reads and snapshots until it has had the expected digest.
+
+    :param released: called when it has.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        state: AppliedState,
+        expected: RecordedDigest | None,
+        digests: Digests,
+        pauses: Pauses,
+        released: Callable[[], object],
+    ) -> None:
+        super().__init__(node)
+        self._state = state
+        self._expected = expected
+        self._digests = digests
+        self._pauses = pauses
+        self._released = released
+        self._checking: Deferred[None] | None = None
+        if expected is not None:
+            state.withheld = f"it replays its log, and has yet to check its state after entry {expected.entry}"
+
+    def digest_applied(self) -> None:
+        """Check the state if the record describes the ``DIGEST`` entry that was just applied."""
+        if self._expected is not None and self._expected.entry == self._state.index:
+            self._checking = self._lifecycle.task(self._check(self._expected))
+            _ = self._checking.addErrback(lambda _: None)  # it fails only if the state was replaced, or the node stops
+
+    async def _check(self, expected: RecordedDigest) -> None:
+        """Stop the node unless its state has the recorded digest. No later entry is applied meanwhile."""
+        resume = self._pauses.pause()
+        try:
+            digest = await self._digests.take()
+        finally:
+            resume()
+        if digest == expected.digest:
+            self._expected, self._state.withheld = None, ""
+            self._released()
+        else:
+            self._lifecycle.fail(ReplayDiverged(expected.entry, digest, expected.digest))
+
+    def cancel(self) -> None:
+        """Check nothing, because a leader's snapshot has replaced the state."""
+        self._expected, self._state.withheld = None, ""
+        if self._checking is not None:
+            self._checking.cancel()
+
+
+async def newest_recorded_digest(log_store: ILogStore, kind: str, after: int, last: int) -> RecordedDigest | None:
+    """Return the newest record of a kind, if it describes an entry after the snapshot.
+
+    :param after: the index of the snapshot, or 0.
+    :param last: the index of the log's last entry.
+    :raises StorageCorrupt: if an entry is damaged.
+    """
+    for end in range(last, after, -_SEARCH_ENTRIES):
+        newest, index = None, max(after, end - _SEARCH_ENTRIES) + 1
+        while index <= end:
+            entries = await log_store.read(index, end, _SEARCH_BYTES)
+            index += len(entries)
+            for payload in [entry.payload for entry in entries if entry.kind == EntryKind.DIGEST]:
+                record = RecordedDigest.decode(payload)
+                if record is not None and record.kind == kind:
+                    newest = record
+        if newest is not None:
+            return newest if newest.entry > after else None
+    return None
