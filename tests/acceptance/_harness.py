@@ -168,7 +168,7 @@ class Harness:
             for node_id in self.running if nodes is None else nodes:
                 try:
                     status = await self.monitor.status(node_id)
-                    store = status["store"]
+                    store = status["application_status"].get("store")
                     found[node_id] = (status["last_applied"], store["digest"]) if store else (-node_id, "replaced")
                 except NoResponse as error:
                     found[node_id] = (-node_id, str(error))

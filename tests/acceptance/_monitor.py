@@ -60,7 +60,7 @@ class StatusMonitor:
             raise Violation(
                 f"node {node_id}: {status['last_applied']} applied, {status['commit_index']} committed, {status}"
             )
-        digest = status["store"] and status["store"]["digest"]
+        digest = status["application_status"].get("store", {}).get("digest")
         if digest is not None:  # None while a snapshot is being installed
             owner, value = self._digests.setdefault(status["last_applied"], (node_id, digest))
             if value != digest:

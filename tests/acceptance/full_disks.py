@@ -179,7 +179,7 @@ class FullDisks:
     async def _compact(self) -> None:
         """Compact the history, which still holds the deleted values."""
         node_id = await self._harness.leader()
-        revision = (await self._harness.monitor.status(node_id))["store"]["revision"]
+        revision = (await self._harness.monitor.status(node_id))["application_status"]["store"]["revision"]
         body = json.dumps({"revision": revision}).encode()
         response = await self._call(node_id, "POST", "/v3/kv/compaction", body, {"X-ZLayer-Errors": "native"})
         if response is not None and response.code not in (200, 410, 421, 503, 504):

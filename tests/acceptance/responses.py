@@ -248,7 +248,7 @@ class Wiped:
     async def _cluster(self, leader: int) -> dict[str, Any]:
         status = await self._harness.monitor.status(leader)
         cluster = {name: status[name] for name in ("role", "term", "members", "joint", "last", "commit_index")}
-        return cluster | {"digest": status["store"]["digest"]}
+        return cluster | {"digest": status["application_status"]["store"]["digest"]}
 
 
 async def run(harness: Harness) -> None:

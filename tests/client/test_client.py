@@ -57,7 +57,7 @@ class AdministrationTests(ClientTestCase):
             "last": {"term": 3, "index": 7, "new": 1},
             "new": [],
         }
-        self.patch(_admin, "as_json", lambda *_: later)
+        self.patch(_admin, "to_builtins", lambda *_: later)
         self.assertEqual(self.result(self.client.status()).last, LogPosition(3, 7))
 
     def test_membership_calls_reach_the_node_and_return_the_members(self) -> None:

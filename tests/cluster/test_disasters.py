@@ -70,7 +70,7 @@ class DisasterTestCase(ProcessesTestCase):
             except ClusterFailed:  # a node that has just started contacts its peers before it responds
                 seen = []
             if len({(each["last_applied"], each["last"]["index"]) for each in seen}) == 1:
-                self.assertEqual(1, len({each["store"]["digest"] for each in seen}))
+                self.assertEqual(1, len({each["application_status"]["store"]["digest"] for each in seen}))
                 return seen[0]
             self.assertLess(time.monotonic(), end, seen)
             await cluster.sleep(0.05)
@@ -392,13 +392,13 @@ class BackupTests(DisasterTestCase):
         self.assertEqual(restored[0]["cluster_id"], status["cluster_id"])
         self.assertNotEqual(taken["cluster_id"], status["cluster_id"])
         self.assertEqual([before[0]], await self.missing(new, 2, before))
-        self.assertGreater(status["store"]["revision"], await self.put(old, leader, ["lost"]))
+        self.assertGreater(status["application_status"]["store"]["revision"], await self.put(old, leader, ["lost"]))
         self.assertEqual(410, (await new.request(1, "GET", f"/v1/kv/{before[1]}?revision={revision}"))[0])
         # The backup contains a prefix of the concurrent writes, without gaps.
-        restored_writes = status["store"]["keys"] - len(before[1:])
+        restored_writes = status["application_status"]["store"]["keys"] - len(before[1:])
         self.assertIn(restored_writes, range(1, self.later + 1))
         self.assertEqual([], await self.missing(new, 3, [f"later-{n}" for n in range(restored_writes)]))
-        self.assertEqual(status["store"]["revision"] + 1, await self.put(new, 1, ["after"]))
+        self.assertEqual(status["application_status"]["store"]["revision"] + 1, await self.put(new, 1, ["after"]))
         await self.assert_old_cluster_is_refused(old, new)
 
     async def assert_old_cluster_is_refused(self, old: LocalCluster, new: LocalCluster) -> None:

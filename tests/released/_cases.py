@@ -1,6 +1,6 @@
 """The applications whose data is kept, and what was written to them.
 
-A change here has to keep working with the data of every release.
+A change here has to keep working with the recorded data.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _add(state: Stock, command: Add) -> int:
 
 
 class SqlStock(ReplicatedDatabase, name="stock"):
-    """Takes over the database of a ``SqliteStateMachine``, which versions 0.1.0 and 0.2.0 had."""
+    """The class with which 0.3.0 has taken over the databases of a ``SqliteStateMachine``."""
 
     migrations = MappingProxyType({1: "CREATE TABLE stock (item TEXT, count INTEGER)"})
 
@@ -178,8 +178,8 @@ CASES = {
 }
 
 
-FORMER_CASES = {"sqlite": Case(zc.Application(SqlStock), [], [], _STOCK[2], [], SqlStock.counts())}
-"""Those that are no longer recorded."""
+ALL_CASES = CASES | {"sqlite": Case(zc.Application(SqlStock), [], [], _STOCK[2], [], SqlStock.counts())}
+"""With the one that has only data of older versions."""
 
 
 def as_text(data: bytes) -> str:

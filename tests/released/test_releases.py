@@ -1,4 +1,4 @@
-"""This version opens the data directories of released versions, restores their backups, and understands their messages.
+"""This version opens the data directories of the one before it, restores its backups, and understands its messages.
 
 If one of these tests fails, a change would break users' upgrades. Correct the code, and not the data.
 """
@@ -9,11 +9,12 @@ import json
 import socket
 import zlib
 from base64 import b64decode
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from http.client import HTTPResponse
 from itertools import islice
 from pathlib import Path
+from shutil import rmtree
 from typing import Any
 
 import cbor2
@@ -34,16 +35,16 @@ from zlayer_consensus.network._stream import _frames as frames
 from zlayer_consensus.status import Status
 from zlayer_consensus.storage import RealFileSystem, saved_state
 
-from ._cases import CASES, FORMER_CASES, RELEASES, Shelves, Warehouse, fields_of, unpack
+from ._cases import ALL_CASES, CASES, RELEASES, Shelves, Warehouse, fields_of, unpack
 
 _TIMEOUT = 60.0
 _MEMBER = "1=127.0.0.1:7001,127.0.0.1:8001"
 _CLASSES = {"sqlite": "SqlStock", "class": "Shelves", "database": "Warehouse"}
-"""The cases whose clusters move by backup and restore, and the classes that take them over."""
+"""The cases that are restored with ``--application``, and their classes."""
 
 
 def _contents(name: str, address: str) -> Any:
-    case = (CASES | FORMER_CASES)[name]
+    case = ALL_CASES[name]
     if name == "kv":
         with blocking.KeyValueClient([address], discover=False, timeout=_TIMEOUT) as store:
             return list(store.range().kvs)
@@ -96,20 +97,10 @@ class RestoringTestCase(CliTestCase):
         return self.run_program(*arguments, exit_code=exit_code).output
 
 
-class FirstReleaseTests(RestoringTestCase):
-    """
-    Compatibility with data and messages recorded from 0.1.0. For another release, add a subclass with its directory.
-    """
+class LastReleaseTests(RestoringTestCase):
+    """Compatibility with data and messages recorded from 0.3.0."""
 
-    release = RELEASES / "0.1.0"
-    recorded: Sequence[str] = ("kv", "plain", "sqlite")
-    """The cases that the release has data for."""
-    continued: Sequence[str] = ("kv", "plain")
-    """The cases whose data directories this version opens. The others move by their backups."""
-
-    def calls_of_members(self) -> list[Any]:
-        """Return the recorded calls, without those by which the members of a class of 0.2.0 compared exceptions."""
-        return [call for call in self.recording("members.json")["calls"] if call["rpc"] != "failure"]
+    release = RELEASES / "0.3.0"
 
     def unpack(self, name: str) -> Path:
         return unpack(self.release / name, self.root)
@@ -118,24 +109,21 @@ class FirstReleaseTests(RestoringTestCase):
         return json.loads((self.release / path).read_text())
 
     def test_data_directory_of_the_release_passes_verification_and_serves_its_contents(self) -> None:
-        for name in self.continued:
-            case = CASES[name]
+        for name, case in CASES.items():
             directory = self.unpack(name)
             self.run_program("log", "verify", directory)
             with served(case.application, directory) as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
 
     def test_backup_of_the_release_is_restored_with_its_contents(self) -> None:
-        for name in self.recorded:
-            case = (CASES | FORMER_CASES)[name]
+        for name, case in CASES.items():
             self.restore(name, self.release / name / "state.backup")
             with served(case.application, self.root / "new" / name / "node-1") as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
 
     def test_client_batches_recorded_from_the_release_get_the_recorded_results(self) -> None:
         """The recorded commands belong to a session, so they are sent to a node with the release's data directory."""
-        for name in self.continued:
-            case = CASES[name]
+        for name, case in CASES.items():
             with served(case.application, self.unpack(name)) as address:
                 _contents(name, address)  # waits for the node
                 calls = 0
@@ -146,7 +134,7 @@ class FirstReleaseTests(RestoringTestCase):
                 self.assertEqual(calls, len(case.batch) + 1, name)  # the commands, and a query
 
     def test_peer_messages_of_the_release_decode_to_the_same_fields_and_encode_to_the_same_bytes(self) -> None:
-        for call in self.calls_of_members():
+        for call in self.recording("members.json")["calls"]:
             codecs: Any = (("request", decode_request, encode_request), ("reply", decode_reply, encode_reply))
             for side, decode, encode in codecs:
                 body = b64decode(call[side]["body"])
@@ -156,7 +144,7 @@ class FirstReleaseTests(RestoringTestCase):
                 self.assertEqual(encode(envelope, message, number, version), (call["rpc"], body))
 
     def test_stream_frames_of_the_release_are_parsed_into_the_recorded_rpcs_and_bodies(self) -> None:
-        calls = [call for call in self.calls_of_members() if call["transport"] == "stream"]
+        calls = [call for call in self.recording("members.json")["calls"] if call["transport"] == "stream"]
         for side, kind, limits in (
             ("request", frames.REQUEST, frames.request_frame_limits(request_limits())),
             ("reply", frames.REPLY, frames.reply_limits()),
@@ -181,13 +169,6 @@ class FirstReleaseTests(RestoringTestCase):
             status, body = _send(peer, b"".join(b64decode(identify["request"][part]) for part in ("head", "body")))
             self.assertEqual((status, decode_reply("identify", body, 1).message.node_id), (200, 1))
 
-
-class SecondReleaseTests(FirstReleaseTests):
-    """Compatibility with data and messages recorded from 0.2.0."""
-
-    release = RELEASES / "0.2.0"
-    recorded: Sequence[str] = ("kv", "plain", "sqlite", "class", "database")
-
     def test_requests_of_a_client_of_the_store_get_responses_with_the_recorded_statuses_and_fields(self) -> None:
         """A client ignores new fields, except in an error, whose attributes it passes to the error's class."""
         with served(CASES["kv"].application, self.unpack("kv")) as address:
@@ -196,10 +177,12 @@ class SecondReleaseTests(FirstReleaseTests):
                 request, recorded = b64decode(call["request"]), b64decode(call["response"])
                 status, response = _send(address, request, recorded.count(b"\n") if b"/v3/watch" in request else 0)
                 expected, found = _expectations(request, recorded), _expectations(request, response)
+                # The clients of 0.3.0 read this field in application_status, and ignore its copy at the top.
+                expected = {each for each in expected if not each.startswith("[].store.")}
                 wrong = expected - found | {each for each in found - expected if ".attributes." in each}
                 self.assertEqual((status, wrong), (call["status"], set()), call["name"])
 
-    def test_class_keeps_its_timers_and_counts_as_having_run_its_numbered_migrations(self) -> None:
+    def test_class_keeps_its_timers(self) -> None:
         kinds: dict[str, Any] = {"class": Shelves, "database": Warehouse}
         for name, kind in kinds.items():
             self.restore(name, self.release / name / "state.backup")
@@ -215,25 +198,47 @@ class SecondReleaseTests(FirstReleaseTests):
         found = self.run_program("restore", backup, "--out", self.root, "--member", _MEMBER, "--yes", exit_code=2)
         self.assertIn("ran the application Shelves; name it with --application", found.stderr)
 
-
-class ThirdReleaseTests(SecondReleaseTests):
-    """Compatibility with data and messages recorded from 0.3.0."""
-
-    release = RELEASES / "0.3.0"
-    recorded = continued = ("kv", "plain", "class", "database")
-
     def test_log_tool_shows_the_calls_of_a_class_with_their_results(self) -> None:
         found = self.run_log("dump", self.unpack("class"), "--payload", "decoded")
         self.assertIn("add(count=3, item='nut') -> 5", found.stdout)
 
 
-class DirectoriesOfFormerClassesTests(RestoringTestCase):
-    """Before 0.3.0, the log of a class or database had commands, which this version cannot replay."""
+class TakenOverDataTests(RestoringTestCase):
+    """Directories that 0.3.0 has made from the data of older versions, named by their case, the way and the version.
+
+    One that was *continued* is a directory of that version on which 0.3.0 has run, and still has the old snapshot and
+    log. One that was *restored* is from a backup of that version, which 0.3.0 has converted if it was that of a class.
+    """
 
     def directories(self) -> Iterator[tuple[str, Path]]:
-        for each in ("0.1.0/sqlite", "0.2.0/sqlite", "0.2.0/class", "0.2.0/database"):
-            case = RELEASES / each
-            yield case.name, unpack(case, self.root / case.parent.name)
+        cases = sorted((RELEASES / "0.3.0" / "taken-over").iterdir())
+        self.assertEqual({case.name.partition("-")[0] for case in cases}, ALL_CASES.keys())
+        for case in cases:
+            yield case.name.partition("-")[0], unpack(case, self.root)
+
+    def test_directory_passes_verification_and_serves_its_contents(self) -> None:
+        for name, directory in self.directories():
+            self.run_program("log", "verify", directory)
+            self.run_log("dump", directory)
+            with served(ALL_CASES[name].application, directory) as address:
+                self.assertEqual(_contents(name, address), ALL_CASES[name].contents, directory)
+
+    def test_backup_of_the_directory_is_restored_with_its_contents(self) -> None:
+        for name, directory in self.directories():
+            backup = directory.with_name("state.backup")
+            self.run_program("backup", backup, "--directory", directory)
+            self.restore(name, backup)
+            with served(ALL_CASES[name].application, self.root / "new" / name / "node-1") as address:
+                self.assertEqual(_contents(name, address), ALL_CASES[name].contents, directory)
+            rmtree(self.root / "new")
+
+
+class TooOldDataTests(RestoringTestCase):
+    """Before 0.3.0, a class or a database had other snapshots, and its log had calls without their changes."""
+
+    def cases(self) -> Iterator[tuple[str, Path]]:
+        for each in ("sqlite-0.1.0", "sqlite-0.2.0", "class-0.2.0", "database-0.2.0"):
+            yield each.partition("-")[0], RELEASES / "too-old" / each
 
     def contents_of(self, directory: Path) -> list[Any]:
         """Return what the log and the snapshots have, without the marks that opening a log adds."""
@@ -242,8 +247,8 @@ class DirectoriesOfFormerClassesTests(RestoringTestCase):
 
     def test_node_refuses_the_data_directory_of_a_class_or_database_and_leaves_its_data_unchanged(self) -> None:
         reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
-        for name, directory in self.directories():
-            application = (CASES | FORMER_CASES)[name].application
+        for name, case in self.cases():
+            application, directory = ALL_CASES[name].application, unpack(case, self.root)
             before = self.contents_of(directory)
             with self.assertRaises(ClusterTooOld):  # as in twistd zconsensus --check
                 check_state(application, saved_state(RealFileSystem(), str(directory)), b"")
@@ -251,22 +256,26 @@ class DirectoriesOfFormerClassesTests(RestoringTestCase):
             reactor.call(service.startService)
             error = reactor.call(service.when_stopped)
             self.assertIsInstance(error, ClusterTooOld)
-            self.assertRegex(str(error), "zconsensus backup .* zconsensus restore")
+            self.assertIn("to 0.3.0 first", str(error))
             after = self.contents_of(directory)
             self.assertEqual(after, before)
         self.flushLoggedErrors()
 
-    def test_backup_of_a_class_or_database_with_commands_after_its_snapshot_is_refused(self) -> None:
-        for name, directory in self.directories():
-            backup = directory.with_name("state.backup")
-            self.run_program("backup", backup, "--directory", directory)
-            self.assertIn("commands or timers after its snapshot", self.restore(name, backup, exit_code=15))
+    def test_restore_and_check_refuse_the_backup_of_a_class_or_database(self) -> None:
+        for name, case in self.cases():
+            backup, application = case / "state.backup", f"{Shelves.__module__}:{_CLASSES[name]}"
+            self.assertIn("to 0.3.0 first", self.restore(name, backup, exit_code=15))
+            self.assertIn("to 0.3.0 first", self.run_program("check", application, backup, exit_code=15).output)
             self.assertFalse((self.root / "new").exists())
 
-    def test_log_tool_shows_the_calls_of_a_class(self) -> None:
-        options = ("--application", f"{Shelves.__module__}:Shelves")
-        directory = unpack(RELEASES / "0.2.0" / "class", self.root)
-        self.assertIn("Shelves.add(item='nut', count=3)", self.run_log("dump", directory, *options).stdout)
+    def test_backup_of_a_class_is_not_restored_without_the_class(self) -> None:
+        backup = RELEASES / "too-old" / "class-0.2.0" / "state.backup"
+        self.run_program("restore", backup, "--out", self.root, "--member", _MEMBER, "--yes", exit_code=2)
+
+    def test_restore_refuses_an_exported_database_with_the_old_table_of_timers(self) -> None:
+        file = self.root / "exported.sqlite"
+        self.run_program("export", RELEASES / "too-old" / "database-0.2.0" / "state.backup", file)
+        self.assertIn("with 0.3.0 first", self.restore("database", file, exit_code=2))
 
 
 class CurrentVersionTests(CliTestCase):

@@ -1,16 +1,12 @@
-"""Tests for the migrations of a ``ReplicatedDatabase``, and for databases of earlier versions, without a node."""
+"""Tests for the migrations of a ``ReplicatedDatabase``, without a node."""
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
 from typing import Any
 
 import zlayer_consensus as zc
 from zlayer_consensus.errors import StorageFull
-from zlayer_consensus.node import without_sessions
-from zlayer_consensus.sqlite import Database, ReplicatedDatabase, ordinary_file
-from zlayer_consensus.storage import BackupFile
+from zlayer_consensus.sqlite import Database, ReplicatedDatabase
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
 from ..kits.sqlite import (
@@ -25,7 +21,7 @@ from ..kits.sqlite import (
     migration_of,
     opened,
 )
-from ._cases import RELEASES, TABLES, MachineTestCase
+from ._cases import TABLES, MachineTestCase
 
 
 class MigrationTests(MachineTestCase):
@@ -149,56 +145,3 @@ class VerifyTests(MachineTestCase):
         self.machine._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
         damage_index(self.machine._writer.path, b"needle", b"noodle")
         self.assertRaisesRegex(ValueError, "damaged.*index i", self.machine.verify)
-
-
-class Warehouse(ReplicatedDatabase):
-    """A later release of the application whose backups are recorded."""
-
-    migrations = {1: "CREATE TABLE stock (item TEXT, count INTEGER)", 2: "ALTER TABLE stock ADD place"}
-
-    @zc.command
-    def _expire(self, item: str) -> None:
-        self.db.execute("DELETE FROM stock WHERE item = ?", [item])
-
-
-class FormerVersionTests(MachineTestCase):
-    def setUp(self) -> None:
-        self.machine = opened(self, Warehouse)
-
-    def chunks(self, case: str) -> list[bytes]:
-        with open(RELEASES / case / "state.backup", "rb") as file:
-            backup = BackupFile(file)
-            backup.verify()
-            return list(without_sessions(backup.snapshot_chunks()))
-
-    def assert_continues(self, snapshot: list[bytes], timers: int) -> None:
-        """Check that only the later migration runs, and that each timer then removes an item."""
-        self.machine = opened(self, Warehouse)
-        self.successResultOf(restore_snapshot(self.machine, snapshot))
-        self.assertEqual(self.machine.release(CLUSTER_ID).pending, ("2", "on_new_cluster"))
-        self.successResultOf(apply(self.machine, migration_of(self.machine)))
-        draft, context = self.machine.draft(), zc.ApplyContext(3, NOW_MS, 10**7)
-        evaluations = []
-        while due := draft.next_due(context):
-            evaluations.append(draft.evaluate_stored(due, context, MAX_BYTES))
-        draft.end_batch()
-        self.successResultOf(apply(self.machine, *evaluations))
-        self.assertEqual(self.select("SELECT count(DISTINCT item), count(place) FROM stock"), [(3 - timers, 0)])
-        self.assertEqual(self.select("SELECT * FROM sqlite_master WHERE name LIKE 'zconsensus_timers%'"), [])
-
-    def test_snapshot_is_converted_with_its_timers_and_numbered_migrations(self) -> None:
-        for case, timers in (("0.2.0/database", 3), ("0.2.0/sqlite", 0), ("0.1.0/sqlite", 0)):
-            self.machine.import_former(iter(self.chunks(case)), 1)
-            self.assert_continues(list(self.machine.snapshot()), timers)
-
-    def test_exported_file_is_converted_in_the_same_way(self) -> None:
-        file = Path(self.mktemp())
-        file.write_bytes(b"".join(ordinary_file(iter(self.chunks("0.2.0/database")))))
-        os.mkdir(directory := self.mktemp())
-        self.assert_continues([Path(self.machine.adopt(str(file), directory)).read_bytes()], 3)
-
-    def test_snapshot_is_refused_if_it_is_not_converted_or_not_complete(self) -> None:
-        data = b"".join(self.chunks("0.2.0/database"))
-        self.failureResultOf(restore_snapshot(self.machine, [data]), ValueError)
-        for damaged in (data[:-4096], b"no database" * 100, b""):
-            self.assertRaises(ValueError, self.machine.import_former, iter([damaged]), 1)

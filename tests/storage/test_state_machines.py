@@ -244,15 +244,9 @@ class StoreArgumentTests(SynchronousTestCase):
             ("INewCluster", {"on_new_cluster": lambda self, context: None}),
             ("IStateDigest", {"state_digest": lambda self: b"1", "digest_kind": "one"}),
             ("IWorkingDirectory", {"open": lambda self, directory: None, "close": lambda self: None}),
-            ("IRestoresInPlace", {"restores_in_place": True}),
-            ("IStopsIfDiverged", {"stops_if_diverged": True}),
         ):
             error = self.assertRaises(TypeError, MemStateMachine, type("Silent", (Counter,), members)())
             self.assertIn(f"add {contract} to @implementer", str(error))
-
-    def test_machine_that_expects_exceptions_to_be_results_is_refused(self) -> None:
-        machine = type("Lenient", (Counter,), {"exceptions_are_results": True})()
-        self.assertIn("raise DomainError in apply", str(self.assertRaises(TypeError, MemStateMachine, machine)))
 
     def test_undeclared_method_is_refused_even_if_it_is_misspelt_or_wrong(self) -> None:
         for name in ("on_verison", "on_version", "next_timer", "on_timers", "state_digest"):

@@ -32,7 +32,6 @@ Shape = list[list[Any]]
 _Member = tuple[str, str]
 """One alternative of a type: ``scalar`` or ``tag`` and its name, or ``other`` and its :func:`_identity`."""
 _NONE = ("scalar", "None")
-_OTHER_DEFAULT, _LOST_DEFAULT = "has another constant default", "has lost its constant default"
 
 
 class Change(NamedTuple):
@@ -55,12 +54,6 @@ def changes(old: Shape, new: Shape, path: str) -> list[Change]:
     :param path: the name of the whole value, such as ``request`` or ``state``.
     """
     return list(_Comparison(old, new).types(0, 0, path))
-
-
-def changed_defaults(old: Shape, new: Shape, path: str) -> list[str]:
-    """Return the sentences of those :func:`changes` that give another value to a field that an encoding has omitted."""
-    sentences = (each.sentence for each in changes(old, new, path))
-    return [each for each in sentences if each.endswith((_OTHER_DEFAULT, _LOST_DEFAULT))]
 
 
 class _Comparison:
@@ -120,7 +113,7 @@ class _Comparison:
                 (old, old_default), (new, new_default) = before[name], after[name]
                 yield from self.types(old, new, field)
                 if old_default != new_default:
-                    how = _LOST_DEFAULT if new_default is None else _OTHER_DEFAULT
+                    how = "has lost its constant default" if new_default is None else "has another constant default"
                     yield Change(f"{field} {how if old_default else 'now has a constant default'}", False)
 
 

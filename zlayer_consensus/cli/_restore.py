@@ -17,12 +17,12 @@ from .._config.consensus import ConsensusConfig
 from .._util.addresses import address_rule, name_rule
 from .._util.sync import sync_directory_of
 from ..errors import ExitCode
-from ..node import InitialMember, application_of, encode_members
+from ..node import InitialMember, application_of, encode_members, shapes_in
 from ..replicated import PendingTasks
 from ..storage import BackupDamage, BackupFile, NewMember, RealFileSystem, RestorePlan, restore_backup
 from ._application import import_application
 from ._backup import backup_fields, left_out
-from ._check import converted, is_of_class, raise_if_failed
+from ._check import raise_if_failed
 from ._exit import CommandFailed
 from ._files import open_regular
 from ._init import Client, Setup, setup_options
@@ -105,25 +105,19 @@ def _warnings(plan: RestorePlan) -> Iterator[str]:
 # The application
 
 
-def _checked(
-    plan: RestorePlan, path: str, name: str, directory: str, stack: ExitStack, out: Output
-) -> tuple[RestorePlan, PendingTasks]:
-    """Try an application on the chosen backup; return the plan to follow, and the tasks in the data.
-
-    The plan is another one if the backup had to be converted.
+def _check(backup: BackupFile, path: str, name: str, directory: str, out: Output) -> PendingTasks:
+    """Try an application on a backup; return the tasks in the data.
 
     :param directory: where the nodes' files are going to be. Temporary files are kept on its disk.
-    :param stack: removes a converted backup.
     """
     application = import_application(name)
     while not os.path.isdir(directory):
         directory = os.path.dirname(os.path.abspath(directory))
-    backup = stack.enter_context(converted(application, plan.chosen, path, directory))
     found = daemon.check_state(application, backup.state(), _NEW_CLUSTER_ID, directory)
     raise_if_failed(application, found, path)
     for warning in found.timers:
         out.note(warning)
-    return plan if backup is plan.chosen else RestorePlan([backup]), found.tasks
+    return found.tasks
 
 
 def _show_tasks(tasks: PendingTasks, are_dropped: bool, out: Output) -> None:
@@ -137,7 +131,9 @@ def _show_tasks(tasks: PendingTasks, are_dropped: bool, out: Output) -> None:
 def _require_no_application(backup: BackupFile, writes_configurations: bool) -> None:
     """Refuse a backup that cannot be restored without ``--application``."""
     recorded = application_of(backup.end.membership)
-    if is_of_class(backup) or (writes_configurations and recorded not in ("kv", "")):
+    # Before 0.3.0, a class had "migrations" in place of "evaluated". Trying the class on such a backup refuses it.
+    is_of_class = recorded and shapes_in(backup.end.membership.schema).keys() & {"evaluated", "migrations"}
+    if is_of_class or (writes_configurations and recorded not in ("kv", "")):
         raise click.UsageError(f"the cluster ran the application {recorded}; name it with --application MODULE:NAME")
 
 
@@ -285,13 +281,13 @@ def restore_command(
         else:
             opened = [open_regular(path) for path in files]
         paths = {verified(stack.enter_context(each), path, out): path for each, path in zip(opened, files, strict=True)}
-        plan = followed = RestorePlan(list(paths))
+        plan = RestorePlan(list(paths))
         tasks = PendingTasks()
         if application:
-            followed, tasks = _checked(plan, paths[plan.chosen], application, directory, stack, out)
+            tasks = _check(plan.chosen, paths[plan.chosen], application, directory, out)
         else:
             _require_no_application(plan.chosen, setup is not None)
-        followed.added_commands = list(tasks.removal()) if drop_tasks else ()
+        plan.added_commands = list(tasks.removal()) if drop_tasks else ()
         if not is_import:
             _show(plan, paths, out)
         _show_tasks(tasks, drop_tasks, out)
@@ -303,7 +299,7 @@ def restore_command(
             ctx.exit(ExitCode.CANCELLED)
         names = [cluster_name, *(each.header.cluster_name for each in paths), setup.cluster_name if setup else ""]
         try:
-            _restore(followed, places, setup, next(filter(None, names), ConsensusConfig().cluster_name), out)
+            _restore(plan, places, setup, next(filter(None, names), ConsensusConfig().cluster_name), out)
         except BackupDamage as error:
             raise CommandFailed(f"{paths[plan.chosen]}: {error}", ExitCode.DATA_DAMAGED) from error
     if not is_import:

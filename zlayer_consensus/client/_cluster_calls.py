@@ -73,12 +73,11 @@ class ClusterCalls:
     async def add_member(
         self, member: int | str, peer_address: str, client_address: str, *, role: str, wait: bool, timeout: float | None
     ) -> MembershipStatus:
-        """Add a node, in a request that nodes of 0.2.0 understand, too."""
+        """Add a node."""
         check_member(member, is_new=True)
         check_role(role)
         body: dict[str, Any] = {"name" if isinstance(member, str) else "id": member}
-        body |= {"peer_address": peer_address, "client_address": client_address}
-        body |= {"role": role} if role == "voter" and wait else {"auto_promote": role == "voter", "wait": wait}
+        body |= {"peer_address": peer_address, "client_address": client_address, "role": role, "wait": wait}
         return await self._post("/v1/members", body, timeout, _MEMBERSHIP)
 
     async def promote_member(self, member: int | str, *, timeout: float | None) -> MembershipStatus:
@@ -170,7 +169,7 @@ class ClusterCalls:
         :return: the log index of the state.
         :raises PeerUnreachable: if the file ends too early.
         """
-        target = "/v1/backup" + _query(consistency="stale" if stale else None)
+        target = "/v1/backup" + _query(stale="yes" if stale else None)
         request = Request("GET", target, is_long=True, required_header=_INDEX_HEADER)
         return await self.send(request, timeout, Retry.NEVER, _index_of, on_chunk)
 

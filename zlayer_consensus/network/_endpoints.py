@@ -30,8 +30,7 @@ class Endpoint(NamedTuple):
     reply_limit: int = _SMALL
 
 
-# A stream identifies an RPC by its position here, so a new one goes at the end. Version 0.2.0 has another RPC at
-# position 13: do not use that number while a member of that version can be in the cluster.
+# A stream identifies an RPC by its position here, so a new one goes at the end.
 _ENDPOINTS = (
     Endpoint("vote", "control", raft.VoteRequest, raft.VoteReply),
     Endpoint("heartbeat", "control", raft.HeartbeatRequest, raft.HeartbeatReply),

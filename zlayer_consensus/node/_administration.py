@@ -110,8 +110,6 @@ class Administration(MemberCalls):
         forward: bool | None = None,
     ) -> Deferred[MembershipStatus]:
         """See :meth:`MemberCalls.remove_member <zlayer_consensus.MemberCalls.remove_member>`."""
-        if type(member) is int and member in self.learner_ids and not retain:  # as a leader of 0.2.0 needs it
-            return self._change(ops.RemoveLearner(member), timeout, forward)
         return self._change(ops.RemoveVoter(member, retain, force), timeout, forward)
 
     def transfer_leadership(

@@ -13,9 +13,8 @@ from twisted.python.failure import Failure
 
 from .._encoding import cbor
 from .._encoding.method_calls import OWN_PREFIX, method_in
-from .._encoding.shapes import Shape, changed_defaults, changes
-from .._encoding.typed import StateCodec
-from ..node import Evaluated, EvaluatedKind, describe, kept_result, next_checksum, read_sessions, shapes_in
+from .._encoding.shapes import Shape, changes
+from ..node import Evaluated, EvaluatedKind, describe, kept_result, next_checksum, read_sessions
 from ..raft import Entry, EntryKind
 from ..storage import ApplyContext, IWorkingDirectory, SavedState
 from ._listing import call_text
@@ -107,7 +106,9 @@ class StateCopy:
         if saved.chunks is not None:
             self._checksum = read_sessions(saved.chunks).checksum
             _wait(self._machine.restore(_asynchronous(saved.chunks)))
-        self._continue_after(saved)
+        index = saved.point.last.index + len(saved.entries) + 1
+        elapsed_ms = saved.entries[-1].elapsed_ms if saved.entries else saved.point.elapsed_ms
+        self._context = ApplyContext(index, int(time.time() * 1000), elapsed_ms)
         for batch in self._batches(saved.entries):
             _wait(self._machine.apply(batch, self._context))
 
@@ -129,39 +130,6 @@ class StateCopy:
                 batch = []
         if batch:
             yield batch
-
-    def load_former(self, saved: SavedState) -> None:
-        """Load a snapshot of version 0.2.0 or earlier, whose session table has been read already.
-
-        :raises ValueError, ConversionError: if the data cannot be read, or does not fit the class.
-        """
-        recorded = saved.point.membership
-        schema, version = shapes_in(recorded.schema) if recorded.schema else {}, recorded.levels.application
-        if self._has_files and "migrations" in schema:  # a change of a method alone has raised the version, too
-            version = max(schema["migrations"], default=0)
-        self._machine.import_former(saved.chunks, version)
-        if changed := "; ".join(self._changed_defaults(schema)):
-            raise ValueError(f"{changed}. The backup omits values that equal a default; change it after the restore")
-        self._continue_after(saved)
-
-    def _changed_defaults(self, schema: Mapping[str, Any]) -> Iterator[str]:
-        """Yield a sentence for each default on which the fields or timers of 0.2.0 may rely, and which is gone."""
-        definition = self._machine.definition
-        if schema.get("state"):
-            yield from changed_defaults(schema["state"], StateCodec(definition.cls).shape, "state")
-        shapes = definition.types.key_shapes
-        for method in sorted({queue.method for queue in self._machine.records.queues} & shapes.keys()):
-            yield from changed_defaults(schema["request"], shapes[method], "timers")
-
-    def _continue_after(self, saved: SavedState) -> None:
-        index = saved.point.last.index + len(saved.entries) + 1
-        elapsed_ms = saved.entries[-1].elapsed_ms if saved.entries else saved.point.elapsed_ms
-        self._context = ApplyContext(index, int(time.time() * 1000), elapsed_ms)
-
-    def snapshot(self) -> Iterator[bytes]:
-        """Return the machine's chunks of a snapshot."""
-        chunks: Iterator[bytes] = self._machine.snapshot()
-        return chunks
 
     def check(self, cluster_id: bytes) -> ReleaseCheck:
         """Do what a leader with this release would, and then decode every item and timer. This changes the copy.

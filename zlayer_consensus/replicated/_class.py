@@ -52,8 +52,6 @@ class Replicated(Describable):
     migrations: ClassVar[Mapping[Any, Any]] = {}
 
     def __init_subclass__(cls, *, name: str | None = None, **others: Any) -> None:
-        if former := " and ".join(f"{each}=" for each in ("version", "previous") if each in others):
-            raise TypeError(f"remove {former} from {cls.__name__}: edit the class itself, and give it migrations")
         if others and cls.__mro__[cls.__mro__.index(Describable) + 1] is object:
             raise TypeError(f"{cls.__name__} has the unknown keyword {', '.join(others)}; there is only name")
         super().__init_subclass__(**others)
@@ -153,8 +151,6 @@ def _problem_with(cls: type, name: str, is_annotated: bool) -> str:
         return f"would hide self.{name}; choose another name"
     if name.startswith(OWN_PREFIX):
         return "has a name that is reserved"
-    if name == "from_previous":
-        return "would never be called: change the stored data with a function in migrations"
     if isinstance(value, Method):
         if value.name != name:
             return f"is the function {value.name}; a decorator below this one has to use functools.wraps"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, TypeVar
@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 from .._encoding.method_calls import method_in
-from ..errors import ConversionError
 from ..node import IDraft, ITask
 from ..status import ReleaseStatus, TaskStatus
 from ..storage import ApplyContext, IExecutor, InlineExecutor
@@ -26,8 +25,6 @@ from ._records import (
     RELEASE,
     SCHEDULE,
     TASK,
-    TIMER,
-    Leading,
     RecordChange,
     Records,
     StoredCall,
@@ -98,26 +95,6 @@ class ClassMachine(ABC):
     def _obstacle(self) -> str:
         """Return why no method can run at the moment, or an empty string. It must be quick."""
         return ""
-
-    def _former_records(self, timers: Iterable[tuple[bytes, int, int]], version: int) -> Records:
-        """Return the records for a state that version 0.2.0 has saved.
-
-        :param timers: each a call, its deadline, and the cluster time at which it was set.
-        :param version: of the application. The migrations whose names are numbers up to it have run.
-        """
-        types, hashes = self.definition.types, self.definition.migration_hashes
-        items = {
-            MIGRATION + name.encode(): hashes[name] for name in hashes if name.isdecimal() and int(name) <= version
-        }
-        items[LEADING] = Leading().encode()  # so that ``on_new_cluster`` is pending
-        for data, due_ms, set_ms in timers:
-            try:
-                call = types.decode_request(data)  # it lacks the arguments that had their defaults
-                key, stored = types.key_of(call), types.stored(call, due_ms, set_ms)
-            except ConversionError:
-                key, stored = data, StoredCall(data, due_ms, set_ms)
-            items[TIMER + key] = stored.encode()
-        return Records(items.items())
 
     def _query(self, call: Any, instance: object, db: object, convert: Callable[[Any], T]) -> T:
         """Run a query, and convert its result. Any thread may call this."""

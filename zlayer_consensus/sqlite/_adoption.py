@@ -1,16 +1,16 @@
-"""Turns an ordinary SQLite file, or the database of an earlier version, into ours. Everything here blocks."""
+"""Turns an ordinary SQLite file into ours. Everything here blocks."""
 
 from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import closing
-from typing import Final, TypeAlias
+from typing import Final
 
 import apsw
 
-from ..replicated import MIGRATION, Definition, Records, for_new_cluster
+from ..replicated import MIGRATION, Definition, for_new_cluster
 from ..storage import ApplyContext
 from ._connections import RECORDS, as_sqlite3
 from ._contents import create_records, damage_in, digest, rebuild_indexes, records_of, rowid_names, schema_of, tables_of
@@ -18,15 +18,11 @@ from ._database import quoted
 from ._workspace import DatabaseWorkspace, MigrationFailed
 from ._writer import LARGEST_ROWID, Writer
 
-FormerRecords: TypeAlias = Callable[[Iterable[tuple[bytes, int, int]], int], Records]
-"""Gets the timers and the version of an application of 0.2.0."""
-
-_FORMER_TIMERS: Final = "zconsensus_timers"
 _NAMED: Final = 5
 """How many differences between two schemas an error names."""
 
 
-def adopt(source: str, directory: str, definition: Definition, former_records: FormerRecords) -> str:
+def adopt(source: str, directory: str, definition: Definition) -> str:
     """Copy a database into a directory, and check the copy; return its path.
 
     An exported file says which migrations it has run. Any other file must have the tables of all of them.
@@ -40,33 +36,21 @@ def adopt(source: str, directory: str, definition: Definition, former_records: F
         tables = tables_of(writer)
         if RECORDS in tables:
             records = records_of(writer).items
-        elif _FORMER_TIMERS in tables:
-            [(version,)] = writer.run("PRAGMA user_version")
-            records = former_records(_former_timers(writer), version).items
+        elif "zconsensus_timers" in tables:
+            raise ValueError("a version before 0.3.0 has exported it; restore it with 0.3.0 first")
         else:
             records = {MIGRATION + name.encode(): each for name, each in definition.migration_hashes.items()}
-        replace_records(writer, for_new_cluster(records))
+        _replace_records(writer, for_new_cluster(records))
         _compare(schema_of(writer), _schema_after(definition, records, os.path.join(directory, "empty.sqlite")))
         _check(writer)
         writer.run("PRAGMA wal_checkpoint(FULL)")
     return path
 
 
-def convert_former(writer: Writer, version: int, former_records: FormerRecords) -> None:
-    """Convert the database of an application of 0.2.0 or earlier, which had that version."""
-    timers = _former_timers(writer) if _FORMER_TIMERS in tables_of(writer) else []
-    replace_records(writer, former_records(timers, version).items)
-
-
-def _former_timers(writer: Writer) -> list[tuple[bytes, int, int]]:
-    return writer.run(f"SELECT call, due_ms, set_ms FROM {_FORMER_TIMERS}")
-
-
-def replace_records(writer: Writer, records: Mapping[bytes, bytes]) -> None:
+def _replace_records(writer: Writer, records: Mapping[bytes, bytes]) -> None:
     """Give a database our own table with these rows, in place of what it has of ours."""
     with writer.transaction():
-        for table in (_FORMER_TIMERS, RECORDS):
-            writer.control(f"DROP TABLE IF EXISTS {table}")
+        writer.control(f"DROP TABLE IF EXISTS {RECORDS}")
         writer.control("PRAGMA user_version = 0")
         create_records(writer)
         writer.write_records(records.items())
@@ -77,7 +61,7 @@ def _schema_after(definition: Definition, records: Mapping[bytes, bytes], path: 
     pending = definition.pending_migrations(records)
     migrations = {name: each for name, each in definition.migrations.items() if name not in pending}
     with closing(Writer(path)) as writer:
-        replace_records(writer, {})
+        _replace_records(writer, {})
         with closing(DatabaseWorkspace(path, definition.cls, lambda closed: closed.release(bool))) as workspace:
             try:
                 changes = definition.call(None, lambda: workspace.migrate(migrations, None, ApplyContext(1, 0, 0)))

@@ -6,7 +6,6 @@ import os
 import sqlite3
 import weakref
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from contextlib import closing
 from copy import deepcopy
 from functools import partial
 from itertools import count
@@ -24,7 +23,7 @@ from ..storage import IExecutor, IWorkingDirectory
 
 from ._library import LIBRARY  # isort: skip  # first, for its error if the extra is missing
 from . import _contents
-from ._adoption import adopt, convert_former
+from ._adoption import adopt
 from ._connections import Reader, ThreadReader
 from ._database import STATE_KIND
 from ._jobs import Jobs
@@ -237,28 +236,9 @@ class DatabaseMachine(ClassMachine):
         self.records = records
         self._clean_up(self._changes, discard_old)  # running jobs keep their open files
 
-    def import_former(self, chunks: Iterator[bytes], version: int) -> None:
-        """Load a snapshot that version 0.2.0 or an earlier one has written. It blocks.
-
-        :param version: the version of the application in that snapshot.
-        :raises ValueError: if it is not a complete database.
-        """
-        path, size = self._new_path(), 0
-        for chunk in chunks:
-            _contents.append_chunk(path, chunk)
-            size += len(chunk)
-        try:
-            with closing(Writer(path)) as writer:
-                _take_over(writer, size)
-                convert_former(writer, version, self._former_records)
-        except sqlite3.Error as error:
-            raise ValueError(f"SQLite cannot read it: {error}") from error
-        writer = Writer(path)
-        self._replace(writer, _contents.records_of(writer))
-
     def adopt(self, source: str, directory: str) -> str:
         """Make a snapshot out of an ordinary file; see :func:`~._adoption.adopt`."""
-        return adopt(source, directory, self.definition, self._former_records)
+        return adopt(source, directory, self.definition)
 
     def _clean_up(self, executor: IExecutor, call: Callable[[], object]) -> None:
         if not self._closed:  # the store deletes the whole directory then
@@ -268,15 +248,11 @@ class DatabaseMachine(ClassMachine):
         self._log.failure("Cleaning up the database's files failed", failure)
 
 
-def _take_over(writer: Writer, size: int) -> None:
-    """Check that a snapshot of that size is complete, and make it usable with this library."""
+def _load(writer: Writer, size: int) -> Records:
+    """Check that a snapshot of that size is complete, make it usable with this library, and return its records."""
     if not size or size != _contents.size_of(writer):
         raise ValueError(f"its {size} bytes are not a complete database")
     _contents.take_over(writer)
-
-
-def _load(writer: Writer, size: int) -> Records:
-    _take_over(writer, size)
     return _contents.records_of(writer)
 
 

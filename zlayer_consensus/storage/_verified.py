@@ -33,13 +33,6 @@ _SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cl
 """The methods whose result nobody awaits."""
 _SIMILARITY: Final = 0.9
 """From this ratio of ``difflib`` on, a name counts as misspelt: ``on_verison`` does, and ``version`` does not."""
-_FORMER_ATTRIBUTES: Final = {
-    "exceptions_are_results": "raise DomainError in apply, or write a Replicated class",
-    "restores_in_place": "add IRestoresInPlace to @implementer",
-    "stops_if_diverged": "add IStopsIfDiverged to @implementer",
-    "application_name": "pass it as name to Application",
-}
-"""Attributes that version 0.1.0 read, and what has replaced them. Ignoring one could expose a half-restored state."""
 
 
 def verify_machine(machine: Any) -> IStateMachine:
@@ -64,9 +57,6 @@ def verify_machine(machine: Any) -> IStateMachine:
                 f"{' and '.join(found)} of {name} would never be used: add {contract.__name__} to @implementer, "
                 f"which has {' and '.join(contract.names())}, or choose another name"
             )
-    for attribute, remedy in _FORMER_ATTRIBUTES.items():
-        if getattr(machine, attribute, False):
-            raise TypeError(f"the attribute {attribute} of {name} has no effect: remove it, and {remedy}")
     verified: IStateMachine = machine
     return verified
 

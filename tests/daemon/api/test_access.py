@@ -91,7 +91,9 @@ class EveryRouteTests(AccessTestCase):
             self.assertEqual(self.code(method, path, "monitor"), 200 if allowed else 403, (method, path))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
         status = json.loads(self.request("GET", "/v1/status", "monitor").body)
-        self.assertEqual((status["store"]["digest"], status["open"], status["rights"]), (None, False, None))
+        self.assertEqual(
+            (status["application_status"]["store"]["digest"], status["open"], status["rights"]), (None, False, None)
+        )
 
     def test_node_without_the_store_checks_the_token_before_responding_404(self) -> None:
         self.add("writer", read=ALL, write=ALL)

@@ -383,15 +383,17 @@ class StatusTests(ApiTestCase):
             "purged": 0,
             "snapshot": None,
             "joint": False,
-            "store": {
-                "revision": 2,
-                "compacted_revision": 1,
-                "keys": 1,
-                "leases": 0,
-                "watches": 0,
-                "memory_bytes": self.node.machine.memory_bytes,
-                "quota_bytes": 1 << 30,
-                "digest": self.node.machine.digest().hex(),
+            "application_status": {
+                "store": {
+                    "revision": 2,
+                    "compacted_revision": 1,
+                    "keys": 1,
+                    "leases": 0,
+                    "watches": 0,
+                    "memory_bytes": self.node.machine.memory_bytes,
+                    "quota_bytes": 1 << 30,
+                    "digest": self.node.machine.digest().hex(),
+                }
             },
         }
         self.assertEqual({name: status[name] for name in expected}, expected)
@@ -479,7 +481,7 @@ class StatusTests(ApiTestCase):
     def test_custom_application_has_status_but_no_key_value_api(self) -> None:
         self.node = FakeNode(machine=object())
         self.serve()
-        self.assertEqual(self.request("GET", "/v1/status").json["store"], None)
+        self.assertEqual(self.request("GET", "/v1/status").json["application_status"], {})
         for method, path in (("GET", "/v1/kv/key"), ("PUT", "/v1/kv/key"), ("GET", "/v1/kv"), ("POST", "/v3/kv/txn")):
             self.assert_error(self.request(method, path), 404, "not_found")
 
@@ -851,7 +853,13 @@ class ClusterTests(SynchronousTestCase):
         )
         self.cluster.settle()
         self.assertEqual(
-            len({self.request(each, "GET", "/v1/status").json["store"]["digest"] for each in self.http}), 1
+            len(
+                {
+                    self.request(each, "GET", "/v1/status").json["application_status"]["store"]["digest"]
+                    for each in self.http
+                }
+            ),
+            1,
         )
 
     def test_retry_of_the_write_that_filled_the_store_succeeds(self) -> None:

@@ -83,10 +83,6 @@ class ExampleTests(HostTestCase):
         self.start(NOTES)
         self.assertIn("runs the application Notes", self.json("GET", "/v1/kv/key")["message"])
 
-    def test_cluster_status_has_the_field_that_clients_of_version_0_1_0_require(self) -> None:
-        self.start(NOTES)
-        self.assertIsNone(self.json("GET", "/v1/cluster")["store"])
-
 
 class JsonCallTests(HostTestCase):
     """``POST /v1/calls/NAME``."""
@@ -203,7 +199,7 @@ class ReportTests(HostTestCase):
     def test_values_that_cannot_be_encoded_are_left_out(self) -> None:
         def setup(host: zc.Host) -> None:
             host.add_status_field("bad", lambda *_: "\udcff")
-            host.add_status_field("store", lambda *_: "not what clients of 0.1.0 expect")
+            host.add_status_field("good", lambda *_: 1)
             host.add_metrics(lambda _: [GaugeMetricFamily("bad", "\udcff", 1)])
             host.add_problems(lambda *_: [Found(ProblemKind("bad", ExitCode.HARMLESS, None, nothing, ""), "")])
 
@@ -212,7 +208,7 @@ class ReportTests(HostTestCase):
         self.patch(self.host.listener.reports, "problems", self.without_tracebacks(self.host.listener.reports.problems))
         self.assertEqual(self.send("GET", "/metrics")[0], 200)
         status = self.json("GET", "/v1/status")
-        self.assertEqual((list(status["application_status"]), status["store"]), (["store"], None))
+        self.assertEqual(status["application_status"], {"good": 1})
         self.assertEqual({each["kind"] for each in status["problems"]}, {"task_failed"})
 
     @staticmethod

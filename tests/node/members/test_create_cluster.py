@@ -106,7 +106,6 @@ class CreateClusterTests(SynchronousTestCase):
         self.assert_no_cluster()
 
     def test_member_that_does_not_wait_for_the_command_is_not_counted(self) -> None:
-        """It responds like a node of version 0.2.0 with ``existing``."""
         self.start(1)
         self.start(2)
         self.cluster.make(3)

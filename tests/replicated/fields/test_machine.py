@@ -20,10 +20,7 @@ from zope.interface.verify import verifyObject
 import zlayer_consensus as zc
 from tests import ROOT
 from tests.kits.executor import HeldExecutor
-from zlayer_consensus._encoding import cbor
-from zlayer_consensus._encoding.typed import StateCodec
 from zlayer_consensus._util.threads import Interrupted
-from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.node import ChangesTooLarge
 from zlayer_consensus.replicated._fields import describe_changes
 
@@ -291,27 +288,6 @@ class SnapshotTests(SynchronousTestCase):
     def test_data_that_are_no_changes_cannot_be_described(self) -> None:
         for data in (b"\x05\x00\x00\x00\x01", b"\x01\x00\x00\x00\x01"):
             self.assertRaises(ValueError, describe_changes, data)
-
-
-class FormerSnapshotTests(SynchronousTestCase):
-    def chunks(self, state: object) -> Any:
-        """Return a snapshot in the format of version 0.2.0."""
-        timers = cbor.dumps([[5000, cbor.dumps({"later": {"log": [1]}})]])
-        records = [(b"V", b"\x01"), (b"T", timers), *((b"F", each) for each in StateCodec(type(state)).chunks(state))]
-        return (kind + len(body).to_bytes(4, "little") + body for kind, body in records)
-
-    def test_fields_and_timers_are_imported(self) -> None:
-        state, member = Shop(orders={1: Order()}, names={"a"}, queue=deque([1], 2)), Member(Shop, leads=False)
-        member.machine.import_former(self.chunks(state), 1)
-        member.machine.verify()
-        member.lead()
-        self.assertEqual((member.state(), member.machine.next_due(CONTEXT)), (state, 5000))
-        self.assertEqual(member.run("r = self.timers.cancel(Shop.later([1]))"), "True")
-
-    def test_a_class_with_other_fields_is_refused(self) -> None:
-        machine = Member(Prices, leads=False).machine
-        error = self.assertRaises(ConversionError, machine.import_former, self.chunks(Shop(n=1)), 1)
-        self.assertIn("the class must have the fields of the release that made the backup", str(error))
 
 
 @dataclass(unsafe_hash=True)

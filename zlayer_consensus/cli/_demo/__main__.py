@@ -127,7 +127,7 @@ def _compare_digests(nodes: list[Node]) -> None:
     def at_same_index() -> set[str] | None:
         statuses = [node.status() for node in nodes]
         is_comparable = all(statuses) and len({status["last_applied"] for status in statuses}) == 1
-        return {status["store"]["digest"] for status in statuses} if is_comparable else None
+        return {status["application_status"]["store"]["digest"] for status in statuses} if is_comparable else None
 
     digests = wait_for("the nodes to reach the same index", at_same_index)
     if len(digests) != 1:

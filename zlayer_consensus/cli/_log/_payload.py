@@ -7,7 +7,6 @@ from hashlib import sha256
 from typing import Any
 
 from ..._encoding import cbor
-from ..._encoding.raft_types import Command
 from ...node import decode_registration
 from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, schema_id
 from .._application import import_application
@@ -108,7 +107,7 @@ class Payloads:
             return _text(payload)
         if entry.kind != EntryKind.COMMAND:
             return _hex(payload)
-        fields, text = _shown(payload, self._decode, _plain_command, repr, "payload")
+        fields, text = _shown(payload, self._decode, plain, repr, "payload")
         if self._guess and "payload_error" in fields:
             # The application is unknown, and is not the key-value store.
             return _text(payload) if _is_text(payload) else _hex(payload)
@@ -141,12 +140,6 @@ def _shown(
         fields, text = _hex(payload)
         reason = f"{type(error).__name__}: {error}"
         return {**fields, "payload_error": reason}, f"{text} {_cut(f'(cannot be decoded: {reason})')}"
-
-
-def _plain_command(command: object) -> Any:
-    if isinstance(command, Command):
-        return {"name": command.name, "arguments": plain(command.arguments)}
-    return plain(command)
 
 
 def _masked(payload: bytes) -> tuple[dict[str, Any], str]:

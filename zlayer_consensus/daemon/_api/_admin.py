@@ -31,7 +31,7 @@ from ...node import ConsensusNode
 from ._access import principal_of
 from ._components import Components
 from ._routes import route
-from ._status import as_json, full_status
+from ._status import full_status
 
 _ID: Final = re.compile(r"[0-9]{1,19}", re.ASCII)
 _OPTIONS: Final = ("forward", "timeout")
@@ -119,7 +119,7 @@ class AdminApi:
         """Serve ``GET /v1/status``."""
         Options(request.uri, ())
         status = full_status(self._node, self._components, self._clients, principal_of(request))
-        return reply_json(request, as_json(status))
+        return reply_json(request, to_builtins(status))
 
     @route("GET", "/v1/members", Policy(None, RequestKind.PROBE, "administration"))
     async def members(self, request: IRequest) -> bytes:

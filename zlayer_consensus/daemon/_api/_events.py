@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import attrs
 from attrs import evolve
+from msgspec import to_builtins
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
@@ -27,7 +28,7 @@ from ._access import principal_of
 from ._components import Components
 from ._history import NO_EVENTS
 from ._routes import route
-from ._status import application_status, as_json, without_texts
+from ._status import application_status, without_texts
 
 _INTERVAL: Final = 1.0
 """Seconds between polls of the members."""
@@ -183,7 +184,7 @@ class EventsApi:
             members=tuple(self._member(node_id, known, now, may_read) for node_id, known in members.items()),
             application_status=application_status(self._components, node.metrics(), NOBODY),
         )
-        return as_json(state)
+        return to_builtins(state)
 
     def _member(self, node_id: int, known: _MemberState, now: float, may_read: bool) -> MemberReport:
         member = self._node.serving.membership.members.get(node_id)

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import attrs
-from msgspec import to_builtins
 from msgspec.structs import replace
 from twisted.logger import LogLevel
 
@@ -15,7 +14,7 @@ from ..._config.clients import Clients
 from ..._util.rights import Principal, Right
 from ...errors import ExitCode
 from ...node import ConsensusNode, Found, ProblemKind, without_details
-from ...status import BackupStatus, CertificateStatus, ClientsStatus, ClusterStatus, CollectorStatus, Status
+from ...status import BackupStatus, CertificateStatus, ClientsStatus, CollectorStatus, Status
 from ._components import Components
 from ._errors import HIDDEN
 
@@ -94,12 +93,6 @@ def without_texts(status: Status) -> Status:
 def application_status(components: Components, status: Status, caller: Principal) -> dict[str, Any]:
     """Return the fields that the application adds to the status."""
     return {} if components.reports is None else components.reports.status(status, caller)
-
-
-def as_json(status: Status | ClusterStatus) -> dict[str, Any]:
-    """Return a status as plain values. Clients of version 0.1.0 need the store's field at the top."""
-    store = status.application_status.get("store")
-    return {**to_builtins(status), "store": store if isinstance(store, dict) and "revision" in store else None}
 
 
 def find_problems(components: Components, status: Status) -> Iterator[Found]:

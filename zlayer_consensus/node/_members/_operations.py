@@ -1,7 +1,7 @@
 """The administrative operations, as a node passes them to ``Admin`` and forwards them to the leader.
 
 Their names and fields are sent between nodes, and so stay as they are. The leader looks up the name of a member,
-because a follower may lag. A leader of 0.2.0 refuses a name, except to add or promote.
+because a follower may lag.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class AddVoter(Operation, frozen=True):
 
 
 class RemoveVoter(Operation, frozen=True):
-    """Remove a member, or demote a voter. A leader of 0.2.0 does not remove a learner so."""
+    """Remove a member, or demote a voter."""
 
     name = "remove_voter"
     node_id: int | str
@@ -56,7 +56,7 @@ class RemoveVoter(Operation, frozen=True):
 
 
 class RemoveLearner(Operation, frozen=True):
-    """Remove a member without a vote."""
+    """Remove a member without a vote. Members of 0.3.0 forward this; later ones use :class:`RemoveVoter`."""
 
     name = "remove_learner"
     node_id: int

@@ -21,7 +21,6 @@ from .._draft import Workspace
 from .._machine import ClassMachine
 from .._records import FIELD, LEADING, MIGRATION, RELEASE, RecordChange, Records
 from ._changes import batches, pair_size, replacement
-from ._former import read_former
 from ._shapes import Fit
 from ._stand_in import Cache
 from ._store import RECORDS, SHAPE, Change, Store, count_items, decode_changes, encode_change, is_one_change
@@ -57,9 +56,10 @@ class FieldsMachine(ClassMachine):
         """The latest result of :meth:`_fit`, after what it depends on."""
         self._idle: list[Access] = []
         """Those that no query or read is using, with their caches. There is about one for each thread."""
-        self._store_of(definition.call(None, definition.cls))  # a wrong default is reported at the start
+        self._check_defaults(definition.call(None, definition.cls))
 
-    def _store_of(self, instance: object) -> Store:
+    def _check_defaults(self, instance: object) -> None:
+        """Store a new instance and drop the result, so that a wrong default is reported at the start."""
         cls = self.definition.cls
         if others := [name for name in getattr(instance, "__dict__", ()) if name not in field_names(cls)]:
             raise TypeError(
@@ -68,7 +68,6 @@ class FieldsMachine(ClassMachine):
             )
         store, access = Store(), Access(cls, Fit(cls, {}, [], has_led=False))
         self.definition.call(None, partial(store.apply, additions(access, store, instance)))
-        return store
 
     def _fit(self, store: Store) -> Fit:
         shapes, known, definition = store.shapes, self.records.releases, self.definition
@@ -192,15 +191,6 @@ class FieldsMachine(ClassMachine):
         if data:
             raise ValueError("it ends in the middle of a change")
         self._store, self.records = store, records
-
-    def import_former(self, chunks: Iterator[bytes], version: int) -> None:
-        """Load a snapshot that zlayer-consensus 0.2.0 has written for a class, with its timers.
-
-        :param version: the version of the application at that snapshot.
-        :raises ConversionError: if the data does not fit the class.
-        """
-        instance, timers = self.definition.call(None, partial(read_former, self.definition.cls, chunks))
-        self._store, self.records = self._store_of(instance), self._former_records(timers, version)
 
 
 class _Reading:
