@@ -84,7 +84,7 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusCertificateExpires": (
         {"zconsensus_certificate_expiry_timestamp_seconds": f"{15 * 86400}x8 {13 * 86400}x80"}, 2, 3,
     ),
-    "ZconsensusBackgroundTaskFails": ({'zconsensus_problem{kind="task_failed"}': "_x9 1x80"}, 6, 8),
+    "ZconsensusBackgroundTaskFails": ({'zconsensus_problem{kind="background_failed"}': "_x9 1x80"}, 6, 8),
     "ZconsensusSnapshotsFail": ({'zconsensus_problem{kind="snapshot_failed"}': "_x9 1x80"}, 16, 18),
     "ZconsensusBackupsFail": ({'zconsensus_problem{kind="backup_failed"}': "_x9 1x400"}, 60, 64),
     "ZconsensusBackupTooOld": (

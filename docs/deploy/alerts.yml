@@ -170,7 +170,7 @@ groups:
           runbook: "Renewal (docs/howto/security.rst)"
 
       - alert: ZconsensusBackgroundTaskFails
-        expr: zconsensus_problem{kind=~"task_failed|link_failing|link_slow"} == 1
+        expr: zconsensus_problem{kind=~"background_failed|link_failing|link_slow"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -28,7 +28,7 @@ class TlsTests(ProcessesTestCase):
         await client.put(b"key", b"value")
 
         status = [await cluster.status(node_id) for node_id in (1, 2, 3)]
-        self.assertNotIn("task_failed", [each["kind"] for each in status[0]["problems"]])
+        self.assertNotIn("background_failed", [each["kind"] for each in status[0]["problems"]])
         stolen, plain = HttpNetwork(reactor, tls=peer_tls(cluster, 2)), HttpNetwork(reactor)
         self.addCleanup(stolen.stop)
         self.addCleanup(plain.stop)

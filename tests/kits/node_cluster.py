@@ -90,7 +90,9 @@ def problems_of(node: ConsensusNode, kind: str) -> dict[str, str]:
 
 def failing_tasks(node: ConsensusNode) -> dict[str, str]:
     """Return why each failing background task of a node fails, by its name."""
-    return {name: text.removeprefix(f"fails at {name}: ") for name, text in problems_of(node, "task_failed").items()}
+    return {
+        name: text.removeprefix(f"fails at {name}: ") for name, text in problems_of(node, "background_failed").items()
+    }
 
 
 def log_lines(test: SynchronousTestCase) -> list[str]:

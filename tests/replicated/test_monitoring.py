@@ -123,7 +123,7 @@ class MonitoringTests(ServedTestCase):
         self.node.serving.add_check(lambda _status: [Found(BACKUP_FAILED, "has no new backup: secret")])
         self.assertEqual(self.get("/v1/status", "reader").count(b"secret"), 3)
         for path in ("/v1/status", "/v1/cluster", "/v1/events"):
-            self.assertRegex(body := self.get(path, "nobody"), b"task_failed")
+            self.assertRegex(body := self.get(path, "nobody"), b"background_failed")
             self.assertNotIn(b"secret", body)
 
     def test_errors_have_the_text_of_an_exception_only_for_a_client_that_may_read(self) -> None:

@@ -15,7 +15,7 @@ from ._members._self_check import until_right as until_right
 from ._node import ConsensusNode as ConsensusNode
 from ._problems import Found as Found
 from ._problems import ProblemKind as ProblemKind
-from ._problems import TASK_FAILED as TASK_FAILED
+from ._problems import BACKGROUND_FAILED as BACKGROUND_FAILED
 from ._replies import describe as describe
 from ._replies import call_failed as call_failed
 from ._serving import Serving as Serving

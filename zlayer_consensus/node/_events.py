@@ -12,7 +12,7 @@ from ..network import MAX_EVENTS, Event
 
 _MAX_TEXT: Final = 1000
 _DETAILS_AFTER: Final = {"slow_method": "; "} | dict.fromkeys(
-    ["unfit", "task_failed", "snapshot_failed", "backup_failed"], ": "
+    ["unfit", "background_failed", "snapshot_failed", "backup_failed"], ": "
 )
 """The problems whose texts may contain data, as an exception or an SQL statement does, and what precedes that part."""
 _HIDDEN: Final = dict.fromkeys(["traceback", "details"], "see the node's log")

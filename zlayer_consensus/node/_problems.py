@@ -129,8 +129,8 @@ SNAPSHOT_FAILED: Final = ProblemKind(
     "correct the application on all members",
     ended="has taken a snapshot again",
 )
-TASK_FAILED: Final = ProblemKind(
-    "task_failed",
+BACKGROUND_FAILED: Final = ProblemKind(
+    "background_failed",
     ExitCode.HARMLESS,
     LogLevel.error,
     "",

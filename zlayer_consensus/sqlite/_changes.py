@@ -56,7 +56,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(Section | Statement).decode
 
 
-class Changes:
+class StatementEncoder:
     """Encodes statements. A section without any is left out."""
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from .._util.threads import Interrupted, application_frames
 from ..errors import DomainError
 from ..node import MAX_ENTRY_BYTES, ChangesTooLarge, describe
 from ..storage import ApplyContext
-from ._changes import Changes, Section, Values
+from ._changes import Section, StatementEncoder, Values
 from ._connections import Handle, single_statement
 from ._database import Database, Migration, Parameters, Rows, plain_values, shortened, statements_of
 from ._writer import READS, Writer, name_of
@@ -71,7 +71,7 @@ class DatabaseWorkspace:
         self.is_batch_over = False
         self.is_stuck = False
         """Whether it was closed a while ago, and a statement still holds the database."""
-        self._changes, self._count = Changes(), 0
+        self._changes, self._count = StatementEncoder(), 0
         self._max_bytes: float = MAX_ENTRY_BYTES
         self._running = ""
         """The statement that is running. It stays if anything but SQLite's own result has ended it."""
@@ -103,7 +103,7 @@ class DatabaseWorkspace:
     ) -> None:
         """See :meth:`Workspace.run`."""
         assert not self.is_batch_over
-        self._changes, self._count = Changes(), 0
+        self._changes, self._count = StatementEncoder(), 0
         self.is_batch_over = True  # until the savepoint is known to be released, with the transaction still open
         self._use(self._begin_command)
         try:
@@ -136,7 +136,7 @@ class DatabaseWorkspace:
         """See :meth:`Workspace.end_batch`."""
         with suppress(Interrupted):
             self._use(self._writer.roll_back)
-        self._changes, self.is_batch_over = Changes(), False
+        self._changes, self.is_batch_over = StatementEncoder(), False
 
     # Statements
 

@@ -209,7 +209,7 @@ class ReportTests(HostTestCase):
         self.assertEqual(self.send("GET", "/metrics")[0], 200)
         status = self.json("GET", "/v1/status")
         self.assertEqual(status["application_status"], {"good": 1})
-        self.assertEqual({each["kind"] for each in status["problems"]}, {"task_failed"})
+        self.assertEqual({each["kind"] for each in status["problems"]}, {"background_failed"})
 
     @staticmethod
     def without_tracebacks(find: Callable[[zc.Status], Iterator[Found]]) -> Callable[[zc.Status], list[Found]]:

@@ -48,7 +48,7 @@ class Host(Generic[Request, Response, State]):
 
     The functions for status, metrics and problems get the state as ``read_state`` passes it, but it may be stale. They
     run on the event loop, must be quick, and must not change it. They are not called while the node has no state. If
-    one raises an exception, its part is left out, and the node reports the problem ``task_failed``.
+    one raises an exception, its part is left out, and the node reports the problem ``background_failed``.
 
     The methods raise ``RuntimeError`` once ``setup`` has returned.
 

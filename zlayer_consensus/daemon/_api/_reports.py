@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 
 from ..._http import to_json
 from ..._util.rights import Principal
-from ...node import TASK_FAILED, ConsensusNode, Found, describe
+from ...node import BACKGROUND_FAILED, ConsensusNode, Found, describe
 from ...status import Problem, Status
 
 if TYPE_CHECKING:
@@ -89,7 +89,9 @@ class Reports:
         try:
             self._node.serving.read_now(read)
         except Exception as error:  # an operator needs the rest of the status most when something is wrong
-            self._failures[task] = Found(TASK_FAILED, f"fails at {task}: {describe(error)}", task, failure=Failure())
+            self._failures[task] = Found(
+                BACKGROUND_FAILED, f"fails at {task}: {describe(error)}", task, failure=Failure()
+            )
             return []
         self._failures.pop(task, None)
         return found
