@@ -50,6 +50,9 @@ class AdministrationTests(ClientTestCase):
         self.assertEqual(list(error.reasons), [f"http://{TWO}"])
         self.assertEqual(set(self.addresses()), {TWO})
 
+    def test_at_refuses_the_id_of_a_member_and_asks_for_its_address(self) -> None:
+        self.assertRaisesRegex(TypeError, "needs the address of a member, .* not 2", self.client.at, 2)
+
     def test_client_ignores_unknown_fields_in_status_response(self) -> None:
         later = {
             "id": 1,

@@ -52,7 +52,9 @@ class KnownCluster:
         """The member to which requests go first."""
 
     def url(self, address: str) -> str:
-        """Return the base URL for an address, or raise ``ValueError``."""
+        """Return the base URL for an address, or raise ``ValueError``; ``TypeError`` if it is no string."""
+        if not isinstance(address, str):
+            raise TypeError(f'a client needs the address of a member, such as "10.0.0.1:8001", not {address!r}')
         return base_url(address, "http" if self.settings.tls is None else "https")
 
 
