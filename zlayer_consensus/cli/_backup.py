@@ -20,8 +20,8 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from .._util.sync import sync_directory_of, sync_file
+from ..client import ClusterClient
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
-from ..kv import KeyValueClient
 from ..node import application_of, decode_members, shapes_in
 from ..storage import BACKUP_MAGIC, BackupFile, DirectoryBackup, DirectorySummary
 from ._cluster._remote import Remote, cluster_command
@@ -77,7 +77,7 @@ def _from_cluster(remote: Remote, stale: bool, write: _Write) -> None:
     :raises CommandFailed: if the cluster does not respond or refuses.
     """
 
-    def save(client: KeyValueClient) -> Deferred[int]:
+    def save(client: ClusterClient) -> Deferred[int]:
         return client.backup(write, stale=stale, timeout=remote.long_timeout)
 
     try:

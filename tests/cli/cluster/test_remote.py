@@ -61,15 +61,15 @@ class RemoteTestCase(CliTestCase):
         self.cluster = AutoFlushingCluster(self.node, Clock())
         self.remotes: list[_remote.Remote] = []
 
-        def client(remote: _remote.Remote, reactor: Any) -> KeyValueClient:
+        def connect(remote: _remote.Remote, kind: Any, reactor: Any) -> Any:
             self.remotes.append(remote)
             self.cluster.reactor = reactor
             options: dict[str, Any] = {"discover": remote.discover, "cluster_id": remote.cluster_id}
             addresses = remote.addresses if TUNNEL in remote.addresses else [ONE]
             timeout = remote.timeout or _remote._TIMEOUT
-            return KeyValueClient(reactor, addresses, timeout=timeout, agent=self.cluster, **options)
+            return kind(reactor, addresses, timeout=timeout, agent=self.cluster, **options)
 
-        patcher = patch.object(_remote.Remote, "client", client)
+        patcher = patch.object(_remote.Remote, "_connect", connect)
         patcher.start()
         self.addCleanup(patcher.stop)
 
@@ -553,7 +553,6 @@ class BrokenServerTests(RemoteTestCase):
             return kind(reactor, [ONE], timeout=0.05, agent=self.cluster)
 
         self.patch(_remote.Remote, "_connect", connect)
-        self.patch(_remote.Remote, "client", lambda remote, reactor: connect(remote, KeyValueClient, reactor))
         ragged = b'{"columns": ["a"], "rows": [[]], "more": false, "changed": 0, "groups": [{}]}'
         self.cluster.replace_responses(200, ragged)
         for arguments in (["sql", "SELECT 1"], ["timers"], ["timers", "--run", "a"], ["backup", "-"]):

@@ -22,7 +22,7 @@ def _arguments(_ctx: click.Context, _param: click.Parameter, text: str) -> bytes
 
 def _call(remote: Remote, out: Output, name: str, arguments: bytes, is_query: bool, stale: bool = False) -> None:
     call = b"{%b: %b}" % (json.dumps(name).encode(), arguments)
-    result = remote.ask_in_json(lambda client: client.call(call, is_query, stale))
+    result = remote.ask(lambda client: client.call(call, is_query, stale))
     out.put("result", {"result": result}, json.dumps(result))
 
 

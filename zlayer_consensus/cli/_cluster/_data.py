@@ -62,7 +62,7 @@ def sql_command(remote: Remote, out: Output, statements: str, write: bool) -> No
     Exit codes: 0 done, 14 the cluster does not respond, 19 the SQL was refused, and has changed nothing.
     """
     body = {"sql": sys.stdin.read() if statements == "-" else statements, "write": write}
-    found = remote.ask_in_json(lambda client: client.post("/v1/sql", body, _SqlResult, is_repeatable=not write))
+    found = remote.ask(lambda client: client.post("/v1/sql", body, _SqlResult, is_repeatable=not write))
     out.put("sql_result", msgspec.structs.asdict(found))
     if found.columns:
         out.table([*map(printable, found.columns)], [[_cell(each, out) for each in row] for row in found.rows])
@@ -99,12 +99,12 @@ def timers_command(
         raise click.UsageError("--cancel, --run and --reset exclude each other, and the options for the list")
     if changes:
         [change] = changes
-        method = remote.ask_in_json(lambda client: client.post("/v1/timers", change, _Changed))["method"]
+        method = remote.ask(lambda client: client.post("/v1/timers", change, _Changed))["method"]
         fields = change | {"method": method}
         out.put("timer_changed", fields, printable(f"the call of {fields['method']} {_DONE[fields['action']]}"))
         return
     options = {"method": method, "failing": "yes" if failing else None, "limit": limit, "offset": offset}
-    _show(remote.ask_in_json(lambda client: client.get("/v1/timers", options, _Listing))["groups"], offset, out)
+    _show(remote.ask(lambda client: client.get("/v1/timers", options, _Listing))["groups"], offset, out)
 
 
 def _show(groups: list[_Group], offset: int, out: Output) -> None:

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
+from ...client import ClusterClient
 from ...errors import ExitCode
-from ...kv import KeyValueClient
 from .._options import common_options
 from .._output import Output, amount
 from ._doctor_cluster import examine_cluster, works
@@ -37,7 +37,7 @@ def doctor_command(ctx: click.Context, /, out: Output, config: str | None, **giv
     The exit code is that of the first error, or 1 if there are only warnings, or else 0. Notes do not change it.
     """
 
-    async def examine(client: KeyValueClient) -> list[Response]:
+    async def examine(client: ClusterClient) -> list[Response]:
         responses = await query_members(client, remote)
         return await check_writes(client, remote, responses) if works(responses) else responses
 

@@ -8,7 +8,8 @@ import select
 import shlex
 import stat
 import sys
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
 
 import attrs
 import click
@@ -39,11 +40,17 @@ from .._options import YES
 from .._output import Output, amount, confirmed, plain
 from ._remote import Remote, cluster_command, completions, warnings_shown
 
+_T = TypeVar("_T")
 _COMPLETED: Final = 100
 """The maximum number of keys that shell completion offers."""
 _PIPE_INTERVAL: Final = 0.25
 """Seconds between the checks of whether the output of a watch still has a reader."""
 LEASE_ID: Final = click.IntRange(-(1 << 63), (1 << 63) - 1)
+
+
+def ask_store(remote: Remote, action: Callable[[KeyValueClient], Awaitable[_T]]) -> _T:
+    """Like :meth:`Remote.ask`, with a client of the store."""
+    return remote.ask_with(KeyValueClient, lambda client, _reactor: action(client))
 
 
 def text_of(data: bytes) -> str:
@@ -73,7 +80,7 @@ class _Key(click.types.StringParamType):
             page = await client.range(os.fsencode(incomplete), limit=_COMPLETED, keys_only=True, stale=True)
             return [text_of(each.key) for each in page.kvs]
 
-        return completions(ctx, read)
+        return completions(ctx, lambda remote: ask_store(remote, read))
 
 
 _KEY = _Key()
@@ -110,7 +117,7 @@ def get_command(ctx: click.Context, remote: Remote, out: Output, key: bytes, rev
 
     Exit codes: 0 printed, 1 there is no such key, 14 the cluster is not available, 19 the store refuses.
     """
-    found = remote.ask(lambda client: client.get(key, revision=revision, stale=stale))
+    found = ask_store(remote, lambda client: client.get(key, revision=revision, stale=stale))
     if found is None:
         out.note(f"there is no key {text_of(key)}")
         ctx.exit(ExitCode.HARMLESS)
@@ -145,7 +152,7 @@ def put_command(remote: Remote, out: Output, key: bytes, value: str | None, leas
       zconsensus put logo < logo.png
     """
     data = standard_input().read() if value is None or value == "-" else os.fsencode(value)
-    written = remote.ask(lambda client: client.put(key, data, lease=lease or 0))
+    written = ask_store(remote, lambda client: client.put(key, data, lease=lease or 0))
     text = f"{text_of(key)} {out.good('is set')}, revision {written.revision}"
     out.put("put", {"key": plain(key), **_written(written)}, text)
 
@@ -190,7 +197,7 @@ def del_command(
             out.put("delete", fields, f"{text_of(key)} {what}")
         return complete
 
-    if not remote.ask(delete_prefixes if prefix or everything else delete):
+    if not ask_store(remote, delete_prefixes if prefix or everything else delete):
         ctx.exit(ExitCode.HARMLESS)
 
 
@@ -235,7 +242,7 @@ def range_command(
                 break
         return count
 
-    count = remote.ask(show)
+    count = ask_store(remote, show)
     if out.is_terminal and not out.as_json:
         out.text(out.faint(amount(count, "key")))
 
@@ -291,7 +298,7 @@ def watch_command(
         raise BrokenPipeError
 
     with warnings_shown(out):
-        remote.ask(follow)
+        ask_store(remote, follow)
 
 
 def _show_event(out: Output, event: Event) -> None:
@@ -325,7 +332,7 @@ def history_command(remote: Remote, out: Output, changes: int | None, mib: int |
 
     The limits apply to all members, and the history takes that much memory on each.
     """
-    kept = remote.ask(lambda client: client.execute(ResizeHistory(changes or 0, (mib or 0) << 20)))
+    kept = ask_store(remote, lambda client: client.execute(ResizeHistory(changes or 0, (mib or 0) << 20)))
     limits = f"at most {kept.changes:,} changes and {kept.size >> 20:,} MiB"
     out.put("history", attrs.asdict(kept), f"{limits}; now the revisions {kept.compacted} to {kept.revision}")
 
@@ -406,7 +413,7 @@ def txn_command(
     """
     if not success and not failure:
         raise click.UsageError("there is nothing to do; name an operation in --then or --else")
-    result = remote.ask(lambda client: client.txn(compare, success, failure))
+    result = ask_store(remote, lambda client: client.txn(compare, success, failure))
     held = "all conditions hold" if result.succeeded else "some condition does not hold"
     out.put(
         "txn",

@@ -11,7 +11,7 @@ from ...errors import DomainError, ExitCode
 from ...kv import MAX_TTL, MIN_TTL, Grant, KeepAlive, KeyValueClient, LeaseResult, Revoke, TimeToLive
 from .._exit import CommandFailed
 from .._output import Output, amount, plain
-from ._keys import LEASE_ID, text_of
+from ._keys import LEASE_ID, ask_store, text_of
 from ._remote import Remote, cluster_command
 
 _LEASE: Final = click.argument("lease", metavar="ID", type=LEASE_ID)
@@ -35,7 +35,7 @@ def lease_command() -> None:
 @cluster_command
 def grant_command(remote: Remote, out: Output, ttl: int) -> None:
     """Create a lease that ends after TTL seconds, unless it is kept alive. To a file or a pipe, print only its id."""
-    result = remote.ask(lambda client: client.execute(Grant(ttl)))
+    result = ask_store(remote, lambda client: client.execute(Grant(ttl)))
     text = f"lease {result.lease} {out.good('is granted')} for {result.ttl} s" if out.is_terminal else str(result.lease)
     out.put("lease", _fields(result), text)
 
@@ -61,7 +61,7 @@ def keep_alive_command(remote: Remote, out: Output, lease: int, once: bool) -> N
             timeout = min(result.ttl, remote.long_timeout)  # an outage is worth waiting for while the lease may last
         raise _missing(lease, ExitCode.LOST)
 
-    remote.ask(renew)
+    ask_store(remote, renew)
 
 
 @lease_command.command("ttl")
@@ -73,7 +73,7 @@ def ttl_command(remote: Remote, out: Output, lease: int, keys: bool) -> None:
 
     Exit codes: 0 printed, 1 there is no such lease, 14 the cluster does not respond or refuses.
     """
-    result = remote.ask(lambda client: client.execute(TimeToLive(lease, keys)))
+    result = ask_store(remote, lambda client: client.execute(TimeToLive(lease, keys)))
     if not result.granted_ttl:
         raise _missing(lease, ExitCode.HARMLESS)
     out.put("lease", _fields(result), f"lease {lease} has {result.ttl} of {result.granted_ttl} s left")
@@ -85,7 +85,7 @@ def ttl_command(remote: Remote, out: Output, lease: int, keys: bool) -> None:
 @cluster_command
 def list_command(remote: Remote, out: Output) -> None:
     """Print the ids of all leases."""
-    leases = remote.ask(lambda client: client.leases())
+    leases = ask_store(remote, lambda client: client.leases())
     for lease in leases:
         out.put("lease", {"id": str(lease)}, str(lease))
     if out.is_terminal:
@@ -109,5 +109,5 @@ def revoke_command(remote: Remote, out: Output, lease: int) -> None:
                 raise _missing(lease, ExitCode.HARMLESS) from None
             raise
 
-    revision = remote.ask(revoke)
+    revision = ask_store(remote, revoke)
     out.put("revoke", {"id": str(lease), "revision": revision}, f"lease {lease} {out.good('is revoked')}")

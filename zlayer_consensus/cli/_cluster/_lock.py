@@ -242,4 +242,4 @@ def lock_command(
     if timeout is not None and not 0 <= timeout <= MAX_TIMEOUT:  # which is false for nan, too
         raise click.BadParameter(f"{timeout:g} is not from 0 to {MAX_TIMEOUT}", param_hint="--timeout")
     with _handlers_restored(), warnings_shown(out):
-        ctx.exit(remote.ask_with_reactor(_LockedCommand(name, command, ttl, timeout, out).run))
+        ctx.exit(remote.ask_with(KeyValueClient, _LockedCommand(name, command, ttl, timeout, out).run))

@@ -12,8 +12,8 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall, deferLater
 
 from ..._util.addresses import address_rule, name_rule
+from ...client import ClusterClient
 from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused, RequestRefused
-from ...kv import KeyValueClient
 from ...status import MembershipStatus, MemberStatus
 from .._exit import CommandFailed
 from .._options import YES
@@ -42,12 +42,12 @@ class _MemberId(click.types.StringParamType):
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         """Return the ids, with names and addresses as help, and the names."""
 
-        async def read(client: KeyValueClient) -> list[str]:
+        async def read(client: ClusterClient) -> list[str]:
             members = (await client.members()).members
             known = [*(str(each.node_id) for each in members), *(each.name for each in members)]
             return [each for each in known if each.startswith(incomplete)]
 
-        return completions(ctx, read)
+        return completions(ctx, lambda remote: remote.ask(read))
 
 
 _MEMBER = _MemberId()
@@ -68,7 +68,7 @@ def _new_member(ctx: click.Context, param: click.Parameter, value: str) -> int |
     return value
 
 
-async def _find(client: KeyValueClient, wanted: str) -> MemberStatus:
+async def _find(client: ClusterClient, wanted: str) -> MemberStatus:
     """Return the member with an id or a name.
 
     :raises CommandFailed: if there is none.
@@ -81,13 +81,13 @@ async def _find(client: KeyValueClient, wanted: str) -> MemberStatus:
     return found
 
 
-def _change(remote: Remote, action: Callable[[KeyValueClient], Awaitable[_T]]) -> _T:
+def _change(remote: Remote, action: Callable[[ClusterClient], Awaitable[_T]]) -> _T:
     """Like ``remote.ask``, for a coroutine function that changes the cluster.
 
     :raises CommandFailed: immediately if the cluster has no majority, for which the change would wait.
     """
 
-    async def change(client: KeyValueClient) -> _T:
+    async def change(client: ClusterClient) -> _T:
         responses = await query_members(client, remote)
         silent = [each.error for each in responses if each.error and not each.refused]
         if len(silent) == len(responses):
@@ -115,7 +115,7 @@ def _show(membership: MembershipStatus, out: Output) -> None:
 
 
 async def _with_progress(
-    client: KeyValueClient, wanted: int | str, change: Awaitable[MembershipStatus], out: Output
+    client: ClusterClient, wanted: int | str, change: Awaitable[MembershipStatus], out: Output
 ) -> MembershipStatus:
     """Wait for a membership change, and show how far the new member has caught up."""
     with out.progress(100, f"node {wanted} catches up") as advance:
@@ -148,7 +148,7 @@ async def _with_progress(
 
 
 async def _once_it_responds(
-    client: KeyValueClient, change: Callable[[], Awaitable[_T]], remote: Remote, out: Output
+    client: ClusterClient, change: Callable[[], Awaitable[_T]], remote: Remote, out: Output
 ) -> _T:
     """Change the membership, and retry for a while if the node does not respond yet.
 
@@ -181,7 +181,7 @@ def bootstrap_command(remote: Remote, out: Output) -> None:
     cluster. The exit code is 14 if the cluster exists already.
     """
 
-    async def create(client: KeyValueClient) -> str:
+    async def create(client: ClusterClient) -> str:
         timeout = min(_STARTUP_TIMEOUT, remote.long_timeout)
         try:
             return await _once_it_responds(client, lambda: client.create_cluster(timeout=timeout), remote, out)
@@ -236,7 +236,7 @@ def add_command(
       zconsensus member add node-4 10.0.0.4:7001
     """
 
-    async def add(client: KeyValueClient) -> MembershipStatus:
+    async def add(client: ClusterClient) -> MembershipStatus:
         def change() -> Deferred[MembershipStatus]:
             return client.add_member(node, peer_address, client_address, role=role, timeout=remote.long_timeout)
 
@@ -251,7 +251,7 @@ def add_command(
 def promote_command(remote: Remote, out: Output, member: str) -> None:
     """Give a learner a vote, once it has caught up. MEMBER is an id or a name."""
 
-    async def promote(client: KeyValueClient) -> MembershipStatus:
+    async def promote(client: ClusterClient) -> MembershipStatus:
         found = await _find(client, member)
         return await _with_progress(
             client, found.node_id, client.promote_member(found.node_id, timeout=remote.long_timeout), out
@@ -269,7 +269,7 @@ def promote_command(remote: Remote, out: Output, member: str) -> None:
 def move_command(remote: Remote, out: Output, member: str, peer_address: str, client_address: str, force: bool) -> None:
     """Change the address of a member that has moved. MEMBER is an id or a name."""
 
-    async def move(client: KeyValueClient) -> MembershipStatus:
+    async def move(client: ClusterClient) -> MembershipStatus:
         found = await _find(client, member)
         return await _once_it_responds(
             client, lambda: client.move_member(found.node_id, peer_address, client_address, force=force), remote, out
@@ -289,7 +289,7 @@ def replace_command(remote: Remote, out: Output, member: str, peer_address: str)
     id can never be used again. PEER is its address for the other members, host:port, if that has changed.
     """
 
-    async def replace(client: KeyValueClient) -> MembershipStatus:
+    async def replace(client: ClusterClient) -> MembershipStatus:
         found = await _find(client, member)
         membership = await _once_it_responds(
             client, lambda: client.replace_member(found.node_id, peer_address, timeout=remote.long_timeout), remote, out
@@ -342,7 +342,7 @@ def transfer_command(remote: Remote, out: Output, member: str | None) -> None:
     Do this before you stop the leader's machine. Writes pause briefly.
     """
 
-    async def transfer(client: KeyValueClient) -> int:
+    async def transfer(client: ClusterClient) -> int:
         return await client.transfer_leadership((await _find(client, member)).node_id if member else None)
 
     leader = _change(remote, transfer)
@@ -361,7 +361,7 @@ def snapshot_command(ctx: click.Context, remote: Remote, out: Output, members: t
     Exit codes: 0 all have saved their state, 14 some have not. A member that fails does not hold up the others.
     """
 
-    async def save(client: KeyValueClient) -> bool:
+    async def save(client: ClusterClient) -> bool:
         wanted = [await _find(client, each) for each in members] or (await client.members()).members
         responses = await query_members(client, remote)
         return all([await _snapshot(client, each, responses, remote, out) for each in wanted])
@@ -371,7 +371,7 @@ def snapshot_command(ctx: click.Context, remote: Remote, out: Output, members: t
 
 
 async def _snapshot(
-    client: KeyValueClient, member: MemberStatus, responses: Sequence[Response], remote: Remote, out: Output
+    client: ClusterClient, member: MemberStatus, responses: Sequence[Response], remote: Remote, out: Output
 ) -> bool:
     """Make a member take a snapshot, at an address where it has just responded; return whether it has."""
     address = next((each.address for each in responses if each.status and each.status.node_id == member.node_id), None)

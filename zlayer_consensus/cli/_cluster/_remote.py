@@ -9,7 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import attrs
 import click
@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from zope.interface import provider
 
 from ..._util.clock import install_monotonic_clock
-from ...client import DEFAULT_ENDPOINTS, JsonClient, Settings, find_settings
+from ...client import DEFAULT_ENDPOINTS, ClusterClient, JsonClient, Settings, find_settings
 from ...errors import (
     ClusterUnreachable,
     ConsensusError,
@@ -34,16 +34,12 @@ from ...errors import (
     WrongCluster,
     for_python,
 )
-from ...kv import KeyValueClient
 from .._exit import CommandFailed
 from .._options import FILE, NEW_FILE, common_options
 from .._output import Output
 
-if TYPE_CHECKING:
-    pass
-
 _T = TypeVar("_T")
-_Client = TypeVar("_Client", KeyValueClient, JsonClient)
+_Client = TypeVar("_Client", bound=ClusterClient)
 _TIMEOUT = 10.0
 _LONG_TIMEOUT = 300.0
 """The timeout for long operations in seconds, which is also the longest that a node accepts."""
@@ -147,24 +143,18 @@ class Remote(Settings):
         """The timeout in seconds for long operations."""
         return self.timeout or _LONG_TIMEOUT
 
-    def ask(self, action: Callable[[KeyValueClient], Awaitable[_T]]) -> _T:
-        """Run a coroutine function with a client, and return the result.
+    def ask(self, action: Callable[[JsonClient], Awaitable[_T]]) -> _T:
+        """Run a coroutine function with a client of whichever application the cluster runs, and return the result.
 
         :raises CommandFailed: if a request fails. The text says what to do next.
         """
-        return self.ask_with_reactor(lambda client, _reactor: action(client))
+        return self.ask_with(JsonClient, lambda client, _reactor: action(client))
 
-    def ask_with_reactor(self, action: Callable[[KeyValueClient, Any], Awaitable[_T]]) -> _T:
-        """Like :meth:`ask`, but the function gets the reactor, too."""
-        return self._ask(self.client, action)
+    def ask_with(self, kind: type[_Client], action: Callable[[_Client, Any], Awaitable[_T]]) -> _T:
+        """Like :meth:`ask`, with a client of that class. The function gets the reactor, too."""
 
-    def ask_in_json(self, action: Callable[[JsonClient], Awaitable[_T]]) -> _T:
-        """Like :meth:`ask`, with a client of whichever application the cluster runs."""
-        return self._ask(lambda reactor: self._connect(JsonClient, reactor), lambda client, _: action(client))
-
-    def _ask(self, connect: Callable[[Any], _Client], action: Callable[[_Client, Any], Awaitable[_T]]) -> _T:
         async def ask(reactor: Any) -> _T:
-            client = connect(reactor)
+            client = self._connect(kind, reactor)
             try:
                 return await action(client, reactor)
             finally:
@@ -180,14 +170,7 @@ class Remote(Settings):
                 code = _EXIT_CODES.get(error.reason, code)
             raise CommandFailed(f"{error}{self._advice(error)}", code) from error
 
-    def client(self, reactor: Any) -> KeyValueClient:
-        """Return a new client.
-
-        :raises click.UsageError: if an address is invalid.
-        """
-        return self._connect(KeyValueClient, reactor)
-
-    def _connect(self, kind: Callable[..., _T], reactor: Any) -> _T:
+    def _connect(self, kind: type[_Client], reactor: Any) -> _Client:
         try:
             return kind(
                 reactor,
@@ -362,14 +345,14 @@ _TIMEOUT_OPTION = click.option(
 _NAMES = tuple(inspect.signature(find_settings).parameters)
 
 
-def completions(ctx: click.Context, action: Callable[[KeyValueClient], Awaitable[list[str]]]) -> list[CompletionItem]:
+def completions(ctx: click.Context, fetch: Callable[[Remote], list[str]]) -> list[CompletionItem]:
     """Return the shell completions for an argument; none if the cluster does not respond quickly.
 
-    :param action: fetches them from the cluster.
+    :param fetch: fetches them from the cluster.
     """
     try:
         remote = remote_from(_COMPLETION_TIMEOUT, **{name: ctx.params.get(name) for name in _NAMES})
-        return [CompletionItem(each) for each in remote.ask(action)]
+        return [CompletionItem(each) for each in fetch(remote)]
     except (ConsensusError, click.ClickException, OSError):
         return []
 

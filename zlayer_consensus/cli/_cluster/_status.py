@@ -9,8 +9,8 @@ import click
 import msgspec
 from twisted.internet.task import deferLater
 
+from ...client import ClusterClient
 from ...errors import ConsensusError, ExitCode, RequestRefused, WrongCluster
-from ...kv import KeyValueClient
 from ...status import ReleaseStatus, Status
 from .._exit import CommandFailed
 from .._output import Output, printable, size
@@ -49,7 +49,7 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
     """
     code = 0
 
-    async def report(client: KeyValueClient) -> None:
+    async def report(client: ClusterClient) -> None:
         nonlocal code
         responses = await (_all_ready if wait else query_members)(client, remote)
         while watch:
@@ -89,7 +89,7 @@ def _report(responses: Sequence[Response], out: Output, *, clear: bool = False) 
     return first_error(findings)
 
 
-async def _all_ready(client: KeyValueClient, remote: Remote) -> Sequence[Response]:
+async def _all_ready(client: ClusterClient, remote: Remote) -> Sequence[Response]:
     """Wait until all members are ready or unfit, and return their responses. Print what is missing.
 
     Each member has to report that itself: the others may not have noticed yet that it was restarted.

@@ -13,8 +13,8 @@ from typing import Final
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
 
+from ...client import ClusterClient
 from ...errors import ClusterUnreachable, ConsensusError, WrongCluster
-from ...kv import KeyValueClient
 from ...status import MemberReport, Status
 from ._remote import Remote
 
@@ -48,7 +48,7 @@ class Response:
         return self.error is not None and not isinstance(self.error, ClusterUnreachable | WrongCluster)
 
 
-async def query_members(client: KeyValueClient, remote: Remote) -> list[Response]:
+async def query_members(client: ClusterClient, remote: Remote) -> list[Response]:
     """Query the status at the addresses that the user gave, and then at all members that the responses list.
 
     Then ask the best informed member which of them it can reach right now, since its status may be seconds old.
@@ -88,7 +88,7 @@ async def query_members(client: KeyValueClient, remote: Remote) -> list[Response
     return [responses[address] for address in sorted(responses)]
 
 
-async def check_writes(client: KeyValueClient, remote: Remote, responses: Sequence[Response]) -> list[Response]:
+async def check_writes(client: ClusterClient, remote: Remote, responses: Sequence[Response]) -> list[Response]:
     """Make a test write at each member that is ready. Working heartbeats do not prove that writes commit."""
 
     async def check(response: Response) -> Response:
