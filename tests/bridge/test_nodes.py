@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import signal
 import subprocess
 import sys
@@ -33,6 +34,7 @@ from zlayer_consensus.errors import (
     StorageLocked,
     WrongApplication,
 )
+from zlayer_consensus.storage import BackupFile
 
 TIMEOUT = 60.0
 CONFIG = zc.ConsensusConfig(election_timeout_min_ms=500, election_timeout_max_ms=1000, heartbeat_interval_ms=50)
@@ -100,6 +102,40 @@ def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path
                 call()
         with pytest.raises(RuntimeError, match="only once"):
             node.start()
+
+
+def index_of_backup(chunks: list[bytes]) -> int:
+    backup = BackupFile(io.BytesIO(b"".join(chunks)))
+    backup.verify()
+    return backup.end.last.index
+
+
+def test_backup_passes_a_whole_file_to_a_function_in_the_callers_thread(node: blocking.Node) -> None:
+    node.propose("a" * 600_000)
+    written = node.status().last_applied
+    chunks: list[bytes] = []
+
+    def save(chunk: bytes) -> None:
+        assert node.query(Length()) == 1  # which raises in the node's thread
+        chunks.append(chunk)
+
+    assert node.backup(save) == index_of_backup(chunks) >= written
+
+
+def test_backup_fails_if_the_node_stops_meanwhile(node: blocking.Node) -> None:
+    with pytest.raises(zc.NodeStopped):
+        node.backup(lambda _chunk: node.shutdown())
+
+
+def test_backup_of_an_asyncio_node_is_a_whole_file(tmp_path: Path) -> None:
+    chunks: list[bytes] = []
+
+    async def save() -> int:
+        async with aio.Node(1, members(), tmp_path, ITEMS, config=CONFIG) as node:
+            await node.propose("a")
+            return await node.backup(chunks.append)
+
+    assert asyncio.run(save()) == index_of_backup(chunks)
 
 
 def test_shutdown_while_the_node_records_its_cluster_is_no_failure(tmp_path: Path) -> None:

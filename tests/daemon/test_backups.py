@@ -78,13 +78,13 @@ class ScheduledBackupTests(NodeTestCase):
     def test_members_sharing_a_directory_take_each_backup_once(self) -> None:
         taken: list[int] = []
         for node in self.cluster.nodes.values():
-            original = node.backup
+            original = node.serving.open_backup
 
             def backup(original: Any = original, node: ConsensusNode = node) -> Any:
                 taken.append(node.node_id)
                 return original()
 
-            self.patch(node, "backup", backup)
+            self.patch(node.serving, "open_backup", backup)
             self.schedule(node)
         self.cluster.run(50.0, step=0.05)
         self.assertEqual((taken[0], len(taken)), (1, len(self.names())))
@@ -94,12 +94,12 @@ class ScheduledBackupTests(NodeTestCase):
         backups = self.schedule(self.leader)
         self.cluster.run(1.0)
         before = self.names()
-        original = self.leader.backup
-        self.patch(self.leader, "backup", lambda: original().addCallback(self.damaged))
+        original = self.leader.serving.open_backup
+        self.patch(self.leader.serving, "open_backup", lambda: original().addCallback(self.damaged))
         self.cluster.run(90.0, step=0.05)
         self.assertIn("part 0 of the snapshot is damaged", backups.problem)
         self.assertEqual(self.names(), before)
-        self.patch(self.leader, "backup", original)
+        self.patch(self.leader.serving, "open_backup", original)
         self.cluster.run(41.0, step=0.05)
         self.assertEqual((backups.problem, len(self.names())), ("", 2))
 
@@ -153,23 +153,23 @@ class ScheduledBackupTests(NodeTestCase):
 
     @pytest.mark.slow
     def test_hanging_snapshot_is_reported(self) -> None:
-        self.assert_hang_is_reported("a snapshot", self.leader, "backup")
+        self.assert_hang_is_reported("a snapshot", self.leader.serving, "open_backup")
 
     @pytest.mark.slow
     def test_hanging_snapshot_read_is_reported(self) -> None:
-        reader = self.cluster.result(self.leader.backup())
+        reader = self.cluster.result(self.leader.serving.open_backup())
         reader.close()
-        self.assert_hang_is_reported("the disk with the snapshot", type(reader), "read")
+        self.assert_hang_is_reported("the disk with the snapshot", type(reader._reader), "read")
 
     def test_read_only_directory_is_reported_with_a_systemd_hint(self) -> None:
         with mock.patch("os.mkdir", side_effect=OSError(errno.EROFS, "Read-only file system")):
             self.assertIn("ReadWritePaths", self.schedule(self.leader).problem)
 
-    def damaged(self, reader: Any) -> Any:
-        """Make a reader return zeros instead of the snapshot's data."""
-        read = reader.read
-        reader.read = lambda *where: read(*where).addCallback(lambda data: bytes(len(data)))
-        return reader
+    def damaged(self, backup: Any) -> Any:
+        """Make a backup have zeros instead of the snapshot's data."""
+        read = backup._reader.read
+        backup._reader.read = lambda *where: read(*where).addCallback(lambda data: bytes(len(data)))
+        return backup
 
     def test_missing_parent_directory_is_reported_and_not_created(self) -> None:
         """A missing parent may be an unmounted volume, so creating it would put the backups on the wrong disk."""

@@ -22,7 +22,7 @@ from zlayer_consensus.errors import (
     TransferFailed,
 )
 from zlayer_consensus.kv import TYPES, KeyValueMachine
-from zlayer_consensus.node import Applied, Serving
+from zlayer_consensus.node import Applied, BackupReader, Serving
 from zlayer_consensus.node._health._status import members_of
 from zlayer_consensus.raft import (
     AddLearner,
@@ -34,7 +34,7 @@ from zlayer_consensus.raft import (
     ReplaceMember,
 )
 from zlayer_consensus.status import DigestStatus, LogPosition, LoopStatus, MembershipStatus, PeerStatus, Problem, Status
-from zlayer_consensus.storage import ApplyContext
+from zlayer_consensus.storage import ApplyContext, BackupHeader
 
 MAX_PROPOSAL = 1 << 20
 
@@ -79,7 +79,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         self.statuses: dict[int, Status] = {}
         """The status of each reachable member, by id."""
         self.readers: list[Any] = []
-        """The readers that ``backup`` returns, in order."""
+        """The snapshots that ``open_backup`` reads, in order."""
 
     # --- for tests
 
@@ -360,11 +360,16 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
 
         return self._do(act, forward)
 
-    def backup(
+    def open_backup(
         self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[Any]:
         self.calls.append(("backup", timeout, forward, stale))
-        return self._do(lambda: self.readers.pop(0), forward)
+
+        def take() -> BackupReader:
+            reader = self.readers.pop(0)
+            return BackupReader(BackupHeader(self.cluster_id, self.cluster_name, reader.manifest), reader, lambda: None)
+
+        return self._do(take, forward)
 
     def snapshot(self) -> Deferred[LogPosition]:
         self.calls.append(("snapshot",))

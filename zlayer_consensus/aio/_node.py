@@ -10,7 +10,7 @@ from .. import node as twisted
 from .._bridge.methods import Attribute, Proxy, async_method, bind
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._encoding.raft_types import Command, Query, Request, Response, State
-from ..node import Change, ConsensusNode, ProposeOptions
+from ..node import BackupReader, Change, ConsensusNode, ProposeOptions
 from ._calls import Calls
 from ._member_calls import MemberCalls
 
@@ -113,6 +113,27 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
     async def wait_until(self, condition: Any, /, *, timeout: float | None = None) -> Any:
         """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
         return await self._reactor.acall(self._wait_until(condition, timeout))
+
+    async def backup(
+        self,
+        on_chunk: Callable[[bytes], object],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> int:
+        """Save the state of the cluster; see :meth:`zlayer_consensus.node.ConsensusNode.backup`.
+
+        ``on_chunk`` runs in the caller's event loop, so it does not delay the node.
+        """
+        opening = bind(self._target.serving.open_backup, stale=stale, timeout=timeout, forward=forward)
+        backup = await self._reactor.acall(opening, undo=BackupReader.close)
+        try:
+            while chunk := await self._reactor.acall(backup.read):
+                on_chunk(chunk)
+        finally:
+            self._reactor.post(backup.close)
+        return backup.index
 
     def changes(self) -> AsyncIterator[Change[Request, Response]]:
         """Return an iterator over the changes from now on; see :meth:`zlayer_consensus.blocking.Node.changes`."""

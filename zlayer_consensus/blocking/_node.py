@@ -12,7 +12,7 @@ from .._bridge.methods import Proxy, bind, blocking_method
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._bridge.reactor import PrivateReactor
 from .._encoding.raft_types import Command, Query, Request, Response, State
-from ..node import Change, ConsensusNode, ProposeOptions
+from ..node import BackupReader, Change, ConsensusNode, ProposeOptions
 from ._calls import Calls
 from ._member_calls import MemberCalls
 
@@ -130,6 +130,27 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
     def wait_until(self, condition: Any, /, *, timeout: float | None = None) -> Any:
         """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
         return self._reactor.call(self._wait_until(condition, timeout))
+
+    def backup(
+        self,
+        on_chunk: Callable[[bytes], object],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> int:
+        """Save the state of the cluster; see :meth:`zlayer_consensus.node.ConsensusNode.backup`.
+
+        ``on_chunk`` runs in the caller's thread, so it does not delay the node.
+        """
+        opening = bind(self._target.serving.open_backup, stale=stale, timeout=timeout, forward=forward)
+        backup = self._reactor.call(opening, undo=BackupReader.close)
+        try:
+            while chunk := self._reactor.call(backup.read):
+                on_chunk(chunk)
+        finally:
+            self._reactor.post(backup.close)
+        return backup.index
 
     def changes(self) -> Iterator[Change[Request, Response]]:
         """Return an iterator over copies of the changes of this node's state from now on, in log order, for one reader.

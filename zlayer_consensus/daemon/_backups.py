@@ -1,4 +1,4 @@
-"""Backups: copies a node's snapshot into a file or to a client, on request or on a schedule."""
+"""Saves a node's backups in a directory, on a schedule."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import errno
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime
-from hashlib import sha256
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -20,11 +19,9 @@ from .._util.sync import sync_file
 from ..errors import ConsensusError, ExitCode
 from ..node import ConsensusNode, Found, ProblemKind
 from ..status import BackupStatus, Status
-from ..storage import BackupDamage, BackupFile, BackupHeader, IExecutor, RealFileSystem, encode_backup_head
+from ..storage import BackupDamage, BackupFile, IExecutor, RealFileSystem
 
 _T = TypeVar("_T")
-_CHUNK_BYTES: Final = 256 << 10
-"""Bytes that are read and written at a time. No more of a backup is in memory."""
 _CHECK_SECONDS: Final = 10.0
 """How often a node checks whether a backup is due, and the initial delay before a retry."""
 _MAX_SKIPPED: Final = 63
@@ -47,24 +44,6 @@ BACKUP_FAILED: Final = ProblemKind(
 )
 
 _log = Logger("zlayer_consensus.daemon")
-
-
-async def copy_backup(
-    header: BackupHeader, read: Callable[[int, int, int], Awaitable[bytes]], write: Callable[[bytes], Awaitable[object]]
-) -> None:
-    """Write a whole backup, one chunk at a time.
-
-    :param read: reads the snapshot, like :meth:`ISnapshotReader.read`.
-    """
-    head = encode_backup_head(header)
-    digest = sha256(head)
-    await write(head)
-    for part, (size, _) in enumerate(header.parts):
-        for offset in range(0, size, _CHUNK_BYTES):
-            data = await read(part, offset, min(_CHUNK_BYTES, size - offset))
-            digest.update(data)
-            await write(data)
-    await write(digest.digest())
 
 
 class ScheduledBackups:
@@ -196,22 +175,15 @@ class ScheduledBackups:
         :param suffix: the suffix of the file name until the backup is complete. It is unique to this member.
         """
         path = os.path.join(self._config.directory, name)
-        reader = await self._step("a snapshot", self._node.backup())
-
-        def read(part: int, offset: int, size: int) -> Awaitable[bytes]:
-            return self._step("the disk with the snapshot", reader.read(part, offset, size))
-
-        try:
-            await self._run(self._make_room, suffix, reader.manifest.size, self._node.metrics().needed_bytes)
+        with closing(await self._step("a snapshot", self._node.serving.open_backup())) as backup:
+            await self._run(self._make_room, suffix, backup.size, self._node.metrics().needed_bytes)
             file = await self._run(_NewFile, path, path + suffix)
             try:
-                header = BackupHeader(self._node.cluster_id, self._node.cluster_name, reader.manifest)
-                await copy_backup(header, read, lambda data: self._run(file.write, data))
+                while data := await self._step("the disk with the snapshot", Deferred.fromCoroutine(backup.read())):
+                    await self._run(file.write, data)
                 size = await self._run(file.publish)
             finally:
                 await self._run(file.close)
-        finally:
-            reader.close()
         _log.info("{path} is a new backup of {size:,} bytes", path=path, size=size)
 
     # These methods block, and run on the executor, so they must not call the node.

@@ -18,6 +18,7 @@ from ._problems import ProblemKind as ProblemKind
 from ._problems import BACKGROUND_FAILED as BACKGROUND_FAILED
 from ._replies import describe as describe
 from ._replies import call_failed as call_failed
+from ._backup import BackupReader as BackupReader
 from ._serving import Serving as Serving
 from ._state._recovery import recover as recover
 from ._state._sessions import decode_registration as decode_registration

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import closing
 from functools import partial
 from typing import Any, Literal, cast
 
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 
 from .._member_calls import MemberCalls, check_member, check_role
 from .._util.timeouts import check_timeout
@@ -15,13 +17,12 @@ from ..errors import (
 )
 from ..raft import EntryKind, Membership, NewEntry
 from ..status import LogPosition, MembershipStatus
-from ..storage import ISnapshotReader
 from ._health._status import members_of
 from ._members import _operations as ops
 from ._members._admin import membership_of
 from ._parts import Parts
-from ._reading import Reading
 from ._runtime import Runtime
+from ._serving import Serving
 from ._wait import wait_at_most
 
 _CHECK_BYTES = 16 << 10
@@ -32,7 +33,7 @@ class Administration(MemberCalls):
     """A base of ``ConsensusNode``. A follower forwards changes to the leader, unless ``forward`` is False."""
 
     _runtime: Runtime
-    _reading: Reading
+    serving: Serving
 
     def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
         """See :meth:`MemberCalls.members <zlayer_consensus.MemberCalls.members>`."""
@@ -229,12 +230,16 @@ class Administration(MemberCalls):
         return self._runtime.task(trigger)
 
     def backup(
-        self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None
-    ) -> Deferred[ISnapshotReader]:
-        """Take a snapshot on this node that includes every write acknowledged before this call.
+        self,
+        on_chunk: Callable[[bytes], object],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[int]:
+        """Save the state of the cluster, with every write that was acknowledged before; fires with its log index.
 
-        Fires with a reader of the snapshot. The caller must close the reader; the snapshot is kept until then.
-
+        :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes. It must not block.
         :param stale: whether to save all entries that this node knows to be committed, without asking the
             leader. The latest writes may be missing.
         :param timeout: seconds to wait for the leader's read index. There is no limit for the snapshot itself.
@@ -242,18 +247,15 @@ class Administration(MemberCalls):
         :raises NotLeader: also if this node has no state yet, because no leader has ever sent it any.
         :raises StorageFull: if there is no space for a snapshot.
         """
-        return self._runtime.task(lambda parts: self._backup(parts, timeout, forward, stale))
 
-    async def _backup(self, parts: Parts, timeout: float | None, forward: bool | None, stale: bool) -> ISnapshotReader:
-        if not stale:
-            # Once the read index is applied here, a snapshot includes every acknowledged write.
-            await self._reading.read(None, timeout, False, forward)
-        else:
-            if not parts.core.commit_index:
-                raise parts.book.not_leader()
-            await parts.applier.when_applied(parts.core.commit_index)
-        await parts.snapshots.request()
-        return self._runtime.store.reader()
+        async def copy(_parts: Parts) -> int:
+            with closing(await self.serving.open_backup(stale=stale, timeout=timeout, forward=forward)) as backup:
+                while chunk := await backup.read():
+                    on_chunk(chunk)
+                    await deferLater(self._runtime.clock, 0)  # a store in memory never makes this loop wait
+                return backup.index
+
+        return self._runtime.task(copy)
 
     def check_writes(self, *, timeout: float | None = None) -> Deferred[int]:
         """Check that writes through this node work; fires with the index of an entry that has gone through the log.

@@ -18,7 +18,10 @@ from ..errors import (
 from ..network import Event
 from ..raft import Member, Membership
 from ..status import Status
+from ..storage import BackupHeader
+from ._backup import BackupReader
 from ._commands._proposal import Applied, Proposal, ProposeOptions
+from ._parts import Parts
 from ._problems import Check
 from ._reading import Reading
 from ._runtime import Runtime
@@ -30,6 +33,18 @@ class _Node(Protocol):
     @property
     def propose_with_index(self) -> Callable[..., Deferred[Applied[Any]]]:
         """See :meth:`ConsensusNode.propose_with_index`."""
+
+    @property
+    def node_id(self) -> int:
+        """See :attr:`ConsensusNode.node_id`."""
+
+    @property
+    def cluster_id(self) -> bytes:
+        """See :attr:`ConsensusNode.cluster_id`."""
+
+    @property
+    def cluster_name(self) -> str:
+        """See :attr:`ConsensusNode.cluster_name`."""
 
 
 class Serving:
@@ -50,6 +65,26 @@ class Serving:
         if isinstance(waiting, Proposal):
             waiting.codec = None
         return waiting
+
+    def open_backup(
+        self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[BackupReader]:
+        """Like :meth:`ConsensusNode.backup`, but the caller reads the backup at its own pace, and must close it."""
+
+        async def take(parts: Parts) -> BackupReader:
+            if not stale:
+                # Once the read index is applied here, a snapshot includes every acknowledged write.
+                await self._reading.read(None, timeout, False, forward)
+            else:
+                if not parts.core.commit_index:
+                    raise parts.book.not_leader()
+                await parts.applier.when_applied(parts.core.commit_index)
+            await parts.snapshots.request()
+            node, reader = self._node, self._runtime.store.reader()
+            header = BackupHeader(node.cluster_id, node.cluster_name, reader.manifest, node.node_id if stale else None)
+            return BackupReader(header, reader, self._runtime.lifecycle.check_running)
+
+        return self._runtime.task(take)
 
     def session_owner(
         self, session: int, *, timeout: float | None = None, forward: bool | None = None

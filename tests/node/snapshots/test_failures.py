@@ -71,7 +71,7 @@ class UnserializableStateTests(SynchronousTestCase):
 
     def test_snapshot_and_backup_errors_name_path_of_bad_value(self) -> None:
         for node in self.cluster.nodes.values():
-            for waiting in (node.snapshot(), node.backup()):
+            for waiting in (node.snapshot(), node.backup(self.fail)):
                 self.assertIn(self.PATH, str(self.cluster.error(waiting, SnapshotFailed)))
         self.assertFalse(self.leader.metrics().stopped)
 

@@ -7,6 +7,7 @@ import itertools
 import random
 from hashlib import sha256
 from typing import Any
+from unittest import mock
 
 import pytest
 from treq.testing import StubTreq
@@ -29,9 +30,9 @@ from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._http import Outflow
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull
-from zlayer_consensus.node import InitialMember, encode_members
+from zlayer_consensus.node import BackupReader, ConsensusNode, InitialMember, encode_members, without_sessions
 from zlayer_consensus.node._state._recovery import recover
-from zlayer_consensus.node._state._sessions import SessionLoader, SessionTable
+from zlayer_consensus.node._state._sessions import SessionTable
 from zlayer_consensus.raft import HardState, LogId
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor, MemStateMachine
 from zlayer_consensus.storage._offline.backup import _HEAD, BackupDamage, BackupFile
@@ -240,16 +241,11 @@ class BackupResponseTests(ApiTestCase):
         self.assert_error(self.request("GET", "/v1/backup?consistency=lease"), 400, "lease_reads_refused")
         self.assert_error(self.request("GET", "/v1/backup?force=yes"), 400, "unknown_option")
 
-    def test_stale_backup_records_which_node_it_came_from(self) -> None:
-        for option, linearizable, stale_of in (
-            ("stale=yes", False, self.node.node_id),
-            ("consistency=stale", False, self.node.node_id),
-            ("consistency=linearizable", True, None),
-        ):
+    def test_both_options_for_a_stale_backup_are_passed_to_the_node(self) -> None:
+        for option, stale in (("stale=yes", True), ("consistency=stale", True), ("consistency=linearizable", False)):
             self.node.readers = [self.parts]
-            backup = BackupFile(io.BytesIO(self.request("GET", f"/v1/backup?{option}").body))
-            self.assertEqual(("backup", None, None, not linearizable), self.node.calls[-1])
-            self.assertEqual(stale_of, backup.header.stale_of)
+            self.request("GET", f"/v1/backup?{option}")
+            self.assertEqual(("backup", None, None, stale), self.node.calls[-1])
 
     def test_failure_before_streaming_gives_an_ordinary_error_response(self) -> None:
         for failure, status, code in (
@@ -361,23 +357,32 @@ class OutflowTests(SynchronousTestCase):
 
 
 class NodeBackupTests(NodeTestCase):
+    def backup_of(self, node: ConsensusNode, stale: bool = False) -> BackupFile:
+        file = io.BytesIO()
+        index = self.cluster.result(node.backup(file.write, stale=stale))
+        file.seek(0)
+        backup = BackupFile(file)
+        backup.verify()
+        self.assertEqual((backup.end.last.index, backup.header.stale_of), (index, node.node_id if stale else None))
+        return backup
+
+    def test_exception_of_the_callback_fails_the_backup_and_releases_its_snapshot(self) -> None:
+        with mock.patch.object(BackupReader, "close", autospec=True, side_effect=BackupReader.close) as close:
+            self.cluster.error(self.leader.backup(lambda _chunk: 1 / 0), ZeroDivisionError)
+        close.assert_called_once()
+        self.backup_of(self.leader)
+
     def test_backup_contains_exactly_the_writes_acknowledged_before_it(self) -> None:
         """A backup from the leader or a follower has the write before the request, but not one after it."""
         for node in (self.leader, self.follower):
             self.cluster.result(self.leader.propose(["set", "key", node.node_id]))
             before = self.leader.metrics().commit_index
-            reader = self.cluster.result(node.backup())
-            self.assertGreaterEqual(reader.manifest.point.last.index, before)
-            self.assertEqual(frozenset({1, 2, 3}), reader.manifest.point.membership.voters)
+            backup = self.backup_of(node)
+            self.assertGreaterEqual(backup.end.last.index, before)
+            self.assertEqual(frozenset({1, 2, 3}), backup.end.membership.voters)
             self.cluster.result(self.leader.propose(["set", "key", 0]))
             restored: Any = MemStateMachine({}, lambda _state, _command: None)
-            sessions, chunks = SessionLoader(), []
-            while (chunk := self.cluster.result(reader.next_chunk())) is not None:
-                if sessions.done:
-                    chunks.append(chunk)
-                else:
-                    sessions.feed(chunk)
-            reader.close()
+            chunks = list(without_sessions(backup.snapshot_chunks()))
             self.successResultOf(restore_snapshot(restored.machine, chunks))
             self.assertEqual(node.node_id, restored.machine.state["key"])
 
@@ -390,18 +395,18 @@ class NodeBackupTests(NodeTestCase):
                 cluster.crash(node.node_id)
         cluster.run(10.0)
         for forward in (True, False):
-            self.assertEqual("not_leader", cluster.error(self.leader.backup(timeout=1.0, forward=forward)).code)
+            self.assertEqual(
+                "not_leader", cluster.error(self.leader.backup(self.fail, timeout=1.0, forward=forward)).code
+            )
         uncommitted = self.leader.propose(["set", "key", 2])
-        reader = cluster.result(self.leader.backup(stale=True))
-        self.assertEqual(self.leader.metrics().commit_index, reader.manifest.point.last.index)
-        reader.close()
+        self.assertEqual(self.leader.metrics().commit_index, self.backup_of(self.leader, stale=True).end.last.index)
         cluster.error(uncommitted)
 
     def test_node_without_a_cluster_refuses_a_backup(self) -> None:
         """The node is still waiting for the cluster to be bootstrapped, or to be added to it."""
         node = self.cluster.make(9)
         self.cluster.run(1.0)
-        self.assertEqual("not_leader", self.cluster.error(node.backup(stale=True)).code)
+        self.assertEqual("not_leader", self.cluster.error(node.backup(self.fail, stale=True)).code)
 
     def test_real_node_serves_a_valid_backup_over_http(self) -> None:
         http: Any = StubTreq(client_resource(self.leader, self.leader.machine, self.cluster.clock))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any
 
 from twisted.internet.defer import CancelledError
@@ -12,9 +13,7 @@ from ..._http import READ_OPTIONS, Options, Outflow, Policy
 from ..._util.admission import RequestKind
 from ..._util.rights import Right
 from ...errors import Overloaded
-from ...node import ConsensusNode
-from ...storage import BACKUP_DIGEST_BYTES, BackupHeader, ISnapshotReader, encode_backup_head
-from .._backups import copy_backup
+from ...node import BackupReader, ConsensusNode
 from ._access import principal_of
 from ._routes import route
 
@@ -44,25 +43,21 @@ class BackupApi:
             raise Overloaded("backups", 1)
         self._served.add(client)
         try:
-            reader = await self._node.backup(stale=stale, timeout=options.timeout, forward=options.forward)
-            try:
-                await self._send(request, reader, self._node.node_id if stale else None)
-            finally:
-                reader.close()
+            opening = self._node.serving.open_backup(stale=stale, **options.keywords)
+            with closing(await opening) as backup:
+                await self._send(request, backup)
         finally:
             self._served.remove(client)
         return b""
 
-    async def _send(self, request: Any, reader: ISnapshotReader, stale_of: int | None) -> None:
-        manifest = reader.manifest
-        header = BackupHeader(self._node.cluster_id, self._node.cluster_name, manifest, stale_of)
-        size = len(encode_backup_head(header)) + manifest.size + BACKUP_DIGEST_BYTES
+    async def _send(self, request: Any, backup: BackupReader) -> None:
         request.setHeader(b"content-type", b"application/octet-stream")
-        request.setHeader(b"content-length", b"%d" % size)
-        request.setHeader(b"x-zlayer-index", b"%d" % manifest.point.last.index)
+        request.setHeader(b"content-length", b"%d" % backup.size)
+        request.setHeader(b"x-zlayer-index", b"%d" % backup.index)
         outflow = Outflow(request, self._clock)
         try:
-            await copy_backup(header, reader.read, outflow.write)
+            while data := await backup.read():
+                await outflow.write(data)
         except CancelledError:  # the client has disconnected
             raise
         except Exception as error:
