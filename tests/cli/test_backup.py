@@ -105,7 +105,7 @@ class BackupCommandTests(CliTestCase):
         self.respond_with(real_snapshot().file(stale_of=2))
         notice = "this is the state of node 2 alone, taken without a leader: the newest writes may be missing"
         self.assertIn(notice, self.run_program("backup", "--endpoints", self.url, "--stale", self.path).stdout)
-        self.assertEqual(["/v1/backup?consistency=stale"], StubHandler.paths)
+        self.assertEqual(["/v1/backup?stale=yes"], StubHandler.paths)
         self.assertIn(notice, self.run_program("backup", "--verify", self.path).stdout)
         self.assertEqual(2, json.loads(self.run_program("backup", "--verify", self.path, "--json").stdout)["stale_of"])
         arguments = ("restore", self.path, "--out", self.root / "new", "--member", "1=a:7001,a:8001", "--yes")

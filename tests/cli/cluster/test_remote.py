@@ -36,7 +36,7 @@ from zlayer_consensus.cli._exit import exit_codes
 from zlayer_consensus.client import DEFAULT_ENDPOINTS
 from zlayer_consensus.client._settings import settings_from_environment
 from zlayer_consensus.daemon._config._parser import load_config
-from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused, RequestRefused
+from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
 from zlayer_consensus.kv import KeyValueClient, Revoke, encode
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.status import DigestStatus, LogPosition, Problem, ReleaseStatus, Status
@@ -451,11 +451,6 @@ class ClusterCommandTests(RemoteTestCase):
     def test_member_add_accepts_a_valid_node_name_and_rejects_an_invalid_one(self) -> None:
         self.assertRegex(self.run_program("member", "add", "node-4", "10.0.0.4:7000").stdout, "(?m)^4   node-4  voter")
         self.assertIn("letters, digits", self.run_program("member", "add", "a/b", "10.0.0.5:7000", exit_code=2).stderr)
-
-    def test_bootstrap_says_which_version_it_needs_if_the_node_lacks_the_route(self) -> None:
-        refusal = RequestRefused("not_found", "there is no such path")
-        with patch.object(KeyValueClient, "create_cluster", return_value=fail(refusal)):
-            self.assertIn("0.3.0 or later", self.run_program("bootstrap", exit_code=ExitCode.CONFIGURATION).output)
 
     def test_member_changes_fail_at_once_without_a_majority(self) -> None:
         """They would otherwise wait for minutes."""

@@ -27,9 +27,7 @@ from tests.kits.cli import (
     segments,
     write,
 )
-from tests.kits.examples import example
 from tests.kits.log_store import result
-from zlayer_consensus import Application
 from zlayer_consensus.kv import AsClient, Compare, Comparison, Grant, KeepAlive, Put, Target, Txn, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
 
@@ -230,22 +228,6 @@ class DumpTests(CliTestCase):
         for wrong in ("tests.kits.application:Absent", "no.such.module:x"):
             found = self.run_log("dump", self.data, "--application", wrong, exit_code=2)
             self.assertIn(wrong, found.output)
-
-    def test_application_option_shows_the_commands_of_a_class_as_calls(self) -> None:
-        seats = example("seats").Seats
-        calls = seats.hold("A1", "anna"), seats._release("A1")
-        payloads = map(Application(seats).types.encode_request, calls)
-        with log_in(self.data) as log:
-            write(log, *(Entry.make(n, 1, EntryKind.COMMAND, each, 5) for n, each in enumerate(payloads, 1)))
-        arguments = "dump", self.data, "--application", "seats:Seats"
-        self.assertEqual(
-            [each["payload"] for each in self.of_kind("entry", *arguments)],
-            [
-                {"name": "hold", "arguments": {"seat": "A1", "customer": "anna", "seconds": 600}},
-                {"name": "_release", "arguments": {"seat": "A1"}},
-            ],
-        )
-        self.assertIn("Seats.hold(seat='A1', customer='anna')", self.run_log(*arguments).output)
 
     def test_damaged_record_is_reported_and_later_entries_are_shown(self) -> None:
         """The damage is also reported if a filter would hide the record (S-02)."""

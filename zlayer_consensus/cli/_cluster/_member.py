@@ -13,7 +13,7 @@ from twisted.internet.task import LoopingCall, deferLater
 
 from ..._util.addresses import address_rule, name_rule
 from ...client import ClusterClient
-from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused, RequestRefused
+from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused
 from ...status import MembershipStatus, MemberStatus
 from .._exit import CommandFailed
 from .._options import YES
@@ -183,13 +183,7 @@ def bootstrap_command(remote: Remote, out: Output) -> None:
 
     async def create(client: ClusterClient) -> str:
         timeout = min(_STARTUP_TIMEOUT, remote.long_timeout)
-        try:
-            return await _once_it_responds(client, lambda: client.create_cluster(timeout=timeout), remote, out)
-        except RequestRefused as error:
-            if error.reason != "not_found":
-                raise
-            problem = "the node does not know this command; it needs version 0.3.0 or later"
-            raise CommandFailed(problem, ExitCode.CONFIGURATION) from error
+        return await _once_it_responds(client, lambda: client.create_cluster(timeout=timeout), remote, out)
 
     cluster_id = remote.ask(create)
     out.put("bootstrap", {"cluster_id": cluster_id}, f"cluster {cluster_id} {out.good('is created')}")

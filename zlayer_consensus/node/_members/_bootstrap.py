@@ -62,9 +62,7 @@ _NO_CLUSTER = Outside(
     "if the cluster is new: zconsensus bootstrap; otherwise start the other members, mount the volumes, or restore a "
     "backup",
 )
-_NOT_WAITING = (
-    "does not wait for this command: it is still starting, or needs existing = true, no join, and 0.3.0 or later"
-)
+_NOT_WAITING = "does not wait for this command: it is still starting, or needs existing = true and no join"
 _RETRY_FROM = 0.1
 _RETRY_TO = 1.0
 _FIRST_LOG_AFTER = 3.0
