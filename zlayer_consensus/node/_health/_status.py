@@ -15,9 +15,13 @@ from ...network import MAX_STATUS_BYTES, Event, StatusReply, StatusRequest
 from ...status import MemberStatus, Status
 from .._context import NodeContext, Part
 from .._members._peers import Peers
+from .._problems import BACKGROUND_FAILED
 
 _TIMEOUT: Final = 2.0
 """Seconds to wait for the status of a member."""
+_SENT_AS: Final = "task_failed"
+"""The name of ``background_failed`` between members. Only by this name does a member of 0.3.0 know to hide the text of
+the exception from clients that may not read."""
 
 
 class StatusReports(Part):
@@ -43,15 +47,22 @@ class StatusReports(Part):
         It then fits into one packet, and so still arrives over a link that drops large ones, to say what is wrong.
         """
         status = msgspec.structs.replace(self._metrics(), members=(), calls={}, methods={}, tasks={})
+        status = _renamed(status, BACKGROUND_FAILED.name, _SENT_AS)
         return StatusReply(zlib.compress(msgspec.json.encode(status)), self._node.events.since(request.since_ms))
 
 
 def _decode(reply: Any) -> tuple[Status, tuple[Event, ...]]:
     try:
         text = zlib.decompressobj().decompress(reply.status, MAX_STATUS_BYTES)
-        return msgspec.json.decode(text, type=Status), reply.events
+        return _renamed(msgspec.json.decode(text, type=Status), _SENT_AS, BACKGROUND_FAILED.name), reply.events
     except (zlib.error, ValueError, RecursionError) as error:
         raise InvalidMessage(f"the status is not valid: {error}") from None
+
+
+def _renamed(status: Status, old: str, new: str) -> Status:
+    """Return a status in which a kind of problem has another name."""
+    problems = (msgspec.structs.replace(each, kind=new) if each.kind == old else each for each in status.problems)
+    return msgspec.structs.replace(status, problems=tuple(problems))
 
 
 def members_of(membership: raft.Membership) -> tuple[MemberStatus, ...]:
