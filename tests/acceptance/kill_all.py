@@ -59,10 +59,9 @@ class KillAll:
             await self._read_all(node_id)
         index, digest = await harness.wait_for_agreement()
         status = await harness.monitor.status(harness.running[0])
-        if status["application_status"]["store"]["revision"] != 1 + len(self._registers) or status[
-            "application_status"
-        ]["store"]["keys"] != len(self._registers):
-            raise Violation(f"{len(self._registers)} keys were written once each, but the store is {status['store']}")
+        store = status["application_status"]["store"]
+        if store["revision"] != 1 + len(self._registers) or store["keys"] != len(self._registers):
+            raise Violation(f"{len(self._registers)} keys were written once each, but the store is {store}")
         harness.check_logs()
         retries = sum(writer.retries for writer in self._writers)
         harness.report(f"{self._acknowledged} writes in {duration:.0f} s, {retries} retries; {digest} at index {index}")
