@@ -5,18 +5,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred
-from zope.interface import Interface
 
 from ..._encoding.typed import Codec
 from ...errors import ConsensusError, DomainError
 from ...raft import Entry, NewEntry
+from .._context import Part
 from .._state_changes import Change
 from ._proposal import Proposal
 from ._queries import QueryCall
+from ._timers import Timers
 
 
 class Outcome(NamedTuple):
@@ -38,27 +40,18 @@ class Outcome(NamedTuple):
     seconds: float = 0.0
 
 
-class ICommandProcessor(Interface):
+class CommandProcessor(Part, ABC):
     """Executes the commands, queries and timers of an application. All methods are called on the reactor's thread."""
 
-    # Commands
+    timers: Timers | None = None
+    """Appends the entries for timers, if the application can have any."""
 
-    def check(command: Any, entry: NewEntry) -> None:
-        """Check a command at the member at which it is proposed.
-
-        :raises ConsensusError: if it is refused.
-        """
-
-    def append(batch: list[Proposal]) -> None:
+    @abstractmethod
+    def append(self, batch: list[Proposal]) -> None:
         """Take over proposals at the leader, and refuse them or pass them on to ``AppendedProposals``, in order."""
 
-    def take_back() -> Sequence[Proposal]:
-        """Remove and return the proposals that were not passed on. None of them has done anything."""
-
-    def own_error(error: DomainError) -> ConsensusError:
-        """Return the refusal of a command as the node's own program gets it."""
-
-    def apply(entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
+    @abstractmethod
+    def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
         """Apply the committed entry at a position, and any number of those after it; return their outcomes in order.
 
         Each entry counts as applied before the next outcome is taken. A Deferred ends the slice. Until it fires,
@@ -67,64 +60,78 @@ class ICommandProcessor(Interface):
         :raises ConsensusError: if the node has to stop.
         """
 
-    # Reads
-
-    def may_read() -> bool:
-        """Return whether code of the application may read the state now.
-
-        :raises MemberUnfit: if waiting would not help.
-        """
-
-    def read(function: Callable[[Any], Any]) -> Any:
+    @abstractmethod
+    def read(self, function: Callable[[Any], Any]) -> Any:
         """Return the result of a function of the present state; see ``ConsensusNode.read_state``."""
 
-    def answer(call: QueryCall) -> Deferred[Any]:
+    @abstractmethod
+    def answer(self, call: QueryCall) -> Deferred[Any]:
         """Answer a query from the present state or a later one; see ``ConsensusNode.query``."""
 
-    # Snapshots and digests
-
-    def snapshot(paused: Callable[[float], object]) -> Iterator[Any]:
+    @abstractmethod
+    def snapshot(self, paused: Callable[[float], object]) -> Iterator[Any]:
         """Return the chunks of the present state, as ``IStateMachine.snapshot`` does.
 
         :param paused: is called with the seconds for which nothing could be applied, if there were any.
         """
 
-    def why_no_snapshot() -> str:
-        """Return why the state does not correspond to the applied index, or an empty string."""
-
-    def restored() -> None:
-        """Note that a leader's snapshot has replaced the state."""
-
-    def digest() -> object:
+    @abstractmethod
+    def digest(self) -> object:
         """Return the digest of the present state, as ``IStateDigest.state_digest`` does."""
 
-    def explain(one: bytes, other: bytes) -> str:
+    # The other methods are optional.
+
+    def check(self, command: Any, entry: NewEntry) -> None:
+        """Raise a ``ConsensusError`` to refuse a command at the member at which it is proposed."""
+
+    def take_back(self) -> Sequence[Proposal]:
+        """Remove and return the proposals that were not passed on. None of them has done anything."""
+        return ()
+
+    def own_error(self, error: DomainError) -> ConsensusError:
+        """Return the refusal of a command as the node's own program gets it."""
+        return error
+
+    def may_read(self) -> bool:
+        """Return whether code of the application may read the state now. Raise ``MemberUnfit`` if it never may."""
+        return True
+
+    def why_no_snapshot(self) -> str:
+        """Return why the state does not correspond to the applied index, or an empty string."""
+        return ""
+
+    def explain(self, one: bytes, other: bytes) -> str:
         """Name the parts of the state in which two digests differ; an empty string if that is not known."""
+        return ""
 
-    # The status
-
-    def why_not_ready() -> str:
+    def why_not_ready(self) -> str:
         """Return why the application does not work at this node yet, or an empty string. Anybody may read it."""
+        return ""
 
-    def is_final() -> bool:
+    def is_final(self) -> bool:
         """Return whether a call that this member's code does not know is unknown to the whole cluster."""
+        return True
 
-    def status() -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         """Return the fields of ``Status`` that only this kind of application has."""
+        return {}
 
-    # The node's life
-
-    def start() -> None:
+    def start(self) -> None:
         """Start the regular checks."""
 
-    def update() -> None:
-        """Start or end the leader's work, such as timers. Called after entries were applied, or the role changed."""
+    def update(self) -> None:
+        """Start or end the leader's work. Called after entries were applied, and after a change of the role."""
+        if self.timers is not None:
+            self.timers.update()
 
-    def member_restarted(node_id: int) -> None:
+    def restored(self) -> None:
+        """Note that a leader's snapshot has replaced the state."""
+
+    def member_restarted(self, node_id: int) -> None:
         """Note that another member has started again, perhaps with other code."""
 
-    def leave() -> Awaitable[None]:
+    async def leave(self) -> None:
         """Prepare a clean stop, within a few seconds. Leadership is handed over afterwards."""
 
-    def stop() -> None:
+    def stop(self) -> None:
         """End all work, and fail the queries. ``Proposals`` then takes the commands back."""

@@ -11,7 +11,7 @@ from .._deadlines import Deadlines
 from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
 from ._batch_timer import BatchTimer
 from ._forwarder import Forwarder
-from ._processor import ICommandProcessor
+from ._processor import CommandProcessor
 from ._proposal import Proposal, ProposalCounts
 
 
@@ -28,7 +28,7 @@ class Proposals(Part):
         core: RaftCore,
         deadlines: Deadlines,
         space: Space,
-        processor: ICommandProcessor,
+        processor: CommandProcessor,
         forwards: Forwarder,
     ) -> None:
         super().__init__(node)

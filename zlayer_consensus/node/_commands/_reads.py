@@ -19,7 +19,7 @@ from .._members._address_book import AddressBook
 from .._state._applied import AppliedState
 from .._state._space import Space
 from ._applier import Applier
-from ._processor import ICommandProcessor
+from ._processor import CommandProcessor
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ class Reads(Part):
         book: AddressBook,
         space: Space,
         applier: Applier,
-        processor: ICommandProcessor,
+        processor: CommandProcessor,
     ) -> None:
         super().__init__(node)
         self._budget = node.budget

@@ -15,14 +15,11 @@ from ...errors import CallFailed, ConsensusError, DomainError, InvariantBroken, 
 from ...raft import Entry, EntryKind
 from ...status import Status
 from ...storage import ApplyContext
-from .._commands._method_counts import MethodCounts
 from .._commands._processor import Outcome
 from .._context import NodeContext, Part
-from .._members._address_book import AddressBook
-from .._observers import Observers
+from .._parts import Parts
 from .._problems import Found
 from .._replies import KeptReply, open_reply
-from .._state._applied import AppliedState
 from .._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
 from ._entry import Evaluated, EvaluatedKind, next_checksum
 from ._interfaces import ChangesDiffer, IEvaluatingMachine
@@ -62,22 +59,17 @@ class ChangeApplier(Part):
     def __init__(
         self,
         node: NodeContext,
-        state: AppliedState,
+        parts: Parts,
         machine: IEvaluatingMachine,
         types: RaftTypes,
-        book: AddressBook,
-        counts: MethodCounts,
-        observers: Observers,
         voided: Callable[[], object],
         unfit: Callable[[str], object],
     ) -> None:
         super().__init__(node)
-        self._state = state
+        self._state, self._book, self._counts = parts.applied, parts.book, parts.counts
         self._machine = machine
         self._types = types
-        self._book = book
-        self._counts = counts
-        self._subscribers = observers.subscribers
+        self._subscribers = parts.observers.subscribers
         self._voided = voided
         self._unfit = unfit
         self.parts: list[bytes] = []
@@ -85,7 +77,7 @@ class ChangeApplier(Part):
         self._problems.add_check(self._find_problems)
 
     def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
-        """See :meth:`ICommandProcessor.apply`."""
+        """See :meth:`CommandProcessor.apply`."""
         state, started = self._state, self._clock.seconds()
         if entries[first].kind != EntryKind.COMMAND:
             if entries[first].term != state.term:

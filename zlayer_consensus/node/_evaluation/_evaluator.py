@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from traceback import FrameSummary
 from typing import Final, NamedTuple
@@ -11,18 +11,15 @@ from typing import Final, NamedTuple
 from ..._encoding.method_calls import OWN_PREFIX, method_in
 from ..._encoding.raft_types import RaftTypes
 from ...errors import ConsensusError, ConversionError, DomainError, InvalidMessage, UnknownCall
-from ...raft import NO_LOG, LogId, NewEntry, RaftCore
+from ...raft import NO_LOG, LogId, NewEntry
 from ...storage import ApplyContext
 from .._clock import Timer
-from .._commands._appended import AppendedProposals
-from .._commands._command_check import CommandCheck
-from .._commands._method_counts import MethodCounts
 from .._commands._proposal import Proposal
 from .._commands._runner import Job, Runner, still_running_error, time_limit_error
 from .._context import NodeContext, Part
+from .._parts import Parts
 from .._replies import describe
-from .._state._applied import AppliedState
-from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
+from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
 from ._batch import Batch, Done
 from ._entry import Evaluated, EvaluatedKind, next_checksum
@@ -47,36 +44,18 @@ class _Pending(NamedTuple):
 
 
 class Evaluator(Part):
-    """Takes the commands that ``Proposals`` would append, and passes them on to ``AppendedProposals``.
-
-    :param give_back: has ``Proposals`` call :meth:`take_back` soon.
-    """
+    """Takes the commands that ``Proposals`` would append, and passes them on to ``AppendedProposals``."""
 
     def __init__(
-        self,
-        node: NodeContext,
-        core: RaftCore,
-        state: AppliedState,
-        machine: IEvaluatingMachine,
-        types: RaftTypes,
-        space: Space,
-        appended: AppendedProposals,
-        command_check: CommandCheck,
-        counts: MethodCounts,
-        releases: Releases,
-        give_back: Callable[[], object],
+        self, node: NodeContext, parts: Parts, machine: IEvaluatingMachine, types: RaftTypes, releases: Releases
     ) -> None:
         super().__init__(node)
-        self._core = core
-        self._state = state
+        self._core, self._state, self._space = parts.core, parts.applied, parts.space
+        self._appended, self._command_check, self._counts = parts.appended, parts.command_check, parts.counts
         self._machine = machine
         self._types = types
-        self._space = space
-        self._appended = appended
-        self._command_check = command_check
-        self._counts = counts
         self._releases = releases
-        self._give_back = give_back
+        self._give_back = lambda: parts.proposals.flush_soon()
         self._runner = Runner(node, "commands")
         self._timer = Timer(node.clock, self._next)
         self._queue: deque[Proposal] = deque()

@@ -8,30 +8,20 @@ from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
-from zope.interface import implementer
 
 from ..._encoding.raft_types import RaftTypes
 from ..._encoding.refusals import parts_of
 from ...errors import ConsensusError, ConversionError, DeadlineExceeded, DomainError, for_python
-from ...raft import Entry, EntryKind, NewEntry, RaftCore
+from ...raft import Entry, EntryKind
 from .._application import Application
-from .._commands._appended import AppendedProposals
-from .._commands._command_check import CommandCheck
-from .._commands._method_counts import MethodCounts
-from .._commands._processor import ICommandProcessor, Outcome
+from .._commands._processor import CommandProcessor, Outcome
 from .._commands._proposal import Proposal
 from .._commands._queries import QueryCall
 from .._commands._runner import time_limit_error
 from .._commands._timers import Timers
-from .._context import NodeContext, Part
-from .._deadlines import Deadlines
+from .._context import NodeContext
 from .._declaration import Declaration
-from .._driver import Driver
-from .._members._address_book import AddressBook
-from .._observers import Observers
-from .._state._applied import AppliedState
-from .._state._pauses import Pauses
-from .._state._space import Space
+from .._parts import Parts
 from ._applying import ChangeApplier
 from ._evaluator import Evaluator
 from ._interfaces import IEvaluatingMachine, PausingQuery
@@ -48,65 +38,42 @@ def class_declaration(application: Application, machine: IEvaluatingMachine) -> 
     return declaration
 
 
-@implementer(ICommandProcessor)
-class EvaluatingProcessor(Part):
-    """See :class:`ICommandProcessor`, which documents the methods.
+class EvaluatingProcessor(CommandProcessor):
+    """See :class:`CommandProcessor`. The leader checks a call only just before it evaluates it."""
 
-    :param submit, flush_soon: those of ``Proposals``.
-    """
-
-    def __init__(
-        self,
-        node: NodeContext,
-        core: RaftCore,
-        driver: Driver,
-        state: AppliedState,
-        types: RaftTypes,
-        appended: AppendedProposals,
-        command_check: CommandCheck,
-        counts: MethodCounts,
-        pauses: Pauses,
-        releases: Releases,
-        *,
-        space: Space,
-        book: AddressBook,
-        deadlines: Deadlines,
-        observers: Observers,
-        submit: Callable[[NewEntry, None], Deferred[Any]],
-        flush_soon: Callable[[], object],
-    ) -> None:
+    def __init__(self, node: NodeContext, types: RaftTypes, parts: Parts) -> None:
         super().__init__(node)
-        self._core = core
-        self._state = state
+        core, driver, state, space, counts = parts.core, parts.driver, parts.applied, parts.space, parts.counts
+        self._core, self._state, self._types, self._counts = core, state, types, counts
         self._machine = machine = IEvaluatingMachine(state.machine)
-        self._types = types
-        self._appended = appended
-        self._counts = counts
-        self._pauses = pauses
-        self._releases = releases
+        self._appended, self._pauses = parts.appended, parts.pauses
         self._cannot_apply = False
-        self.evaluator = evaluator = Evaluator(
-            node, core, state, machine, types, space, appended, command_check, counts, releases, flush_soon
+        self._releases = releases = Releases(
+            node,
+            core,
+            driver,
+            state,
+            machine,
+            space,
+            parts.status.ask,
+            has_caught_up=lambda: parts.readiness.has_passed_barrier(),
+            changed=lambda: self.evaluator.update(),
         )
-        self.applier = ChangeApplier(
-            node, state, machine, types, book, counts, observers, evaluator.forget, self._stop_applying
-        )
+        self.evaluator: Evaluator = Evaluator(node, parts, machine, types, releases)
+        self.applier = ChangeApplier(node, parts, machine, types, self.evaluator.forget, self._stop_applying)
         self.timers = Timers(
             node,
             core,
             driver,
             state,
-            next_timer=lambda: machine.next_due(evaluator.context()),
-            evaluate=evaluator.timers_due,
+            next_timer=lambda: machine.next_due(self.evaluator.context()),
+            evaluate=self.evaluator.timers_due,
             needs_time=machine.waits_for_cluster_time,
         )
-        self.tasks = Tasks(node, core, state, machine, releases, submit)
-        self._pausing = PausingQueries(node, pauses, deadlines, counts)
+        self.tasks = Tasks(node, core, state, machine, releases, lambda *new: parts.proposals.submit(*new))
+        self._pausing = PausingQueries(node, parts.pauses, parts.deadlines, counts)
 
     # Commands
-
-    def check(self, command: Any, entry: NewEntry) -> None:
-        """Refuse nothing. The leader checks a call just before it evaluates it, when the state can be read."""
 
     def append(self, batch: list[Proposal]) -> None:
         """Queue the commands for the worker. Other proposals do not wait for a slow method."""
@@ -220,7 +187,7 @@ class EvaluatingProcessor(Part):
         """Check the releases, and for commands, timers and tasks that wait."""
         self._releases.update()
         self.evaluator.update()
-        self.timers.update()
+        super().update()
         self.tasks.update()
 
     def member_restarted(self, node_id: int) -> None:

@@ -22,7 +22,7 @@ from ...errors import (
 from ...raft import RaftCore, SnapshotPoint
 from ...storage import ISnapshotWriter, IStateMachineStore
 from .._commands._applier import Applier
-from .._commands._processor import ICommandProcessor
+from .._commands._processor import CommandProcessor
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._lifecycle import end_all
@@ -59,7 +59,7 @@ class SnapshotBuilder(Part):
         store: IStateMachineStore,
         applied: AppliedState,
         space: Space,
-        processor: ICommandProcessor,
+        processor: CommandProcessor,
         applier: Applier,
     ) -> None:
         super().__init__(node)

@@ -9,68 +9,57 @@ from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.python.failure import Failure
-from zope.interface import implementer
 
 from ..._encoding.refusals import parts_of
 from ...errors import ConsensusError, DomainError, InvalidMessage, InvariantBroken
-from ...raft import Entry, EntryKind, NewEntry, RaftCore
+from ...raft import Entry, EntryKind, NewEntry
 from ...storage import FunctionStateMachine, IStateDigest, IStateTimers
 from .._application import Application
-from .._commands._appended import AppendedProposals
-from .._commands._command_check import CommandCheck
-from .._commands._method_counts import MethodCounts
-from .._commands._processor import ICommandProcessor, Outcome
+from .._commands._processor import CommandProcessor, Outcome
 from .._commands._proposal import Proposal
 from .._commands._queries import QueryCall
 from .._commands._timers import Timers
-from .._context import NodeContext, Part
+from .._context import NodeContext
 from .._declaration import shapes_in
-from .._driver import Driver
 from .._lifecycle import error_in
+from .._parts import Parts
 from .._replies import describe
-from .._state._applied import AppliedState
-from .._state._pauses import Pauses
+from .._state._digest_comparison import RecordedDigest
 from ._applying import MachineApplier
+from ._conversions import Conversions
 from ._replay_check import ReplayCheck
 from ._versions import VersionedDeclaration
 
 _COMMAND: Final = int(EntryKind.COMMAND)
 
 
-@implementer(ICommandProcessor)
-class StateMachineProcessor(Part):
-    """See :class:`ICommandProcessor`, which documents the methods."""
+class StateMachineProcessor(CommandProcessor):
+    """See :class:`CommandProcessor`.
+
+    :param expected: the digest that the replay of the log has to reproduce.
+    """
 
     def __init__(
-        self,
-        node: NodeContext,
-        core: RaftCore,
-        driver: Driver,
-        state: AppliedState,
-        application: Application,
-        appended: AppendedProposals,
-        command_check: CommandCheck,
-        counts: MethodCounts,
-        pauses: Pauses,
-        applier: MachineApplier,
-        replay_check: ReplayCheck,
+        self, node: NodeContext, application: Application, expected: RecordedDigest | None, parts: Parts
     ) -> None:
         super().__init__(node)
         assert isinstance(node.declaration, VersionedDeclaration)
         self._declaration = node.declaration
-        self._core = core
+        state = parts.applied
+        self._core = parts.core
         self._machine = machine = state.machine
         self._plain = machine if isinstance(machine, FunctionStateMachine) else None
         """The machine, if its state is one object. Reads get that, and it is saved and hashed while applying pauses."""
         self._types, self._query = application.types, application.query
-        self._appended = appended
-        self._command_check = command_check
-        self._counts = counts
-        self._pauses = pauses
-        self.applier = applier
-        self._replay_check = replay_check
-        self._slow = node.slow_functions
-        self.timers = Timers(node, core, driver, state, self._next_timer) if IStateTimers.providedBy(machine) else None
+        self._appended, self._command_check = parts.appended, parts.command_check
+        self._counts, self._pauses, self._slow = parts.counts, parts.pauses, node.slow_functions
+        conversions = Conversions(node, parts.digests, parts.store, start_snapshot=lambda: parts.snapshots.start())
+        self.applier = MachineApplier(node, state, self._types, parts.observers, conversions.version_rose)
+        self._replay_check = ReplayCheck(
+            node, state, expected, parts.digests, parts.pauses, released=lambda: parts.applier.released()
+        )
+        if IStateTimers.providedBy(machine):
+            self.timers = Timers(node, parts.core, parts.driver, state, self._next_timer)
 
     # Commands
 
@@ -97,14 +86,6 @@ class StateMachineProcessor(Part):
             return error if isinstance(error, ConsensusError) else InvalidMessage(describe(error))
         return None
 
-    def take_back(self) -> Sequence[Proposal]:
-        """Return nothing, since no proposal waits here."""
-        return ()
-
-    def own_error(self, error: DomainError) -> ConsensusError:
-        """Return the error as it is."""
-        return error
-
     def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
         """Apply one entry."""
         entry = entries[first]
@@ -123,10 +104,6 @@ class StateMachineProcessor(Part):
         return IStateTimers(self._machine).next_timer()
 
     # Reads
-
-    def may_read(self) -> bool:
-        """Return True, since every member has code that fits the state."""
-        return True
 
     def read(self, function: Callable[[Any], Any]) -> Any:
         """Call a function with the machine, or with its plain state. Only in that case is the result copied."""
@@ -196,41 +173,6 @@ class StateMachineProcessor(Part):
             return IStateDigest(self._machine).state_digest()
         hashing = Deferred.fromCoroutine(self._pauses.run("a digest", self._plain.digest_steps()))
         return hashing.addCallback(lambda result: result[0][0])
-
-    def explain(self, one: bytes, other: bytes) -> str:
-        """Return nothing, since only the application knows its digests."""
-        return ""
-
-    # The status, and the node's life
-
-    def why_not_ready(self) -> str:
-        """Return nothing, since the application works whenever the node does."""
-        return ""
-
-    def is_final(self) -> bool:
-        """Return True, since the cluster accepts only commands that all members know."""
-        return True
-
-    def status(self) -> dict[str, Any]:
-        """Return no further field."""
-        return {}
-
-    def start(self) -> None:
-        """Do nothing, since all work follows from entries."""
-
-    def update(self) -> None:
-        """Check the timers."""
-        if self.timers is not None:
-            self.timers.update()
-
-    def member_restarted(self, node_id: int) -> None:
-        """Do nothing, since the core compares the versions of the members."""
-
-    async def leave(self) -> None:
-        """Return at once."""
-
-    def stop(self) -> None:
-        """Do nothing, since the timers end with the node's clock."""
 
 
 def _copy(value: Any) -> Any:
