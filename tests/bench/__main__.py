@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from ._classes import measure_classes, measure_queries
+from ._classes import measure_classes, measure_overload, measure_queries
 from ._clients import measure_callers, measure_clients
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._coordination import measure_coordination
@@ -105,6 +105,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             )
         case "queries":
             yield from measure_queries(home, options.rounds, seconds, options.against)
+        case "overload":
+            yield from measure_overload(home, (10 if quick else 20) * seconds, options.against)
         case "types":
             yield from measure_types(home, 10_000 if quick else 100_000, options.rounds, seconds)
         case "sqlite":

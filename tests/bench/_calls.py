@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import random
+import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.task import deferLater
 from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
@@ -45,6 +49,12 @@ class InFields(zc.Replicated):
     def left(self, number: int) -> float:
         return self.buckets[number].tokens
 
+    @zc.command
+    def work(self, seconds: float) -> None:
+        end = time.perf_counter() + seconds
+        while time.perf_counter() < end:
+            pass
+
 
 class InDatabase(ReplicatedDatabase):
     migrations = {1: "CREATE TABLE buckets (id INTEGER PRIMARY KEY, tokens REAL, hits INTEGER)"}
@@ -64,7 +74,10 @@ class InDatabase(ReplicatedDatabase):
 
 
 class Calls(Resource):
-    """POST ``["fill", first, end]`` adds buckets. ``[method, buckets, outstanding, seconds]`` measures calls."""
+    """POST ``["fill", first, end]`` adds buckets. ``[method, buckets, outstanding, seconds]`` measures calls.
+
+    ``["work", cost, per_second, seconds]`` proposes slow commands at a fixed rate, and counts their outcomes.
+    """
 
     isLeaf = True
 
@@ -93,9 +106,27 @@ class Calls(Resource):
 
         if method == "fill":
             send(make(*arguments)).addCallback(lambda _: respond({}))
+        elif method == "work":
+            _ = Deferred.fromCoroutine(self._overload(*arguments)).addCallback(respond)
         else:
             Outstanding(call, arguments[1], arguments[2], respond)
         return NOT_DONE_YET
+
+    async def _overload(self, cost: float, per_second: int, seconds: float) -> dict[str, float]:
+        clock, calls = self._node.clock, list[Deferred[str]]()
+        started = clock.seconds()
+        while (now := clock.seconds() - started) < seconds:
+            while len(calls) < now * per_second:
+                call = self._node.propose(self._kind.work(cost))
+                calls.append(call.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__))
+            await deferLater(clock, 0.01)
+        outcomes = Counter(await gatherResults(calls))
+        return {
+            "per_second": outcomes["ok"] / (clock.seconds() - started),
+            "refused": outcomes["Overloaded"],
+            "unknown": outcomes["OutcomeUnknown"],
+            "other": len(calls) - outcomes["ok"] - outcomes["Overloaded"] - outcomes["OutcomeUnknown"],
+        }
 
 
 fields = zc.Application(InFields, resource=partial(Calls, InFields))

@@ -14,11 +14,12 @@ from typing import Any, Final
 from ._clusters import ZLayer, request_json
 from ._measure import OURS, Meter, Row, measure_in_rounds
 
-__all__ = ["measure_classes", "measure_queries"]
+__all__ = ["measure_classes", "measure_overload", "measure_queries"]
 
 _OUTSTANDING: Final = (1, 16, 256)
 _FILLED_AT_ONCE: Final = 5000
 _QUERIED_ROWS: Final = 1000
+_SLOW_SECONDS: Final = 0.05
 _METHODS: Final = {"command": "take", "query": "left"}
 
 
@@ -75,6 +76,18 @@ def measure_classes(
 def measure_queries(directory: str, rounds: int, seconds: float, against: str | None = None) -> Iterator[Row]:
     """Yield a row for each number of concurrent queries of a database, and for each checkout."""
     return _measure(directory, "database", _QUERIED_ROWS, ["query"], rounds, seconds, against)
+
+
+def measure_overload(directory: str, seconds: float, against: str | None = None) -> Iterator[Row]:
+    """Yield a row for the leader and for a follower of each checkout, which get ten times what the leader can run."""
+    for number, source in enumerate(filter(None, [str(Path(__file__).parents[2]), against])):
+        with _Classes(f"{directory}/{number}", source, "fields", 1) as cluster:
+            cluster.fill()
+            name = f"version {cluster.status(0)['version']}" if number else OURS
+            for at, offset in (("leader", 0), ("follower", 1)):
+                address = cluster.address((cluster.leader() + offset) % 3)
+                load = ["work", _SLOW_SECONDS, round(10 / _SLOW_SECONDS), seconds]
+                yield {"at": at, "cluster": name, **request_json(address, "/app", load, timeout=seconds + 60)}
 
 
 def _measure(

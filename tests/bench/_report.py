@@ -117,6 +117,14 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         *(column for column in _LATENCIES if column.key != "p999_ms"),
         Column("refused", "failed"),
     ),
+    "overload": (
+        Column("node", "at"),
+        _CLUSTER,
+        Column("successes per second", "per_second"),
+        Column("refused", "refused"),
+        Column("unknown outcome", "unknown"),
+        Column("other errors", "other"),
+    ),
     "types": (Column("commands", "cluster", 11), *_LATENCIES, Column("objects", "objects"), *_COSTS[2:]),
     "sqlite": (
         Column("state", "cluster"),

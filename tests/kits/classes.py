@@ -58,7 +58,8 @@ class _TimedWorker:
         if self._can_be_interrupted:
             if self._wait is not None:
                 self._wait.cancel()
-            self._take(iter(()))
+            self._can_be_interrupted = False
+            self._clock.callLater(0.02, self._take, iter(()))  # a thread needs a moment to end
 
     def stop(self) -> None:
         pass

@@ -66,6 +66,9 @@ class LargeCalls(Part):
         return conversion
 
     def _next(self) -> None:
+        if pause := self._runner.pause():
+            self._timer.start(pause)
+            return
         while self._queue and self._running is None:
             conversion = self._queue.popleft()
             function, conversion.function = conversion.function, None

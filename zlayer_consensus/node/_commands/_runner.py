@@ -16,6 +16,8 @@ from .._workers import Worker
 
 _INTERRUPT_SECONDS: Final = 1.0
 """How often a method is interrupted once it has passed its limit. It may catch the exception."""
+_ENDING_SECONDS, _POLL_SECONDS = 0.5, 0.01
+"""How long an interrupted method gets to end before other calls of it fail, and how often that is checked."""
 
 
 class Job:
@@ -94,6 +96,12 @@ class Runner(Part):
             self._timer.start_by(self._deadline)
             self._worker.stop()
             self._worker = self._node.make_worker(self._name)
+
+    def pause(self) -> float:
+        """Return the seconds to wait before the next job, if a method has just been interrupted and may yet end."""
+        now = self._clock.seconds() if self._abandoned else 0.0
+        is_ending = any(0 <= now - each.deadline < _ENDING_SECONDS for each in self._abandoned.values())
+        return _POLL_SECONDS if is_ending else 0.0
 
     def hanging_methods(self) -> set[str]:
         """Return the methods that have passed their limit and still run. Another call would take another thread."""

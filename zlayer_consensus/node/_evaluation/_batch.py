@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import attrs
 
 from ..._encoding.method_calls import method_in
-from ...errors import ConsensusError, DomainError, OutOfSpace, UnknownCall
+from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutOfSpace, UnknownCall
 from ...raft import EntryKind, NewEntry
 from ...storage import ApplyContext
 from .._commands._method_counts import SLOW_SECONDS
@@ -20,6 +20,19 @@ from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, next_checksum
 from ._interfaces import ChangesTooLarge, Evaluation, IDraft, IStoredCall
 
 _OVERHEAD: Final = len(Evaluated(0, 0, b"", kept_result(b"")).encode())
+
+
+class Call(NamedTuple):
+    """The command of a client.
+
+    :param is_new: whether it is new to its session, so that it runs.
+    :param deadline, timeout: of its caller.
+    """
+
+    new: NewEntry
+    is_new: bool
+    deadline: float
+    timeout: float
 
 
 class Done(NamedTuple):
@@ -46,7 +59,7 @@ class Batch(Job):
 
     The worker only adds to ``done``, and the loop takes a copy of that. So a call is either kept or revoked.
 
-    :param calls: each with whether it is new to its session. Without any, the batch is one of stored calls.
+    :param calls: without any, the batch is one of stored calls.
     :param checksum: of the last entry before the batch.
     :param context: of the first call.
     :param full: the error for what does not free space, while disks are full.
@@ -54,7 +67,7 @@ class Batch(Job):
     """
 
     draft: IDraft
-    calls: Sequence[tuple[NewEntry, bool]]
+    calls: Sequence[Call]
     checksum: int
     context: ApplyContext
     full: OutOfSpace | None
@@ -63,6 +76,8 @@ class Batch(Job):
     max_entries: int
     seconds: Callable[[], float]
     done: list[Done] = attrs.field(factory=list)
+    started: int = 0
+    """How many calls the worker has turned to. It compares the deadline of each only after it has counted it here."""
     stored: tuple[int, IStoredCall] | None = None
     """The stored call that was started last, after its position in the batch."""
     is_exhausted: bool = False
@@ -72,8 +87,9 @@ class Batch(Job):
         """Evaluate calls until the batch is complete (rule 3)."""
         end, room, checksum, context = self.seconds() + SLICE_SECONDS, self.max_bytes, self.checksum, self.context
         while not self.is_revoked and len(self.done) < (len(self.calls) or self.max_entries):
+            self.started += 1
             started = self.seconds()
-            done = self._call(checksum, context) if self.calls else self._stored_call(checksum, context)
+            done = self._call(checksum, context, started) if self.calls else self._stored_call(checksum, context)
             yield
             if done is None:
                 break
@@ -87,8 +103,10 @@ class Batch(Job):
                 break
         self.draft.end_batch()
 
-    def _call(self, checksum: int, context: ApplyContext) -> Done:
-        new, is_new = self.calls[len(self.done)]
+    def _call(self, checksum: int, context: ApplyContext, now: float) -> Done:
+        new, is_new, deadline, timeout = self.calls[len(self.done)]
+        if now >= deadline:
+            return Done(DeadlineExceeded("propose", timeout), checksum)
         if not is_new:
             return self.repetition(new, checksum)
         self.method = method_in(new.payload)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from functools import partial
 from traceback import FrameSummary
@@ -21,7 +21,8 @@ from .._parts import Parts
 from .._replies import describe
 from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
-from ._batch import Batch, Done
+from ._backlog import Backlog
+from ._batch import Batch, Call, Done
 from ._entry import Evaluated, EvaluatedKind, next_checksum
 from ._interfaces import Evaluation, IDraft, IEvaluatingMachine
 from ._releases import Releases
@@ -58,9 +59,14 @@ class Evaluator(Part):
         self._give_back = lambda: parts.proposals.flush_soon()
         self._runner = Runner(node, "commands")
         self._timer = Timer(node.clock, self._next)
-        self._queue: deque[Proposal] = deque()
+        self._backlog = Backlog(node, self._unfinished, self._is_new)
         self._running: list[Proposal] = []
         """The proposals of the worker's batch."""
+        self._batch: Batch | None = None
+        self._batch_size = node.chunk_sizes.batch_entries
+        """How many calls the next batch gets: a quarter more than the worker has managed in one slice."""
+        self._free_at = 0.0
+        """When the last batch of calls ended, if others were waiting then."""
         self._draft: IDraft | None = None
         self._term = 0
         """The term of the draft."""
@@ -81,14 +87,15 @@ class Evaluator(Part):
 
     def add(self, proposals: Iterable[Proposal]) -> None:
         """Queue commands. Call this from a timer, since it may append."""
-        self._queue.extend(proposals)
+        self._backlog.queue.extend(proposals)
         self._next()
+        self._backlog.check()
 
     def take_back(self) -> deque[Proposal]:
         """Remove and return all commands, because this node takes no proposals. None of them has done anything."""
         if self._runner.is_busy:
             self.forget()
-        queued, self._queue = self._queue, deque()
+        queued, self._backlog.queue = self._backlog.queue, deque()
         return queued
 
     def timers_due(self) -> None:
@@ -110,7 +117,7 @@ class Evaluator(Part):
         self._timers_are_due &= core.leads
 
     def _has_work(self) -> bool:
-        return bool(self._queue or self._timers_are_due or self._parts or self._releases.is_to_take_over)
+        return bool(self._backlog.queue or self._timers_are_due or self._parts or self._releases.is_to_take_over)
 
     def forget(self) -> None:
         """Drop the draft and the worker's batch. The next draft waits until the log is applied (rule 4)."""
@@ -122,16 +129,30 @@ class Evaluator(Part):
         self._pending.clear()
         self._pending_calls.clear()
         self._pending_bytes = 0
+        self._free_at = 0.0
         self._releases.migrating(False)
         self._timer.start_by(self._clock.seconds())
 
     def _requeue(self, first: int) -> list[Proposal]:
         """Put the worker's proposals from a position on back into the queue; return those before it."""
         running, self._running = self._running, []
+        for proposal in running:
+            proposal.on_expiry = None
         for proposal in reversed(running[first:]):
             proposal.term = 0
-            self._queue.appendleft(proposal)
+            self._backlog.queue.appendleft(proposal)
         return running[:first]
+
+    def _unfinished(self) -> list[Proposal]:
+        return [] if self._batch is None else self._running[len(self._batch.done) :]
+
+    def _expire(self, proposal: Proposal) -> None:
+        """End a call in the worker's batch at its deadline. If the worker has not started it, it never will."""
+        assert self._batch is not None
+        if self._running.index(proposal) >= self._batch.started:
+            proposal.term = 0
+        proposal.on_expiry = None
+        proposal.expire()
 
     def stop(self) -> None:
         """End the evaluation. ``Proposals`` takes the commands back."""
@@ -146,15 +167,17 @@ class Evaluator(Part):
         if not self._core.takes_proposals:
             if self._parts is not None:
                 self.forget()
-            if self._queue:
+            if self._backlog.queue:
                 self._give_back()
             if self._core.leads:  # nothing announces the end of a transfer that fails
                 self._timer.start(self._config.heartbeat_interval)
         elif (error := self._releases.refusal) is not None:
-            refused, self._queue = self._queue, deque()
+            refused, self._backlog.queue = self._backlog.queue, deque()
             _fail((each, error) for each in refused)
         elif self._space.holds_proposals_back:
             self._timer.start(SPACE_RETRY_SECONDS)
+        elif pause := self._runner.pause():
+            self._timer.start(pause)
         elif not self._may_evaluate():
             pass  # until more is applied
         elif self._parts is not None:
@@ -192,7 +215,7 @@ class Evaluator(Part):
         calls = [] if has_timers and not self._timers_went_last else self._take_calls(context, refused)
         self._timers_went_last = not calls
         if calls or has_timers:
-            batch = Batch(
+            batch = self._batch = Batch(
                 draft=self._open_draft(),
                 calls=calls,
                 checksum=self._checksum,
@@ -205,22 +228,20 @@ class Evaluator(Part):
             )
             ended = partial(self._ended, batch, self._clock.seconds())
             self._runner.start(batch, batch.steps(), ended, ended)
-        elif self._queue:  # all that were taken are refused
+        elif self._backlog.queue:  # all that were taken are refused
             self._timer.start(0)
         elif self._timers_are_due:
             self._timer.start_by(self._timers_rest_until if is_resting else self._clock.seconds() + _FULL_SECONDS)
         _fail(refused)
 
-    def _take_calls(
-        self, context: ApplyContext, refused: list[tuple[Proposal, ConsensusError]]
-    ) -> list[tuple[NewEntry, bool]]:
+    def _take_calls(self, context: ApplyContext, refused: list[tuple[Proposal, ConsensusError]]) -> list[Call]:
         """Take commands from the queue, and decide which of them their sessions allow to run (rules 3 and 6)."""
-        calls: list[tuple[NewEntry, bool]] = []
+        calls: list[Call] = []
         taken: set[tuple[int, int]] = set()
-        full, sessions, limit = self._space.refusal(), self._state.sessions, self._node.chunk_sizes.batch_entries
+        full, limit = self._space.refusal(), min(self._batch_size, self._node.chunk_sizes.batch_entries)
         decoded, has_check = 0, self._command_check.exists
-        while self._queue and len(calls) < limit and decoded < DECODED_PER_TURN:
-            proposal = self._queue.popleft()
+        while self._backlog.queue and len(calls) < limit and decoded < DECODED_PER_TURN:
+            proposal = self._backlog.queue.popleft()
             new = proposal.entry
             decoded += has_check * len(new.payload)
             if proposal.called:  # expired or cancelled
@@ -231,12 +252,17 @@ class Evaluator(Part):
                 refused.append((proposal, error))
             else:
                 key = new.session, new.sequence
-                is_pending = key in self._pending_calls or key in taken
-                calls.append((new, not new.session or (not is_pending and sessions.is_new(*key, context.elapsed_ms))))
+                is_new = not new.session or (key not in taken and self._is_new(new, context.elapsed_ms))
+                calls.append(Call(new, is_new, proposal.deadline, proposal.timeout))
                 taken.add(key)
-                proposal.term = self._core.term  # from now on, its deadline leaves the outcome unknown
+                proposal.term, proposal.on_expiry = self._core.term, self._expire
                 self._running.append(proposal)
         return calls
+
+    def _is_new(self, new: NewEntry, elapsed_ms: int = 0) -> bool:
+        """Return whether a call may run: neither the applied state nor the draft has it (rule 6)."""
+        key = new.session, new.sequence
+        return not new.session or (key not in self._pending_calls and self._state.sessions.is_new(*key, elapsed_ms))
 
     def _refusal(self, new: NewEntry) -> ConsensusError | None:
         """Return why ``check_command`` refuses a call. It sees no repetition, nor a command of the toolkit's own."""
@@ -271,7 +297,9 @@ class Evaluator(Part):
         if not batch.calls:
             now = self._clock.seconds()
             self._timers_are_due = not batch.is_exhausted
-            self._timers_rest_until = now + (now - started) * bool(self._queue)  # clients get half of the time
+            self._timers_rest_until = now + (now - started) * bool(self._backlog.queue)  # clients get half of the time
+        else:
+            self._measure(batch, done, started)
         self._checksum = done[-1].checksum if done else self._checksum
         outcomes = list(zip(self._requeue(len(done)), done, strict=False))
         accepted = [proposal for proposal, each in outcomes if isinstance(each.outcome, NewEntry)]
@@ -280,19 +308,33 @@ class Evaluator(Part):
             self.forget()
         self._append(entries, accepted, [each for each in done if each.method])
         _fail((proposal, each.outcome) for proposal, each in outcomes if isinstance(each.outcome, ConsensusError))
+        self._backlog.check()
         if self._has_work():
             self._timer.start_by(self._clock.seconds())
+
+    def _measure(self, batch: Batch, done: list[Done], started: float) -> None:
+        """Note what the calls of a batch have cost, each with its share of the wait for the batch."""
+        is_complete, more = len(done) == len(batch.calls), len(done) + len(done) // 4 + 1
+        self._batch_size = max(self._batch_size, more) if is_complete else more
+        wait = (started - self._free_at) / len(done) if self._free_at and done else 0.0
+        self._free_at = self._clock.seconds() if self._backlog.queue or not is_complete else 0.0
+        seconds = defaultdict[str, list[float]](list)
+        for each in done:
+            if each.method:
+                seconds[each.method].append(each.seconds)
+        for method, times in seconds.items():
+            self._backlog.measured(method, sum(times) / len(times) + wait)
 
     def _give_up(self, batch: Batch, done: list[Done], is_late: bool) -> Done | None:
         """Return the failure of the call after those that are done, if it has not ended or could not start."""
         checksum, limit = done[-1].checksum if done else batch.checksum, self._config.method_timeout
         position, stored = batch.stored or (-1, None)
-        is_started = len(done) < len(batch.calls) and batch.calls[len(done)][1] and is_late
+        is_started = len(done) < len(batch.calls) and batch.calls[len(done)].is_new and is_late
         if not (is_started or position == len(done)):
             return None
         error = time_limit_error(limit, batch.draft.progress()) if is_late else still_running_error()
         if stored is None:
-            failed = batch.entry_for(batch.calls[len(done)][0], checksum, Evaluation(error=error))
+            failed = batch.entry_for(batch.calls[len(done)].new, checksum, Evaluation(error=error))
         else:
             changes = stored.after_timeout(describe(error), self.context(), int(_PAUSE_FACTOR * limit * 1000))
             failed = batch.entry_for(NewEntry(stored.call), checksum, Evaluation(error=error, changes=changes))

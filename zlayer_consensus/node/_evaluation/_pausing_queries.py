@@ -74,6 +74,9 @@ class PausingQueries(Part):
         return asked
 
     def _start(self) -> None:
+        if pause := self._runner.pause():
+            self._timer.start(pause)
+            return
         self._running = [each for each in self._queue if not each.called]
         self._queue.clear()
         if self._running:

@@ -48,6 +48,13 @@ TASK_HANGS: Final = ProblemKind(
     "give what it waits for a timeout; to run it again, restart this node",
     ended="no longer has tasks of {subject} that hang",
 )
+TOO_MANY_COMMANDS: Final = ProblemKind(
+    "too_many_commands",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Their callers get Overloaded, and the others go on.",
+    "send fewer commands, or make the methods quicker; the metrics have the time of each",
+)
 UNFIT: Final = ProblemKind(
     "unfit",
     ExitCode.APPLICATION_FAILED,

@@ -18,6 +18,7 @@ from twisted.python.failure import Failure
 
 from ..._encoding import cbor
 from ..._encoding.typed import Codec
+from ..._util.waiting import reply_margin
 from ...errors import (
     ConsensusError,
     InvalidMessage,
@@ -55,6 +56,8 @@ from .._state._applied import AppliedState
 
 _LARGE_BYTES = 64 << 10
 """On a slow link, a transport may see no progress of a larger batch for seconds."""
+_SPREAD = 0.1
+"""The proposals of a batch were made within this part of the time that the first one has left."""
 _SMALL_RESULT_BYTES = 1024
 """The leader's reply always has room for such a result."""
 
@@ -198,6 +201,8 @@ class ForwardClient(Part):
         self._wait_until = self._clock.seconds() + 2 * node.config.election_timeout_max
         """From then on, proposals do not wait for a leader. Infinite while there is one."""
         self._is_member = bool(core.membership.members)
+        self._overloaded: tuple[Overloaded, float] | None = None
+        """The present leader's latest refusal of that kind, and when it arrived."""
 
     def add(self, batch: Sequence[Proposal]) -> None:
         """Queue proposals for the leader, and send what can be sent. Refuse those that may not wait."""
@@ -234,7 +239,7 @@ class ForwardClient(Part):
             self._wait_until = math.inf
         elif self._wait_until == math.inf or not was_member:
             self._wait_until = self._clock.seconds() + 2 * self._config.election_timeout_max
-        self._not_before = -math.inf
+        self._not_before, self._overloaded = -math.inf, None
         self._send_in(0)
 
     def _send_in(self, seconds: float) -> None:
@@ -248,6 +253,7 @@ class ForwardClient(Part):
         core, now = self._core, self._clock.seconds()
         while self._waiting and (self._waiting[0].called or (self._lifecycle.leaving and core.leader_id is None)):
             self._waiting.popleft().fail(NodeStopped())
+        self._refuse_for_leader(now)
         if not self._waiting or not self._lifecycle.running:
             return
         if core.takes_proposals:
@@ -259,6 +265,14 @@ class ForwardClient(Part):
                 self._send_in(0)
                 return
         self._send_in(self._retry_interval)
+
+    def _refuse_for_leader(self, now: float) -> None:
+        """Refuse what is held up behind the batches of an overloaded leader. It would arrive too late to run."""
+        while self._overloaded is not None and self._waiting:
+            (error, at), first = self._overloaded, self._waiting[0]
+            if now > at + first.timeout or now < first.submitted_at + _SPREAD * first.timeout:
+                return
+            self._waiting.popleft().fail(error)
 
     def _pipeline_is_current(self) -> bool:
         current = self._core.leader_id, self._core.term
@@ -288,15 +302,17 @@ class ForwardClient(Part):
     def _next_batch(self) -> list[Proposal]:
         """Take as many proposals from the front of the queue as fit into one request."""
         batch: list[Proposal] = []
-        size, limit = 0, self._config.max_payload_bytes
+        size, limit, latest = 0, self._config.max_payload_bytes, math.inf
         while self._waiting and len(batch) < MAX_FORWARDED:
             proposal = self._waiting[0]
             if proposal.called:  # expired or cancelled, and never sent
                 self._waiting.popleft().release()
                 continue
             size += len(proposal.entry.payload)
-            if batch and size > limit:
+            if batch and (size > limit or proposal.submitted_at > latest):
                 break
+            if not batch:  # the reply waits for the last call, and must not come too late for the first
+                latest = proposal.submitted_at + _SPREAD * (proposal.deadline - self._clock.seconds())
             batch.append(self._waiting.popleft())
         return batch
 
@@ -310,6 +326,7 @@ class ForwardClient(Part):
             payload, kind, session, sequence, frees = proposal.entry
             remaining = proposal.deadline - now
             longest = max(longest, remaining)
+            remaining -= reply_margin(remaining)  # so that the caller learns if its command has timed out in the queue
             proposal.sent, proposal.refusal = True, None
             forwarded.append(ForwardedProposal(payload, int(kind), session, sequence, _milliseconds(remaining), frees))
         request = ProposeRequest(sent.term, *self._numbers.take(sent.term), tuple(forwarded))
@@ -370,6 +387,8 @@ class ForwardClient(Part):
         for each in outcomes:
             if isinstance(each, ResultUnavailable) and sent in self._in_flight:
                 self._missing[each.index] = sent.results.get(each.index)
+            elif isinstance(each, Overloaded):
+                self._overloaded = each, self._clock.seconds()
         self._end(sent, outcomes, reply.term, reply.commit)
 
     def applied(self, index: int, command: bytes, value: Any, codec: Codec | None) -> None:

@@ -1,0 +1,82 @@
+"""The commands that wait for the worker. Those that would be late are refused, so that the others succeed."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
+from statistics import median
+from typing import Final
+
+from ..._encoding.method_calls import OWN_PREFIX, method_in
+from ...errors import Overloaded
+from ...raft import NewEntry
+from .._clock import Timer
+from .._commands._proposal import Proposal
+from .._context import NodeContext, Part
+from .._problems import Found
+from ._problems import TOO_MANY_COMMANDS
+
+_SAMPLES: Final = 5
+"""The cost of a method is the median of so many batches, so that a single slow call gets nothing refused."""
+_ON_ARRIVAL, _LATER = 0.75, 0.9
+"""The part of its timeout within which a call has to be done. The rest is for errors of the estimate, and its reply."""
+_HARMLESS_SECONDS: Final = 0.05
+"""A queue that takes no longer than this is not examined."""
+_REST_PER_CALL: Final = 2e-5
+"""The seconds between two examinations, for each waiting call: about ten times as long as they take."""
+_SHOWN_SECONDS: Final = 60.0
+
+
+class Backlog(Part):
+    """Estimates when each waiting command would be done, from what its method and those before it have cost lately.
+
+    :param running: returns the commands that the worker has been given, and has not completed.
+    :param is_new: returns whether a command would run, and is no repetition of one that has.
+    """
+
+    def __init__(
+        self, node: NodeContext, running: Callable[[], Iterable[Proposal]], is_new: Callable[[NewEntry], bool]
+    ) -> None:
+        super().__init__(node)
+        self.queue: deque[Proposal] = deque()
+        self._running = running
+        self._is_new = is_new
+        self._samples = defaultdict[str, deque[float]](lambda: deque([0.0] * _SAMPLES, _SAMPLES))
+        self._costs: dict[str, float] = {}
+        self._timer = Timer(node.clock, self._refuse_late)
+        self._examined_at = 0.0
+
+    def measured(self, method: str, seconds: float) -> None:
+        """Note how long a call of a method has held up the queue, on average in one batch."""
+        samples = self._samples[method]
+        samples.append(seconds)
+        self._costs[method] = median(samples)
+
+    def check(self) -> None:
+        """Refuse soon what would be late. Call this when the queue or the costs have changed."""
+        if len(self.queue) > 1 and len(self.queue) * max(self._costs.values(), default=0) > _HARMLESS_SECONDS:
+            self._timer.start_by(self._examined_at + len(self.queue) * _REST_PER_CALL)
+
+    def _refuse_late(self) -> None:
+        now, costs, running = self._clock.seconds(), self._costs, list(self._running())
+        done_at = now + sum(costs.get(method_in(each.entry.payload), 0) for each in running)
+        known = {(each.entry.session, each.entry.sequence) for each in running}
+        waiting, self.queue, late = self.queue, deque(), list[Proposal]()
+        for proposal in waiting:
+            new = proposal.entry
+            method, key = method_in(new.payload), (new.session, new.sequence)
+            if not proposal.called and not (new.session and key in known) and self._is_new(new):
+                share = _ON_ARRIVAL if proposal.submitted_at > self._examined_at else _LATER
+                end, is_own = done_at + costs.get(method, 0), method.startswith(OWN_PREFIX)
+                if end > proposal.submitted_at + share * proposal.timeout and self.queue and not is_own:
+                    late.append(proposal)
+                    continue
+                done_at = end
+                known.add(key)
+            self.queue.append(proposal)
+        self._examined_at = now
+        if late:
+            text = f"refuses commands, because those that wait take {done_at - now:.1f} s"
+            self._problems.report(Found(TOO_MANY_COMMANDS, text), _SHOWN_SECONDS)
+        for proposal in late:
+            proposal.fail(Overloaded("commands that can run in time", len(self.queue)))
