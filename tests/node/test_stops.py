@@ -448,10 +448,16 @@ class StopTests(SynchronousTestCase):
 
     def test_proposing_from_apply_stops_node(self) -> None:
         """An ``apply`` function that proposes commands could make the application loop forever (J-40)."""
+        self.assert_proposing_from_apply_stops_node(retry=True)
+
+    def test_proposing_from_apply_without_retry_stops_node(self) -> None:
+        self.assert_proposing_from_apply_stops_node(retry=False)
+
+    def assert_proposing_from_apply_stops_node(self, retry: bool) -> None:
         nodes: list[ConsensusNode] = []
 
         def apply(state: dict[str, Any], command: Any) -> None:
-            waiting = nodes[0].propose(command)
+            waiting = nodes[0].propose(command, retry=retry)
             failure = self.failureResultOf(waiting)
             failure.raiseException()
 
