@@ -130,7 +130,7 @@ class OversizedProposalTests(NodeTestCase):
     def test_oversized_proposal_is_refused_at_every_node_and_not_appended(self) -> None:
         before = self.leader.metrics().last
         for node in self.cluster.nodes.values():
-            error = self.cluster.error(node.propose(["set", "key", bytes(5_000_000)]), ProposalTooLarge)
+            error = self.cluster.error(node.propose(["set", "key", bytes(5_000_000)], retry=False), ProposalTooLarge)
             self.assertEqual(error.limit, 1544 << 10)
             self.assertGreater(error.size, 5_000_000)
             self.assertIn(str(1544 << 10), str(error))

@@ -109,23 +109,8 @@ def log_lines(test: SynchronousTestCase) -> list[str]:
     return lines
 
 
-class _SingleAttemptNode(ConsensusNode):
-    """A node whose proposals have ``retry=False`` by default."""
-
-    def propose(self, command: Any, /, **options: Any) -> Deferred[Any]:
-        options.setdefault("retry", False)
-        return super().propose(command, **options)
-
-    def propose_with_index(self, command: Any, /, **options: Any) -> Deferred[Any]:
-        options.setdefault("retry", False)
-        return super().propose_with_index(command, **options)
-
-
 class NodeCluster:
-    """Nodes with in-memory stores that share a simulated network and a manual clock.
-
-    A proposal is one attempt and one entry, unless it has ``retry=True``: a repetition would hide a failure.
-    """
+    """Nodes with in-memory stores that share a simulated network and a manual clock."""
 
     def __init__(self, test: SynchronousTestCase, seed: int = 1, **settings: Any) -> None:
         self.test = test
@@ -182,7 +167,7 @@ class NodeCluster:
             command_version=self.command_version,
             check_command=lambda _state, command, _quota: self.check_command(node_id, command),
         )
-        node = _SingleAttemptNode(
+        node = ConsensusNode(
             node_id=node_id,
             peer_address=self.address(node_id),
             client_address=f"client{node_id}:{self.client_port}",

@@ -47,7 +47,7 @@ class ProposeTests(NodeTestCase):
 
     def test_proposals_from_one_caller_are_applied_in_order(self) -> None:
         """A caller can rely on the order without waiting for each result (H-88)."""
-        waiting = [self.leader.propose(["add", "n", 1]) for _ in range(500)]
+        waiting = [self.leader.propose(["add", "n", 1], retry=False) for _ in range(500)]
         self.assertEqual([self.cluster.result(each) for each in waiting], list(range(1, 501)))
 
     def test_propose_many_returns_errors_in_place_of_failed_results(self) -> None:
@@ -114,7 +114,7 @@ class BoundedQueueTests(NodeTestCase):
 
     def test_proposals_beyond_queue_limit_are_refused_immediately(self) -> None:
         """The excess proposals fail with ``Overloaded``, and the accepted ones are applied (A-28)."""
-        waiting = [self.leader.propose(["add", "n", 1]) for _ in range(12)]
+        waiting = [self.leader.propose(["add", "n", 1], retry=False) for _ in range(12)]
         for late in waiting[10:]:
             error = self.failureResultOf(late, Overloaded).value
             self.assertEqual((error.queue, error.limit), ("proposals", 10))
@@ -131,7 +131,7 @@ class BoundedQueueTests(NodeTestCase):
     def test_proposals_beyond_byte_limit_are_refused_immediately(self) -> None:
         cluster = NodeCluster(self, max_pending_bytes=2000, max_proposal_bytes=1500)
         leader = cluster.bootstrap(1)
-        first, second = (leader.propose(["set", "a", "x" * 1200]) for _ in range(2))
+        first, second = (leader.propose(["set", "a", "x" * 1200], retry=False) for _ in range(2))
         self.failureResultOf(second, Overloaded)
         cluster.result(first)
 
@@ -156,7 +156,7 @@ class ReadTests(NodeTestCase):
         read = new.read_state(lambda state: (dict(state), new.metrics().last_applied))
         state, applied = self.cluster.result(read)
         self.assertEqual(state, {"n": 1})
-        position = self.cluster.result(new.propose_with_index(["set", "n", 2])).index
+        position = self.cluster.result(new.propose_with_index(["set", "n", 2], retry=False)).index
         self.assertEqual(applied, position - 1)
 
     def test_ensure_linearizable_waits_until_read_index_is_applied(self) -> None:

@@ -233,7 +233,7 @@ class RestoredBackupTests(SynchronousTestCase):
         self.assertFalse(leader.metrics().replication[other].alarmed)
         cluster.power_failure(other)
         commit = leader.metrics().commit_index
-        cluster.error(leader.propose("counted?", timeout=1.0), OutcomeUnknown)
+        cluster.error(leader.propose("counted?", timeout=1.0, retry=False), OutcomeUnknown)
         self.assertEqual(leader.metrics().commit_index, commit)
         cluster.make(other)
         cluster.leader()

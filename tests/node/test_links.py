@@ -27,7 +27,7 @@ class LargeRequestTests(NodeTestCase):
     def test_leader_that_cannot_replicate_logs_error_and_steps_down(self) -> None:
         cluster, lines = self.cluster, log_lines(self)
         drop_large(cluster, self.leader)
-        cluster.error(self.leader.propose(LARGE, timeout=5), OutcomeUnknown)
+        cluster.error(self.leader.propose(LARGE, timeout=5, retry=False), OutcomeUnknown)
         self.assertIn("writes do not commit", self.leader.metrics().not_ready)
         self.assertTrue([line for line in lines if line.startswith("error") and "writes do not commit" in line])
         cluster.until(lambda: not self.leader.is_leader, seconds=5.0)
@@ -40,7 +40,7 @@ class LargeRequestTests(NodeTestCase):
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
         drop_large(cluster, self.leader)
-        _ = self.leader.propose(LARGE).addErrback(lambda _: None)
+        _ = self.leader.propose(LARGE, retry=False).addErrback(lambda _: None)
         cluster.run(30.0, step=0.05)
         for transport in ("stream", "quic"):
             self.patch(parts(self.leader).peers, "transport", lambda _, transport=transport: transport)
@@ -53,7 +53,7 @@ class LargeRequestTests(NodeTestCase):
         cluster = self.cluster
         cluster.crash(self.follower.node_id)
         drop_large(cluster, self.leader)
-        _ = self.leader.propose(LARGE).addErrback(lambda _: None)
+        _ = self.leader.propose(LARGE, retry=False).addErrback(lambda _: None)
         term = self.leader.metrics().term
         cluster.run(60.0, step=0.05)
         metrics = self.leader.metrics()
@@ -73,7 +73,7 @@ class LargeRequestTests(NodeTestCase):
         cluster, node, lines = self.cluster, self.follower, log_lines(self)
         drop_large(cluster, node)
         for _ in range(2):
-            cluster.error(node.propose(LARGE), OutcomeUnknown)
+            cluster.error(node.propose(LARGE, retry=False), OutcomeUnknown)
             cluster.run(1.0)
         cluster.run(1.0)
         task = f"forwarding writes to node {self.leader.node_id}"
@@ -114,4 +114,4 @@ class HighLatencyLinkTests(SynchronousTestCase):
         cluster = NodeCluster(self, profile="wan")
         leader = cluster.bootstrap(1, 2, 3)
         cluster.isolate(leader)
-        self.assertIn("within 40 s", str(cluster.error(leader.propose(LARGE), OutcomeUnknown, 50)))
+        self.assertIn("within 40 s", str(cluster.error(leader.propose(LARGE, retry=False), OutcomeUnknown, 50)))

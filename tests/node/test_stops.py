@@ -186,10 +186,10 @@ class InterruptedOperationTests(SynchronousTestCase):
     def test_exception_while_submitting_an_operation_fails_all_queued_ones(self) -> None:
         """The operation that hit the bug and all those queued after it must complete (H-87)."""
         cases: dict[str, Callable[[ConsensusNode], list[Deferred[Any]]]] = {
-            "propose": lambda node: [node.propose(["set", "key", n]) for n in range(5000)],
+            "propose": lambda node: [node.propose(["set", "key", n], retry=False) for n in range(5000)],
             "read": lambda node: [node.read_state(lambda machine: 1) for _ in range(3)],
             "transfer": lambda node: [node.transfer_leadership(), node.transfer_leadership(2)],
-            "forward": lambda node: [node.propose(["set", "key", n]) for n in range(3)],
+            "forward": lambda node: [node.propose(["set", "key", n], retry=False) for n in range(3)],
         }
         for name, ask in cases.items():
             with self.subTest(name):
@@ -341,7 +341,7 @@ class StopTests(SynchronousTestCase):
     def test_single_voter_acknowledges_only_after_write_is_durable(self) -> None:
         """A command that is not yet on disk could be lost, so it is neither applied nor acknowledged (J-21, H-34)."""
         node = self.held_leader()
-        waiting = node.propose(["set", "a", 1])
+        waiting = node.propose(["set", "a", 1], retry=False)
         self.cluster.run(1.0)
         self.assertNoResult(waiting)
         self.assertEqual(node.machine.state, {})
@@ -352,11 +352,11 @@ class StopTests(SynchronousTestCase):
     def test_pending_operations_fail_at_shutdown(self) -> None:
         """An appended proposal has an unknown outcome, and one that was not appended has definitely failed (J-45)."""
         node = self.held_leader()
-        appended = node.propose(["set", "a", 1], timeout=600.0)
+        appended = node.propose(["set", "a", 1], timeout=600.0, retry=False)
         self.cluster.clock.advance(0)
         waiting = node.wait.applied_index_at_least(1000)
         many = node.propose_many([["set", "b", 1], ["set", "c", 1]])
-        fresh = node.propose(["set", "b", 1])
+        fresh = node.propose(["set", "b", 1], retry=False)
         self.cluster.result(node.shutdown())
         self.failureResultOf(appended, OutcomeUnknown)
         self.failureResultOf(fresh, NodeStopped)
@@ -371,7 +371,7 @@ class StopTests(SynchronousTestCase):
         node, other = cluster.followers()
         cluster.network.cut(leader.peer_address, node.peer_address)
         removing = node.remove_member(other.node_id)
-        adding = node.propose(["add", "n", 1])
+        adding = node.propose(["add", "n", 1], retry=False)
         cluster.clock.advance(0)
         cluster.result(node.shutdown())
         self.failureResultOf(removing, OutcomeUnknown)
@@ -413,7 +413,7 @@ class StopTests(SynchronousTestCase):
         stopping = node.when_stopped()
         also = node.when_stopped()
         self.cluster.logs[1].broken = StorageFailed("write", "wal", "Input/output error")
-        waiting = node.propose(["set", "a", 1])
+        waiting = node.propose(["set", "a", 1], retry=False)
         error = self.cluster.error(waiting, OutcomeUnknown)
         self.assertNotIsInstance(error, NodeStopped)
         self.cluster.run(0.1)
@@ -429,7 +429,7 @@ class StopTests(SynchronousTestCase):
         cluster.settle()
         applied = leader.metrics().last_applied
         stopping = {node_id: node.when_stopped() for node_id, node in cluster.nodes.items()}
-        waiting = leader.propose(["raise", "a bug"])
+        waiting = leader.propose(["raise", "a bug"], retry=False)
         cluster.error(waiting, OutcomeUnknown)
         cluster.run(3.0)
         # The third can only learn that the entry is committed from one of those that have stopped.
@@ -474,7 +474,7 @@ class StopTests(SynchronousTestCase):
         """Proposals made before the shutdown still get their results."""
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1, 2, 3)
-        waiting = leader.propose(["set", "a", 1])
+        waiting = leader.propose(["set", "a", 1], retry=False)
         started = cluster.clock.seconds()
         cluster.result(leader.shutdown())
         self.assertIsNone(self.successResultOf(waiting))

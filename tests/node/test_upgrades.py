@@ -99,7 +99,7 @@ class UpgradeTests(UpgradeTestCase):
 
     def test_command_is_refused_as_too_new_if_command_version_returns_none(self) -> None:
         node = self.replace(1, Application(lambda: Counter(1), command_version=lambda command: None))  # type: ignore[arg-type, return-value]
-        self.failureResultOf(node.propose(["divide", 2]), CommandTooNew)
+        self.failureResultOf(node.propose(["divide", 2], retry=False), CommandTooNew)
 
     def test_upgraded_member_writes_snapshots_in_old_version_until_all_are_upgraded(self) -> None:
         node = self.restart(1, 2)

@@ -153,7 +153,7 @@ class EventStreamTests(SynchronousTestCase):
         before = self.leader.metrics()
         self.cluster.crash(other.node_id)
         for number in range(3):
-            self.cluster.result(self.leader.propose(["set", "key", number]))
+            self.cluster.result(self.leader.propose(["set", "key", number], retry=False))
         self.cluster.run(4.0)
         after = self.leader.metrics()
         self.cluster.crash(self.leader.node_id)

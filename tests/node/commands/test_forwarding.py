@@ -1,4 +1,7 @@
-"""Proposals that a follower forwards stay in order, are bounded, and each get their own outcome."""
+"""Proposals that a follower forwards stay in order, are bounded, and each get their own outcome.
+
+These are properties of one attempt, so the proposals have ``retry=False``.
+"""
 
 from __future__ import annotations
 
@@ -123,14 +126,14 @@ class ForwardingTests(NodeTestCase):
         # The quorum does not need this follower.
         cluster.network.link(node.peer_address, self.leader.peer_address).delay = (0.0005, 0.0005)
         for number in range(30):
-            index, _ = cluster.result(node.propose_with_index(["set", "x", number]))
+            index, _ = cluster.result(node.propose_with_index(["set", "x", number], retry=False))
             self.assertEqual(node.metrics().last.index, index)
 
     @pytest.mark.slow
     def test_thousands_of_forwarded_proposals_are_applied_in_order(self) -> None:
         """The follower sends proposals in large batches, with one batch in flight at a time (H-88, A-28)."""
         spy, node = self.watch(), self.follower
-        waiting = [node.propose_with_index(["set", "x", n]) for n in range(3000)]
+        waiting = [node.propose_with_index(["set", "x", n], retry=False) for n in range(3000)]
         results = outcomes(self.cluster, waiting)
         self.assertEqual([result for _, result in results], [None, *range(2999)])
         indexes = [index for index, _ in results]
@@ -172,10 +175,10 @@ class ForwardingTests(NodeTestCase):
         """A node holds the next batch briefly, so that proposals that arrive slightly apart are not split up."""
         for node in (self.leader, self.follower):
             sizes = self.appended()
-            outcomes(self.cluster, [node.propose(["set", "x", n]) for n in range(10)])
+            outcomes(self.cluster, [node.propose(["set", "x", n], retry=False) for n in range(10)])
             waiting = []
             for n in range(10):
-                waiting.append(node.propose(["set", "x", n]))
+                waiting.append(node.propose(["set", "x", n], retry=False))
                 self.cluster.clock.advance(0.00005)
             outcomes(self.cluster, waiting)
             self.assertEqual(sizes, [10, 10])
@@ -187,7 +190,7 @@ class ForwardingTests(NodeTestCase):
         before = core.last.index
         waiting = []
         for seconds, appended in ((0, 1), (0, 1), (0.01, 3)):
-            waiting.append(self.leader.propose(["set", "x", 1]))
+            waiting.append(self.leader.propose(["set", "x", 1], retry=False))
             self.cluster.clock.advance(seconds)
             self.assertEqual(core.last.index, before + appended)
         _ = outcomes(self.cluster, waiting)
@@ -197,9 +200,9 @@ class ForwardingTests(NodeTestCase):
         proposed: list[Deferred[Any]] = []
 
         def propose(_: object = None) -> None:
-            proposed.append(node.propose(["set", "x", 1]))
+            proposed.append(node.propose(["set", "x", 1], retry=False))
 
-        first = node.propose(["set", "x", 1]).addCallback(propose)
+        first = node.propose(["set", "x", 1], retry=False).addCallback(propose)
         self.cluster.clock.advance(0)
         for _ in range(waiting):
             propose()
@@ -218,7 +221,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.network.default.delay = (0.001, 0.2)
         node, waiting = self.follower, []
         for n in range(40):
-            waiting.append(node.propose(["set", "x", n], timeout=60.0))
+            waiting.append(node.propose(["set", "x", n], timeout=60.0, retry=False))
             self.cluster.clock.advance(0.004)
         self.assertEqual(outcomes(self.cluster, waiting, 60.0), [None, *range(39)])
 
@@ -244,7 +247,7 @@ class ForwardingTests(NodeTestCase):
         node = self.follower
         proposals = parts(node).proposals
         proposals._config = attrs.evolve(proposals._config, max_pending_proposals=300)
-        waiting = [node.propose(["set", "x", n], timeout=1.0) for n in range(310)]
+        waiting = [node.propose(["set", "x", n], timeout=1.0, retry=False) for n in range(310)]
         for late in waiting[300:]:
             self.failureResultOf(late, Overloaded)
         found = Counter(type(each) for each in outcomes(self.cluster, waiting[:300]))
@@ -254,11 +257,11 @@ class ForwardingTests(NodeTestCase):
     def test_timed_out_proposal_has_unknown_outcome_only_if_it_was_sent(self) -> None:
         """Each proposal expires at its own deadline (J-44)."""
         held, node = self.hold(self.watch()), self.follower
-        sent = node.propose(["set", "x", 1], timeout=20.0)
-        short = node.propose(["set", "x", 1], timeout=0.5)
+        sent = node.propose(["set", "x", 1], timeout=20.0, retry=False)
+        short = node.propose(["set", "x", 1], timeout=0.5, retry=False)
         self.cluster.run(0.1)
-        queued = node.propose(["set", "x", 2], timeout=0.3)
-        long_lived = node.propose(["set", "x", 3], timeout=20.0)
+        queued = node.propose(["set", "x", 2], timeout=0.3, retry=False)
+        long_lived = node.propose(["set", "x", 3], timeout=20.0, retry=False)
         self.cluster.error(queued, DeadlineExceeded, 0.4)
         self.cluster.error(short, OutcomeUnknown, 0.4)
         self.assertNoResult(long_lived)
@@ -272,7 +275,7 @@ class ForwardingTests(NodeTestCase):
     def test_leader_crash_gives_unknown_outcome_only_to_sent_proposals(self) -> None:
         """Proposals that the follower had not sent yet go to the next leader or fail definitely (J-42, J-44)."""
         node, dead = self.follower, self.leader
-        waiting = [node.propose(["add", "n", 1], timeout=10.0) for _ in range(1000)]
+        waiting = [node.propose(["add", "n", 1], timeout=10.0, retry=False) for _ in range(1000)]
         self.cluster.clock.pump([0.001] * 3)
         self.cluster.crash(dead.node_id)
         found = outcomes(self.cluster, waiting, 12.0)
@@ -289,9 +292,9 @@ class ForwardingTests(NodeTestCase):
     def test_queued_proposals_go_to_new_leader_if_old_one_does_not_respond(self) -> None:
         old, node = self.leader, self.follower
         held = self.hold(self.watch())
-        stuck = node.propose(["set", "x", 1], timeout=60.0)
+        stuck = node.propose(["set", "x", 1], timeout=60.0, retry=False)
         self.cluster.run(0.1)
-        queued = node.propose(["set", "x", 2], timeout=60.0)
+        queued = node.propose(["set", "x", 2], timeout=60.0, retry=False)
         target = next(each for each in self.cluster.followers() if each is not node)
         self.cluster.result(old.transfer_leadership(target.node_id))
         self.assertIsNone(self.cluster.result(queued))
@@ -316,7 +319,7 @@ class ForwardingTests(NodeTestCase):
         node = self.follower
         done = []
         for _ in range(60):
-            found = outcomes(self.cluster, [node.propose(["add", "n", 1], timeout=5.0)])[0]
+            found = outcomes(self.cluster, [node.propose(["add", "n", 1], timeout=5.0, retry=False)])[0]
             if isinstance(found, int):
                 done.append(found)
             else:
@@ -360,13 +363,13 @@ class ForwardingTests(NodeTestCase):
     def test_node_stopped_response_from_leader_is_an_unknown_outcome(self) -> None:
         """The leader may have accepted a duplicate of the request before it stopped (J-44)."""
         self.watch().respond = lambda _: fail(NodeStopped())
-        self.cluster.error(self.follower.propose(["set", "a", 1]), OutcomeUnknown)
+        self.cluster.error(self.follower.propose(["set", "a", 1], retry=False), OutcomeUnknown)
 
     def test_node_removed_response_from_leader_is_an_unknown_outcome(self) -> None:
         """A duplicate of the request may have been accepted before the sender was removed (J-42, J-44)."""
         node = self.follower
         self.watch().respond = lambda _: fail(NodeRemoved(node.node_id))
-        self.cluster.error(node.propose(["set", "a", 1]), OutcomeUnknown)
+        self.cluster.error(node.propose(["set", "a", 1], retry=False), OutcomeUnknown)
         self.assertIsInstance(self.cluster.result(node.when_stopped()), NodeRemoved)
 
     def test_requests_of_a_node_that_is_being_removed_fail_with_not_leader(self) -> None:
@@ -379,7 +382,7 @@ class ForwardingTests(NodeTestCase):
             cluster.isolate(voter)
         removal = self.leader.remove_member(4, timeout=20.0)  # the lost append is repeated after rpc_timeout
         cluster.run(0.02)
-        requests = [learner.propose(["set", "a", 1], timeout=0.05), learner.remove_member(9, timeout=0.05)]
+        requests = [learner.propose(["set", "a", 1], timeout=0.05, retry=False), learner.remove_member(9, timeout=0.05)]
         errors = outcomes(cluster, requests)
         self.assertEqual([type(each) for each in errors], [NotLeader, NotLeader])
         self.assertEqual([each.leader_id for each in errors], [self.leader.node_id] * 2)
@@ -419,7 +422,7 @@ class ForwardingTests(NodeTestCase):
         """A proposal that was sent may have reached the leader, but one that was still queued cannot have (J-45)."""
         node = self.follower
         self.cluster.network.cut(node.peer_address, self.leader.peer_address)
-        waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(2000)]
+        waiting = [node.propose(["add", "n", 1], timeout=8.0, retry=False) for _ in range(2000)]
         self.cluster.clock.advance(0)
         stopping = node.shutdown()
         found = outcomes(self.cluster, waiting, 10.0)
@@ -432,7 +435,7 @@ class ForwardingTests(NodeTestCase):
     def test_every_forwarded_proposal_gets_an_outcome_when_leader_shuts_down(self) -> None:
         """Every proposal that succeeded is applied, and none that failed definitely is (J-44)."""
         node = self.follower
-        waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(1000)]
+        waiting = [node.propose(["add", "n", 1], timeout=8.0, retry=False) for _ in range(1000)]
         self.cluster.clock.advance(0)
         self.cluster.result(self.leader.shutdown())
         del self.cluster.nodes[self.leader.node_id]
@@ -454,11 +457,11 @@ class ForwardingTests(NodeTestCase):
             (SenderUnconfirmed(2, "it does not respond"), OutcomeUnknown),
         ):
             self.hold(spy).errback(error)
-            self.cluster.error(node.propose(["set", "x", 1]), expected)
+            self.cluster.error(node.propose(["set", "x", 1], retry=False), expected)
 
     def test_reply_with_wrong_number_of_outcomes_is_an_unknown_outcome(self) -> None:
         held = self.hold(self.watch())
-        waiting = [self.follower.propose(["set", "x", n]) for n in range(2)]
+        waiting = [self.follower.propose(["set", "x", n], retry=False) for n in range(2)]
         held.callback(ProposeReply((ForwardedOutcome("", b"\xf6", 9),)))
         self.assertEqual({type(each) for each in outcomes(self.cluster, waiting)}, {OutcomeUnknown})
 
@@ -540,7 +543,7 @@ class PipelineTests(NodeTestCase):
         """Propose 100 commands a second."""
         waiting = []
         for number in range(first, first + count):
-            waiting.append(self.node.propose(["set", "x", number]))
+            waiting.append(self.node.propose(["set", "x", number], retry=False))
             self.cluster.clock.pump([0.005] * 2)
         return waiting
 
@@ -561,7 +564,7 @@ class PipelineTests(NodeTestCase):
         """A write at a follower takes one round trip to forward and one to replicate, and waits for no other batch."""
         clock, took = self.cluster.clock, list[float]()
         for _ in range(60):
-            _ = self.node.propose(["set", "x", 1]).addCallback(
+            _ = self.node.propose(["set", "x", 1], retry=False).addCallback(
                 lambda _, at: took.append(clock.seconds() - at), clock.seconds()
             )
             clock.pump([0.002] * 5)
@@ -581,7 +584,7 @@ class PipelineTests(NodeTestCase):
         _ = outcomes(self.cluster, waiting, 50)
 
     def test_no_batch_is_sent_while_a_large_one_is_in_flight(self) -> None:
-        large = self.node.propose(["set", "y", "v" * 100_000])
+        large = self.node.propose(["set", "y", "v" * 100_000], retry=False)
         self.cluster.clock.advance(0)
         _ = outcomes(self.cluster, [large, *self.propose(5)])
         self.assertEqual((self.spy.sizes, self.spy.peak), ([1, 5], 1))
@@ -652,5 +655,5 @@ class PipelineTests(NodeTestCase):
         target = next(each for each in self.cluster.followers() if each is not self.node)
         self.cluster.result(self.leader.transfer_leadership(target.node_id))
         self.cluster.run(0.2)
-        self.cluster.result(self.node.propose(["set", "x", 1]), 0.25)
+        self.cluster.result(self.node.propose(["set", "x", 1], retry=False), 0.25)
         self.cluster.error(stuck, OutcomeUnknown, 50)

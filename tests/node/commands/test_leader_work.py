@@ -147,7 +147,10 @@ class LeadershipProposeTests(LeaderWorkTestCase):
         target = self.follower
         self.cluster.isolate(target)
         transfer = self.leader.transfer_leadership(target.node_id)
-        ordinary, own = self.leader.propose(["add", "ordinary", 1]), self.leadership.propose(["add", "own", 1])
+        ordinary, own = (
+            self.leader.propose(["add", "ordinary", 1], retry=False),
+            self.leadership.propose(["add", "own", 1]),
+        )
         self.cluster.clock.advance(0)
         self.failureResultOf(own, TransferInProgress)
         self.assertEqual(list(parts(self.leader).forwards._waiting), [ordinary])

@@ -21,7 +21,7 @@ class OutcomeTests(NodeTestCase):
     def test_timeout_after_append_is_an_unknown_outcome(self) -> None:
         """The entry is in the log and may still be committed (H-87, J-44)."""
         self.cluster.isolate(self.leader)
-        waiting = self.leader.propose(["set", "a", 1], timeout=0.5)
+        waiting = self.leader.propose(["set", "a", 1], timeout=0.5, retry=False)
         self.cluster.error(waiting, OutcomeUnknown, seconds=0.6)
         self.assertEqual(self.leader.metrics().pending_proposals, 1)
         self.cluster.network.heal()
@@ -33,7 +33,7 @@ class OutcomeTests(NodeTestCase):
         """Once another leader's entry is applied at its index, the proposal can never be committed (J-44, J-45)."""
         old = self.leader
         self.cluster.isolate(old)
-        waiting = old.propose(["set", "a", "lost"], timeout=60.0)
+        waiting = old.propose(["set", "a", "lost"], timeout=60.0, retry=False)
         new = self.cluster.leader([node.node_id for node in self.cluster.followers()])
         self.cluster.result(new.propose(["set", "b", 1]))
         self.cluster.network.heal()
@@ -46,7 +46,9 @@ class OutcomeTests(NodeTestCase):
         """A slot is freed once the entry is gone from the log and no caller waits for it (J-45)."""
         old = self.leader
         self.cluster.isolate(old)
-        waiting = [old.propose(["set", "a", n], timeout=timeout) for n, timeout in enumerate([0.5, 0.5, 20.0])]
+        waiting = [
+            old.propose(["set", "a", n], timeout=timeout, retry=False) for n, timeout in enumerate([0.5, 0.5, 20.0])
+        ]
         outcomes = [self.cluster.outcome(each) for each in waiting[:2]]
         self.cluster.leader([node.node_id for node in self.cluster.followers()])
         self.cluster.network.heal()
@@ -66,7 +68,7 @@ class OutcomeTests(NodeTestCase):
         third = next(i for i in self.ids if i not in (old.node_id, follower.node_id))
         self.cluster.network.partition([self.cluster.address(third)], [old.peer_address, follower.peer_address])
         self.cluster.network.cut(follower.peer_address, old.peer_address)  # it gets the entry, its reply is lost
-        waiting = old.propose(["add", "n", 1], timeout=60.0)
+        waiting = old.propose(["add", "n", 1], timeout=60.0, retry=False)
         self.cluster.clock.advance(0)
         self.cluster.until(lambda: follower.metrics().last == old.metrics().last)
         self.cluster.network.heal()
@@ -76,7 +78,7 @@ class OutcomeTests(NodeTestCase):
         self.assertEqual(self.cluster.result(waiting), 1)
 
     def test_cancelling_does_not_undo_an_appended_proposal(self) -> None:
-        waiting = self.leader.propose(["set", "a", 1])
+        waiting = self.leader.propose(["set", "a", 1], retry=False)
         self.cluster.clock.advance(0)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
@@ -85,7 +87,7 @@ class OutcomeTests(NodeTestCase):
         self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
     def test_cancelling_a_queued_proposal_releases_its_slot(self) -> None:
-        waiting = self.leader.propose(["set", "a", 1])
+        waiting = self.leader.propose(["set", "a", 1], retry=False)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
         self.cluster.run(0.5)
@@ -96,14 +98,14 @@ class OutcomeTests(NodeTestCase):
         node = self.follower
         self.cluster.isolate(node)
         self.cluster.until(lambda: node.leader_id is None)
-        error = self.cluster.error(node.propose(["set", "a", 1]), NotLeader)
+        error = self.cluster.error(node.propose(["set", "a", 1], retry=False), NotLeader)
         self.assertIsNone(error.leader_id)
 
     def test_lost_reply_to_forwarded_proposal_is_an_unknown_outcome(self) -> None:
         """The leader may have executed the command, so the follower must not send it again (J-42)."""
         node = self.follower
         self.cluster.network.cut(self.leader.peer_address, node.peer_address)
-        waiting = node.propose(["add", "n", 1], timeout=1.0)
+        waiting = node.propose(["add", "n", 1], timeout=1.0, retry=False)
         self.cluster.error(waiting, OutcomeUnknown)
         self.cluster.network.heal()
         self.cluster.settle()
@@ -115,7 +117,7 @@ class OutcomeTests(NodeTestCase):
         node = self.follower
         # It keeps sending heartbeats, so it stays the leader.
         self.cluster.network.detach(self.leader.peer_address, silent=True)
-        self.cluster.error(node.propose(["add", "n", 1]), NotLeader)
+        self.cluster.error(node.propose(["add", "n", 1], retry=False), NotLeader)
         self.cluster.network.attach(self.leader.peer_address, self.leader)
 
     def test_former_leader_refuses_forwarded_proposal_instead_of_forwarding_it_again(self) -> None:
@@ -125,7 +127,7 @@ class OutcomeTests(NodeTestCase):
         self.cluster.network.cut(other.peer_address, node.peer_address)  # it does not learn of the new leader
         self.cluster.result(old.transfer_leadership(other.node_id))
         self.assertEqual(node.leader_id, old.node_id)
-        error = self.cluster.error(node.propose(["add", "n", 1]), NotLeader)
+        error = self.cluster.error(node.propose(["add", "n", 1], retry=False), NotLeader)
         self.assertEqual(error.leader_id, other.node_id)
         self.assertEqual(other.machine.state, {})
 

@@ -16,7 +16,7 @@ class OwnWriteTests(NodeTestCase):
     def waiting_write(self, **options: Any) -> Deferred[Any]:
         """Return a write whose result has reached the follower, but whose entry is too large for the link."""
         self.cluster.network.link(self.leader.peer_address, self.follower.peer_address).max_bytes = 1400
-        write = self.follower.propose(["add", "n" * 2000, 7], **options)
+        write = self.follower.propose(["add", "n" * 2000, 7], retry=False, **options)
         self.cluster.run(0.04, step=0.001)
         self.assertEqual(list(self.leader.machine.state.values()), [7])
         self.assertNoResult(write)
@@ -38,7 +38,9 @@ class OwnWriteTests(NodeTestCase):
         node = self.follower
         self.cluster.settle()
         before = node.metrics().last_applied
-        write = node.propose(["fail", "no"]).addErrback(lambda each: (each.type, node.metrics().last_applied))
+        write = node.propose(["fail", "no"], retry=False).addErrback(
+            lambda each: (each.type, node.metrics().last_applied)
+        )
         self.assertEqual(self.cluster.result(write), (DomainError, before + 1))
 
     def test_follower_lacking_the_entry_returns_result_after_heartbeat_interval(self) -> None:

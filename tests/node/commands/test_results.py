@@ -248,7 +248,7 @@ class ExceptionTests(SynchronousTestCase):
         cluster.make_machine = lambda: MemStateMachine(FunctionStateMachine({}, apply))
         node = cluster.bootstrap(1)
         self.patch(node._types, "decode_request", lambda data: 1 / 0)
-        cluster.error(node.propose(["all"]), OutcomeUnknown)
+        cluster.error(node.propose(["all"], retry=False), OutcomeUnknown)
         cause: Any = cluster.result(node.when_stopped())
         self.assertIsInstance(cause, ApplyFailed)
         self.assertEqual(cause.command, "a command that does not decode (5 bytes)")

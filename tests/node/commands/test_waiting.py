@@ -1,4 +1,4 @@
-"""A write that was definitely not executed waits for a leader, and stays in order."""
+"""A write with ``retry=False`` that was definitely not executed waits for a leader, and stays in order."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zlayer_consensus.node import ConsensusNode
 
 def count(node: ConsensusNode, number: int, **options: Any) -> list[Deferred[Any]]:
     """Propose commands whose results are 1, 2, 3 and so on, if they are applied once and in order."""
-    return [node.propose(["add", "n", 1], **options) for _ in range(number)]
+    return [node.propose(["add", "n", 1], retry=False, **options) for _ in range(number)]
 
 
 class BootstrapTests(SynchronousTestCase):
@@ -38,7 +38,7 @@ class WaitForLeaderTests(NodeTestCase):
         writes: dict[int, list[Deferred[Any]]] = {node_id: [] for node_id in cluster.nodes}
         for _ in range(40):
             for node_id, node in cluster.nodes.items():
-                writes[node_id].append(node.propose(["add", str(node_id), 1]))
+                writes[node_id].append(node.propose(["add", str(node_id), 1], retry=False))
             cluster.run(0.1)
         for each in writes.values():
             self.assertEqual([cluster.result(write) for write in each], list(range(1, 41)))
@@ -49,7 +49,9 @@ class WaitForLeaderTests(NodeTestCase):
             target, other = self.cluster.followers()
             self.cluster.network.clog(leader.peer_address, target.peer_address)
             transfer = leader.transfer_leadership(target.node_id)
-            writes = [(leader if at_leader else other).propose(["add", str(at_leader), 1]) for _ in range(3)]
+            writes = [
+                (leader if at_leader else other).propose(["add", str(at_leader), 1], retry=False) for _ in range(3)
+            ]
             self.cluster.run(0.5)
             self.cluster.network.unclog(leader.peer_address, target.peer_address)
             self.assertEqual([self.cluster.result(write) for write in writes], [1, 2, 3])
@@ -59,7 +61,7 @@ class WaitForLeaderTests(NodeTestCase):
     def test_writes_wait_until_leadership_transfer_has_failed(self) -> None:
         self.cluster.isolate(self.follower)
         transfer = self.leader.transfer_leadership(self.follower.node_id)
-        hurried = self.leader.propose(["add", "n", 1], timeout=0.5)
+        hurried = self.leader.propose(["add", "n", 1], timeout=0.5, retry=False)
         writes: list[Deferred[Any]] = []
         for _ in range(40):
             writes += count(self.leader, 1)
@@ -105,10 +107,10 @@ class WaitForLeaderTests(NodeTestCase):
         cluster, node = self.cluster, self.follower
         link = cluster.network.link(node.peer_address, self.leader.peer_address)
         link.delay = (20.0, 20.0)
-        late = node.propose(["set", "k", "late"], timeout=600)
+        late = node.propose(["set", "k", "late"], timeout=600, retry=False)
         cluster.run(0.02)
         link.delay = (0.001, 0.001)
-        cluster.result(node.propose(["set", "k", "next"]))
+        cluster.result(node.propose(["set", "k", "next"], retry=False))
         cluster.error(late, OutcomeUnknown)
         self.assertEqual(self.leader.machine.state["k"], "next")
 
@@ -117,8 +119,8 @@ class WaitForLeaderTests(NodeTestCase):
         cluster, node = self.cluster, self.follower
         link = cluster.network.link(node.peer_address, self.leader.peer_address)
         link.delay = (3.0, 3.0)
-        large = node.propose(["set", "k", "x" * 100_000], timeout=60)
+        large = node.propose(["set", "k", "x" * 100_000], timeout=60, retry=False)
         cluster.run(0.02)
         link.delay = (0.001, 0.001)
-        self.assertEqual(cluster.result(node.propose(["set", "k", "next"])), "x" * 100_000)
+        self.assertEqual(cluster.result(node.propose(["set", "k", "next"], retry=False)), "x" * 100_000)
         cluster.result(large)

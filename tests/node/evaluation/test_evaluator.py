@@ -104,7 +104,7 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.network.default.delay = (0.04, 0.04)
         calls = []
         for _ in range(40):
-            calls.append(self.leader.propose(Methods.add()))
+            calls.append(self.leader.propose(Methods.add(), retry=False))
             self.cluster.run(0.001, step=0.001)
         self.cluster.run(0.02)
         self.assertEqual(len(RUNS) == 40, not self.leader.machine.one_batch_at_a_time)
@@ -112,7 +112,7 @@ class FieldsTests(EvaluatorTestCase):
 
     def test_leader_that_is_cut_off_shows_nothing_of_what_it_has_evaluated_and_later_forgets_it(self) -> None:
         self.cluster.isolate(self.leader)
-        lost = self.leader.propose(Methods.add(50), timeout=60)
+        lost = self.leader.propose(Methods.add(50), timeout=60, retry=False)
         self.cluster.run(0.1)
         self.assertEqual((RUNS, self.cluster.result(self.leader.query(self.kind.get(), stale=True))), (["add"], 0))
         self.propose(Methods.add(), self.cluster.leader(among={1, 2, 3} - {self.leader.node_id}))
@@ -160,9 +160,9 @@ class FieldsTests(EvaluatorTestCase):
         self.assertIn("has run slowly for 4.0 s", problems_of(self.leader, "slow_method")["slowly"])
 
     def test_deadline_during_the_evaluation_is_an_unknown_outcome_and_in_the_queue_a_definite_failure(self) -> None:
-        running = self.leader.propose(Methods.slowly(2), timeout=1)
+        running = self.leader.propose(Methods.slowly(2), timeout=1, retry=False)
         self.cluster.run(0.1)
-        queued = self.leader.propose(Methods.add(), timeout=1)
+        queued = self.leader.propose(Methods.add(), timeout=1, retry=False)
         self.cluster.error(running, zc.OutcomeUnknown)
         self.cluster.error(queued, DeadlineExceeded)
         self.cluster.run(2)
@@ -216,12 +216,12 @@ class FieldsTests(EvaluatorTestCase):
         self.assertEqual(RUNS, [])
 
     def test_transfer_and_shutdown_do_not_wait_for_a_method_and_the_successor_runs_it_again(self) -> None:
-        slow = self.leader.propose(Methods.slowly(3))
+        slow = self.leader.propose(Methods.slowly(3), retry=False)
         self.cluster.run(0.1)
         self.cluster.result(self.leader.transfer_leadership(), 0.5)
         self.assertEqual((self.cluster.result(slow), RUNS), (100, ["slowly"] * 2))
         successor = self.cluster.leader()
-        slow = self.leader.propose(Methods.slowly(3), retry=True)
+        slow = self.leader.propose(Methods.slowly(3))
         self.cluster.run(0.1)
         self.cluster.result(self.cluster.nodes.pop(successor.node_id).shutdown(), 1)
         self.assertEqual(self.cluster.result(slow), 200)
@@ -229,7 +229,7 @@ class FieldsTests(EvaluatorTestCase):
 
     def test_evaluation_that_ends_during_a_transfer_that_fails_is_forgotten(self) -> None:
         target = self.cluster.followers()[0]
-        slow = self.leader.propose(Methods.slowly(1))
+        slow = self.leader.propose(Methods.slowly(1), retry=False)
         self.cluster.run(0.1)
         self.cluster.isolate(target)
         self.cluster.error(self.leader.transfer_leadership(target.node_id), TransferFailed)
@@ -238,7 +238,7 @@ class FieldsTests(EvaluatorTestCase):
         self.assert_value(100)
 
     def test_evaluation_that_ends_when_the_disks_are_full_is_forgotten(self) -> None:
-        slow = self.leader.propose(Methods.slowly(1))
+        slow = self.leader.propose(Methods.slowly(1), retry=False)
         self.cluster.run(0.1)
         self.fill_disks()
         self.cluster.error(slow, OutOfSpace)
@@ -250,7 +250,7 @@ class FieldsTests(EvaluatorTestCase):
         self.propose(Methods.add())
         processor: Any = parts(self.leader).processor
         processor.evaluator._checksum += 1
-        self.cluster.error(self.leader.propose(Methods.add(50)), zc.NotLeader)
+        self.cluster.error(self.leader.propose(Methods.add(50), retry=False), zc.NotLeader)
         self.assertEqual(self.propose(Methods.add()), 2)
         for node in self.cluster.nodes.values():
             self.assertEqual((self.query(self.kind.get(), node), len(problems_of(node, "void_entry"))), (2, 1))

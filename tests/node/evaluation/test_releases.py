@@ -182,7 +182,7 @@ class DeployTests(ReleaseTestCase):
         first, second = self.deploy(self.one, Second), self.deploy(self.other, Second)
         self.cluster.isolate(first)
         self.kill(first.node_id)
-        call = second.propose(Second.buy("A1"), retry=True)
+        call = second.propose(Second.buy("A1"))
         self.cluster.run(1.6)
         parts(self.leader).driver.campaign()
         self.cluster.until(lambda: self.leader.is_leader)
@@ -259,7 +259,9 @@ class DeployTests(ReleaseTestCase):
         core = parts(self.cluster.leader()).core
         before = core.advance_time(self.cluster.clock.seconds())
         for node in nodes:
-            self.assertIn("hodls", self.cluster.error(node.propose(Renamed.buyers()), MemberUnfit, 0.1).reason)
+            self.assertIn(
+                "hodls", self.cluster.error(node.propose(Renamed.buyers(), retry=False), MemberUnfit, 0.1).reason
+            )
         self.cluster.run(5)
         self.assertEqual(core.advance_time(self.cluster.clock.seconds()), before)
 

@@ -204,7 +204,7 @@ class SteppingDownTests(LogTestCase):
 
     def test_step_down_message_says_that_disk_has_stalled(self) -> None:
         self.patch(self.cluster.logs[self.leader.node_id], "write", lambda _: Deferred())
-        _ = self.leader.propose(["set", "a", 1]).addErrback(lambda _: None)
+        _ = self.leader.propose(["set", "a", 1], retry=False).addErrback(lambda _: None)
         self.cluster.run(5.0)
         (line,) = self.logged("no longer leads")
         self.assertIn("its disk has not completed a write for 3 s, and the others are ahead", line)

@@ -27,7 +27,7 @@ class StatusTests(NodeTestCase):
     def test_ask_status_returns_status_of_each_member(self) -> None:
         cluster, leader = self.cluster, self.leader
         for number in range(3):
-            cluster.result(leader.propose(["set", str(number), number]))
+            cluster.result(leader.propose(["set", str(number), number], retry=False))
         cluster.settle()
         asking = cluster.followers()[0]
         for node_id, node in cluster.nodes.items():

@@ -186,7 +186,7 @@ class SnapshotTests(NodeTestCase):
         old = self.leader
         others = [i for i in self.ids if i != old.node_id]
         self.cluster.network.partition([old.peer_address], [self.cluster.address(i) for i in others])
-        waiting = old.propose(["set", "lost", 1], timeout=600.0)
+        waiting = old.propose(["set", "lost", 1], timeout=600.0, retry=False)
         self.cluster.clock.advance(0)
         new = self.cluster.leader(others)
         requests = [["set", str(n), "x" * 50] for n in range(300)]

@@ -36,7 +36,7 @@ class PauseTests(SynchronousTestCase):
         before = leader.metrics()
         leader.machine.seconds = 4.0
         snapshot = leader.snapshot()
-        write = leader.propose(["set", "a", 2])
+        write = leader.propose(["set", "a", 2], retry=False)
         run_by_turns(self.cluster.clock, lambda: all(each.machine.state["a"] == 2 for each in self.cluster.followers()))
         self.assertEqual((leader.machine.busy, leader.machine.state["a"]), (1, 1))
         self.assertNoResult(write)
@@ -56,8 +56,8 @@ class PauseTests(SynchronousTestCase):
     def test_later_entries_are_not_applied_while_snapshot_triggered_from_a_callback_runs(self) -> None:
         leader = self.start_cluster(1)
         leader.machine.seconds = 0.1
-        snapshot = leader.propose(["set", "a", 2]).addCallback(lambda _: leader.snapshot())
-        later = leader.propose(["set", "a", 3])
+        snapshot = leader.propose(["set", "a", 2], retry=False).addCallback(lambda _: leader.snapshot())
+        later = leader.propose(["set", "a", 3], retry=False)
         run_by_turns(self.cluster.clock, lambda: leader.machine.busy)
         self.assertEqual(leader.machine.state["a"], 2)
         self.cluster.result(later)
@@ -111,7 +111,7 @@ class PauseTests(SynchronousTestCase):
         snapshot = node.snapshot()
         self.cluster.network.heal()
         run_by_turns(self.cluster.clock, lambda: node.machine.state.get("b") == "new")
-        _ = leader.propose(["set", "b", "newer"])
+        _ = leader.propose(["set", "b", "newer"], retry=False)
         run_by_turns(self.cluster.clock, lambda: node.machine.state["b"] == "newer")
         self.assertLess(self.cluster.clock.seconds(), 100)
         self.cluster.result(snapshot)

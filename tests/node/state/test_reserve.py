@@ -78,6 +78,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         cluster = self.filled(SmallDiskCluster, 1000)
         self.delete_all(cluster)
         cluster.until(lambda: not any(node.metrics().full for node in cluster.nodes.values()), 300.0)
+        cluster.run(0.5)  # the leader learns that with the next heartbeat
         self.assertEqual(1, cluster.result(cluster.leader().propose(["set", "again", "v"])))
 
     @pytest.mark.slow
@@ -110,12 +111,12 @@ class NoFreeSpaceTests(SynchronousTestCase):
             nonlocal asked
             asked += 1
             if asked < 100:
-                _ = leader.propose(["set", "k1", "v"]).addErrback(ask)
+                _ = leader.propose(["set", "k1", "v"], retry=False).addErrback(ask)
 
         deleted: list[Any] = []
         for number in range(20):
             ask()
-            _ = leader.propose(["delete", f"k{number}"], frees_space=True).addBoth(deleted.append)
+            _ = leader.propose(["delete", f"k{number}"], frees_space=True, retry=False).addBoth(deleted.append)
         cluster.run(5.0)
         self.assertEqual((100, [True] * 20), (min(asked, 100), deleted))
 
@@ -125,7 +126,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
         cluster.run(2.0)
         leader = cluster.leader()
-        burst = [leader.propose(["delete", "k" * 500], frees_space=True, timeout=60.0) for _ in range(400)]
+        burst = [leader.propose(["delete", "k" * 500], frees_space=True, timeout=60.0, retry=False) for _ in range(400)]
         self.assertEqual([False] * 400, cluster.outcome(gatherResults(burst, consumeErrors=True), 60.0))
         self.assertEqual([False] * 3, [node.metrics().stopped for node in cluster.nodes.values()])
 
@@ -147,7 +148,7 @@ class NoFreeSpaceTests(SynchronousTestCase):
         leader, others = cluster.leader(), cluster.followers()
         wanted = leader.metrics().last.index + 50
         for number in range(50):
-            _ = leader.propose(["set", f"new{number}", "v" * 900]).addErrback(lambda _: None)
+            _ = leader.propose(["set", f"new{number}", "v" * 900], retry=False).addErrback(lambda _: None)
         while any(node.metrics().last.index < wanted for node in others):
             cluster.clock.advance(0.0002)
         self.assertTrue(any(node.metrics().commit_index < wanted for node in others))
@@ -165,8 +166,8 @@ class NoFreeSpaceTests(SynchronousTestCase):
         pressed = property(lambda space: True)
         self.patch(type(parts(leader).space), "writes_must_wait", pressed)
         started = cluster.clock.seconds()
-        waiting = leader.propose(["delete", "k1"], frees_space=True)
-        self.assertIsInstance(cluster.error(leader.propose(["set", "k1", "v"])), OutOfSpace)
+        waiting = leader.propose(["delete", "k1"], frees_space=True, retry=False)
+        self.assertIsInstance(cluster.error(leader.propose(["set", "k1", "v"], retry=False)), OutOfSpace)
         self.assertLess(cluster.clock.seconds() - started, 1.0)
         self.assertIsInstance(cluster.error(waiting, DeadlineExceeded, 60.0), DeadlineExceeded)
         cluster.run(0.1)

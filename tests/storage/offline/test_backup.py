@@ -398,7 +398,7 @@ class NodeBackupTests(NodeTestCase):
             self.assertEqual(
                 "not_leader", cluster.error(self.leader.backup(self.fail, timeout=1.0, forward=forward)).code
             )
-        uncommitted = self.leader.propose(["set", "key", 2])
+        uncommitted = self.leader.propose(["set", "key", 2], retry=False)
         self.assertEqual(self.leader.metrics().commit_index, self.backup_of(self.leader, stale=True).end.last.index)
         cluster.error(uncommitted)
 
