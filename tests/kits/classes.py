@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import inf
 from traceback import FrameSummary
 from typing import Any
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredQueue
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
@@ -99,6 +99,17 @@ class ClassTestCase(SynchronousTestCase):
         if not node.metrics().stopped:
             node._lifecycle.abort()
         self.cluster.run(0.02)
+
+    def hold_changes(self, machine: Any) -> Callable[[int], None]:
+        """Keep a machine from applying changes; return a function that lets so many further batches through."""
+        permits, apply = DeferredQueue[None](), machine.apply
+        self.patch(machine, "apply", lambda *arguments: permits.get().addCallback(lambda _: apply(*arguments)))
+
+        def let_through(batches: int) -> None:
+            for _ in range(batches):
+                permits.put(None)
+
+        return let_through
 
     def propose(self, call: Any, at: zc.ConsensusNode | None = None) -> Any:
         return self.cluster.result((at or self.cluster.leader()).propose(call))

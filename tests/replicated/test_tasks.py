@@ -19,7 +19,7 @@ from zlayer_consensus.testing import Cluster
 ATTEMPTS: list[tuple[str, str, int]] = []
 """The address, the id and the number of each attempt."""
 OUTSIDE: dict[str, list[object]] = {}
-"""By address, what happens at the next attempts: an exception, or so many seconds pass."""
+"""By address, what happens at the next attempts: an exception, so many seconds pass, or a pair of both."""
 
 
 class Methods(zc.Replicated):
@@ -44,6 +44,9 @@ class Methods(zc.Replicated):
         ATTEMPTS.append((address, task.id, task.attempt))
         for event in OUTSIDE.get(address, [])[:1]:
             del OUTSIDE[address][0]
+            if isinstance(event, tuple):
+                spend(event[0], can_be_interrupted=False)
+                raise event[1]
             if isinstance(event, BaseException):
                 raise event
             if not isinstance(event, int | float):
@@ -193,6 +196,76 @@ class FieldsTests(ClassTestCase):
         self.assertEqual(self.labels(2.5), ["a"])  # the former leader has forwarded its outcome
         self.assertEqual((self.labels(3), ATTEMPTS), (["a"], [ATTEMPTS[0]] * 2))
 
+    def test_attempt_that_fails_at_two_leaders_counts_once(self) -> None:
+        OUTSIDE["a"] = [(0.8, OSError()), OSError()]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.1)
+        self.cluster.result(self.leader.transfer_leadership())
+        self.assertEqual((self.labels(5), [each[2] for each in ATTEMPTS]), (["a"], [1, 1, 2]))
+
+    def test_success_at_a_former_leader_counts_although_the_attempt_of_its_successor_has_failed(self) -> None:
+        OUTSIDE["a"] = [0.8, OSError()]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.1)
+        self.cluster.result(self.leader.transfer_leadership())
+        self.assertEqual((self.labels(5), [each[2] for each in ATTEMPTS]), (["a"], [1, 1]))
+
+    def test_former_leader_proposes_an_outcome_until_it_is_applied(self) -> None:
+        OUTSIDE["a"] = [8, inf]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.1)
+        self.cluster.isolate(self.leader)
+        self.cluster.run(20, step=0.05)
+        self.cluster.network.heal()
+        self.assertEqual((self.labels(5), len(ATTEMPTS)), (["a"], 2))
+
+    def test_task_does_not_start_again_while_its_outcome_is_not_applied(self) -> None:
+        let_through = self.hold_changes(self.leader.machine)
+        let_through(1)
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(1)
+        let_through(10)
+        self.assertEqual((self.labels(1), len(ATTEMPTS)), (["a"], 1))
+
+    def test_new_leader_starts_no_task_before_it_has_applied_the_outcomes_of_earlier_terms(self) -> None:
+        self.cluster.settle()
+        successor = self.cluster.followers()[0]
+        let_through = self.hold_changes(successor.machine)
+        OUTSIDE["a"] = [0.5]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(1)
+        self.cluster.result(self.leader.transfer_leadership(successor.node_id))
+        self.cluster.leader()
+        let_through(1)  # the command, without the outcome of its task
+        self.cluster.run(1)
+        let_through(10)
+        self.assertEqual((self.labels(1), len(ATTEMPTS)), (["a"], 1))
+
+    def test_no_task_starts_during_a_transfer(self) -> None:
+        OUTSIDE["a"] = [OSError()]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.5)
+        target = self.cluster.followers()[0]
+        self.cluster.isolate(target)
+        self.cluster.error(self.leader.transfer_leadership(target.node_id))
+        self.assertEqual(len(ATTEMPTS), 1)
+        self.assertEqual(self.labels(1), ["a"])
+
+    def test_leader_whose_migration_has_failed_starts_no_task(self) -> None:
+        class Broken(self.kind, name=self.kind.__name__):  # type: ignore[name-defined, misc, call-arg]
+            migrations = {"typo": "DROP TABLE lables" if self.kind is ShopInTable else lambda data: data["lables"]}
+
+        self.start(self.kind, 1)
+        OUTSIDE["a"] = [inf]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.1)
+        node = self.restart(1, Broken, kill=True)
+        self.cluster.run(5, step=0.05)
+        self.assertIn("lables", problems_of(node, "unfit")[""])
+        self.assertEqual((node.is_leader, len(ATTEMPTS)), (True, 1))
+        self.restart(1, self.kind)
+        self.assertEqual(self.labels(5), ["a"])
+
     def test_task_survives_a_killed_leader_and_snapshots(self) -> None:
         OUTSIDE["a"] = [inf]
         self.propose(Methods.pay(["a"]))
@@ -211,6 +284,13 @@ class FieldsTests(ClassTestCase):
         self.cluster.run(0.1)
         self.cluster.result(self.cluster.nodes.pop(self.leader.node_id).shutdown(), 4)
         self.assertEqual((self.labels(1), [each[0] for each in ATTEMPTS]), (["a", "b"], ["a", "b", "b"]))
+
+    def test_no_task_starts_during_a_shutdown(self) -> None:
+        OUTSIDE.update(a=[1], b=[2], c=[inf])
+        self.propose(Methods.pay(["a", "b", "c"]))
+        self.cluster.run(0.1)
+        self.cluster.result(self.cluster.nodes.pop(self.leader.node_id).shutdown())
+        self.assertEqual((self.labels(1), [each[0] for each in ATTEMPTS]), (["a", "b"], ["a", "b", "c"]))
 
     def test_no_task_starts_while_the_disks_are_full(self) -> None:
         OUTSIDE["a"] = [OSError()]

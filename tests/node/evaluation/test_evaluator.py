@@ -11,7 +11,15 @@ from twisted.internet.defer import gatherResults
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, spend
 from tests.kits.node_cluster import START_OF_TIME, parts, problems_of
-from zlayer_consensus.errors import DeadlineExceeded, OutOfSpace, SessionExpired, TransferFailed
+from zlayer_consensus.errors import (
+    DeadlineExceeded,
+    OutOfSpace,
+    SessionExpired,
+    SessionSequenceReused,
+    SessionSequenceStale,
+    TransferFailed,
+)
+from zlayer_consensus.node import ChunkSizes
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
 RUNS: list[str] = []
@@ -132,6 +140,63 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.error(self.leader.propose(Methods.add(), session=session + 1, sequence=1), SessionExpired)
         self.assertEqual(RUNS, ["add"])
 
+    def test_repetition_of_a_call_that_is_committed_but_not_applied_does_not_run(self) -> None:
+        session, let_through = (
+            self.cluster.result(self.leader.register_session()),
+            self.hold_changes(self.leader.machine),
+        )
+        calls = []
+        for sequence, batches in ((1, 0), (2, 1), (2, 10)):
+            calls.append(self.leader.propose(Methods.add(), session=session, sequence=sequence))
+            self.cluster.run(0.1)
+            let_through(batches)
+        self.assertEqual((self.cluster.result(gatherResults(calls)), RUNS), ([1, 2, 2], ["add"] * 2))
+
+    def test_repetition_of_a_call_that_was_lost_runs_at_the_leader_that_had_evaluated_it(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        self.cluster.isolate(self.leader)
+        lost = self.leader.propose(Methods.add(), session=session, sequence=1, timeout=60)
+        successor = self.cluster.leader(among={1, 2, 3} - {self.leader.node_id})
+        self.cluster.network.heal()
+        self.cluster.error(lost)
+        self.cluster.result(successor.transfer_leadership(self.leader.node_id))
+        self.assertEqual(self.cluster.result(self.leader.propose(Methods.add(), session=session, sequence=1)), 1)
+        self.assertEqual(RUNS, ["add"] * 2)
+
+    def test_repetition_of_a_call_that_has_reached_the_time_limit_does_not_run(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        calls = [self.leader.propose(Methods.slowly(inf), session=session, sequence=1) for _ in range(2)]
+        self.assertEqual({self.cluster.error(each, zc.CallFailed).exception for each in calls}, {"TimeoutError"})
+        self.assertEqual(RUNS, ["slowly"])
+
+    def test_call_whose_sequence_is_used_or_below_the_window_does_not_run(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        for sequence in (1, 1000):
+            self.cluster.result(self.leader.propose(Methods.add(), session=session, sequence=sequence))
+        self.cluster.error(self.leader.propose(Methods.add(), session=session, sequence=1), SessionSequenceStale)
+        self.cluster.error(self.leader.propose(Methods.add(5), session=session, sequence=1000), SessionSequenceReused)
+        self.assertEqual(RUNS, ["add"] * 2)
+
+    def test_calls_keep_their_session_alive_and_none_runs_once_it_has_expired(self) -> None:
+        self.leader = self.start(self.kind, 1, session_ttl_ms=3000)
+        session = self.cluster.result(self.leader.register_session())
+        for sequence in (1, 2, 3):
+            self.cluster.result(self.leader.propose(Methods.add(), session=session, sequence=sequence))
+            self.cluster.run(2)
+        self.cluster.run(2)
+        self.cluster.error(self.leader.propose(Methods.add(), session=session, sequence=4), SessionExpired)
+        self.assertEqual(RUNS, ["add"] * 3)
+
+    def test_leader_evaluates_no_further_command_while_too_many_changes_are_pending(self) -> None:
+        self.chunk_sizes = ChunkSizes(batch_bytes=2500)
+        self.leader = self.start(self.kind, 1)
+        let_through = self.hold_changes(self.leader.machine)
+        calls = self.leader.propose_many([Methods.add()] * 200)
+        self.cluster.run(0.5)
+        self.assertLess(len(RUNS), 100)
+        let_through(200)
+        self.assertEqual(self.cluster.result(calls), list(range(1, 201)))
+
     def test_call_takes_effect_although_its_session_is_displaced_during_its_evaluation(self) -> None:
         self.leader = self.start(self.kind, 1, 2, 3, max_sessions=1)
         session = self.cluster.result(self.leader.register_session())
@@ -188,6 +253,14 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.run(2)
         self.assertEqual((problems_of(self.leader, "method_hangs"), self.propose(Methods.slowly(0))), ({}, 101))
         self.assert_value(101)
+
+    def test_timer_whose_method_still_hangs_fails_once_and_runs_only_after_its_pause(self) -> None:
+        self.cluster.error(self.leader.propose(Methods.slowly(6, can_be_interrupted=False)), zc.CallFailed)
+        self.propose(Methods.later(0))
+        self.cluster.run(10, step=0.05)
+        self.assertEqual((RUNS, self.leader.metrics().methods["slowly"].calls), (["slowly"], 2))
+        self.cluster.run(45, step=0.05)
+        self.assert_value(100)
 
     def test_twenty_timers_that_hang_leave_most_of_the_time_to_clients(self) -> None:
         self.propose(Methods.later(inf, count=20))

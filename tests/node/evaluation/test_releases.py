@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -218,6 +219,42 @@ class DeployTests(ReleaseTestCase):
         self.assertEqual(learner.metrics().not_ready, "no member with its release has led yet")
         self.deploy(self.one, Second)
         self.cluster.result(learner.wait.ready())
+
+    def test_repetition_of_a_call_that_the_leader_does_not_know_fails_too(self) -> None:
+        learner = self.restart(4, Second)
+        self.cluster.result(self.leader.add_learner(4, learner.peer_address))
+        session = self.cluster.result(learner.register_session())
+        for call in [learner.propose(Second.buy("A1"), session=session, sequence=1) for _ in range(2)]:
+            self.assertFalse(self.cluster.error(call).may_have_happened)
+
+    def assert_leads_only_when_caught_up(self, new: zc.ConsensusNode, let_through: Callable[[int], None]) -> None:
+        self.cluster.run(6, step=0.02)
+        self.assertEqual(self.cluster.result(self.leader.propose(First.hold("B1")), 0.1), 60)
+        self.assertEqual([each for each in self.lines if "hands over" in each], [])
+        let_through(100)
+        self.cluster.until(lambda: new.is_leader)
+
+    def test_leader_does_not_hand_over_to_a_new_release_that_still_replays_its_log(self) -> None:
+        self.cluster.result(self.cluster.nodes[self.one].snapshot())
+        for seat in ("A2", "A3"):
+            self.propose(First.hold(seat))
+        self.cluster.run(1)
+        self.kill(self.one)
+        self.cluster.application = zc.Application(Second)
+        store = self.cluster.state_machine(self.one)
+        let_through = self.hold_changes(store.machine)
+        self.assert_leads_only_when_caught_up(self.cluster.make(self.one, machine=store), let_through)
+
+    @pytest.mark.slow
+    def test_leader_does_not_hand_over_to_a_new_release_that_has_fallen_far_behind(self) -> None:
+        new = self.restart(4, Second)
+        self.cluster.result(self.leader.add_learner(4, new.peer_address))
+        self.cluster.settle()
+        let_through = self.hold_changes(new.machine)
+        self.cluster.result(self.leader.propose_many([First.hold("A1")] * 1100))
+        self.cluster.run(0.5)  # the leader asks for its status again
+        self.cluster.result(self.leader.add_voter(4, new.peer_address))
+        self.assert_leads_only_when_caught_up(new, let_through)
 
     def test_subscriber_and_counts_at_an_old_member_show_a_call_that_it_does_not_know(self) -> None:
         new, changes = self.deploy(self.one, Second), list[Any]()
