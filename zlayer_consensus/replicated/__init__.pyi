@@ -24,5 +24,6 @@ from ._listing import list_calls as list_calls
 from ._records import task_id as task_id
 from ._check import PendingTasks as PendingTasks
 from ._methods import Task as Task
+from ._records import PAUSE as PAUSE
 from ._records import RETURNED as RETURNED
 from ._records import TASK as TASK

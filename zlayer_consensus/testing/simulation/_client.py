@@ -27,6 +27,7 @@ class Focus(NamedTuple):
     host: Host
     until: float
     stale: bool
+    repeats: bool
 
 
 class Task:
@@ -211,6 +212,8 @@ class Client:
         """Start the next operation, unless too many are in flight."""
         if self.focus is not None and self.focus.until <= self._context.timeline.now:
             self.focus = None
+        if self.focus is not None and self.focus.repeats:
+            self._repeat()
         if len(self.in_flight) >= self.bound + (_FOCUS_BOUND if self.focus else 0):
             return
         if self.uses_session and not self.session:
@@ -254,6 +257,13 @@ class Client:
             self.in_flight[task] = None
             self._tracker.begin(task)
         self._try(tasks)
+
+    def _repeat(self) -> None:
+        """Send a command of a session again, without waiting for the response to its last attempt."""
+        if waiting := [task for task in self.in_flight if task.session and task.attempt is not None]:
+            task = self.random.choice(waiting)
+            task.attempt = None
+            self._try([task])
 
     def _ask_again(self, old: Task) -> None:
         """Repeat a finished command, which must have the same result, or misuse its sequence for another command."""

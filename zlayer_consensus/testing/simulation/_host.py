@@ -114,6 +114,8 @@ class Host:
         self.files = SimulatedFileSystem()
         self.process: Process | None = None
         self.starts = 0
+        self.most_applied = 0
+        """The highest index that any of its processes has applied."""
         self.random = Random(f"{context.plan.seed} host {node_id}")
         self.rate = context.knobs.clock_rate(self.random)
         self.wall_offset = 0.0
@@ -559,6 +561,8 @@ class Process:
         if isinstance(result, Failure):
             self._stopped(result.value)
             return
+        if isinstance(self.replica, ClassReplica):
+            self.internals.on_handover(self._hands_over)
         host = self.host
         members = [InitialMember(i, f"node{i}:1") for i in range(1, self._context.knobs.voters + 1)]
         # The list has each founder's original address, so a founder that has moved joins instead. So does a sole
@@ -570,6 +574,16 @@ class Process:
             # member.
             others = [each for each in self._hosts.values() if each is not host and not each.gone and not each.is_copy]
             self._do(self.node.join([each.address for each in others]), self._belongs)
+
+    def _hands_over(self, target: int, applied: int) -> None:
+        """Check that the target has caught up. No command runs until it has."""
+        self._context.count("handover to a release")
+        most = max(each.most_applied for each in self._hosts.values() if target in (each.node_id, each.configured_id))
+        if most < applied - self._context.config.replication_lag_threshold:
+            text = (
+                f"node {self.host.node_id} hands over to node {target}, which has applied {most} of {applied} entries"
+            )
+            raise self._checker.violated("liveness", text)
 
     def _belongs(self, result: Any) -> None:
         if isinstance(result, Failure):

@@ -404,8 +404,16 @@ SEPARATE_KINDS = {
 
 Add new kinds here: adding one to :data:`KINDS` would change the plan of every seed.
 """
-CLASS_KINDS = ("failed transfer", "failed transfer", "deposed leader", "disks full", "add learner")
-"""A run of a class gets about half of these, too. Most can hit a leader between evaluating and appending."""
+CLASS_KINDS = (
+    "failed transfer",
+    "failed transfer",
+    "deposed leader",
+    "disks full",
+    "add learner",
+    "slow apply",
+    "hanging timer",
+)
+"""A run of a class gets about half of these, too. Most can hit a leader between evaluating and applying."""
 _SEED_LABELS = {"non-member": "stranger", "hostile non-member": "rude stranger"}
 """The labels that seed these faults instead of their names. Another label would change the plans of known seeds."""
 TRIALS = {

@@ -131,13 +131,14 @@ class Workload:
             client.bound = client.bound // self._pace * pace
         self._pace = pace
 
-    def focus(self, host: Host, seconds: float, *, stale: bool = False) -> None:
+    def focus(self, host: Host, seconds: float, *, stale: bool = False, repeats: bool = False) -> None:
         """Let all clients send their requests to one node for a while, and more of them at a time.
 
         :param stale: whether they read its own state, without asking the leader.
+        :param repeats: whether they send commands of their sessions again while they still wait for the response.
         """
         for client in self._clients:
-            client.focus = Focus(host, self._context.timeline.now + seconds, stale)
+            client.focus = Focus(host, self._context.timeline.now + seconds, stale, repeats)
 
     def register_sessions(self, process: Process, count: int) -> None:
         """Register sessions that no client uses, to make a leader append entries."""

@@ -128,6 +128,7 @@ class World:
         process = None if clock.dead or host is None else host.process
         if process is not None:
             self.recorder.step(clock.node_id, process.internals, process.host.files)
+            process.host.most_applied = max(process.host.most_applied, process.internals.applied)
             if not process.impostor:
                 self.checker.observe(clock.node_id, process.internals)
                 self._working.observe(process)

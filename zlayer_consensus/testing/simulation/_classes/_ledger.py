@@ -15,7 +15,7 @@ from ...._encoding.raft_types import Query
 from ....errors import CallFailed, ConversionError, DomainError, for_python
 from ....node import ChangesDiffer, Evaluated, EvaluatedKind, PausingQuery, call_failed, next_checksum, open_reply
 from ....raft import Entry, EntryKind, LogId
-from ....replicated import TASK, split_changes, task_id
+from ....replicated import PAUSE, TASK, split_changes, task_id
 from ....storage import ApplyContext
 from ..._contracts._state_machine import digest_of, result_now
 from ..._difference import short
@@ -74,6 +74,8 @@ class ClassLedger(Ledger):
         """The digest of the state after an entry, and the first node that has had it."""
         self._tasks: set[str] = set()
         """The ids of all tasks that committed entries have enqueued."""
+        self._pauses: dict[str, int] = {}
+        """By method, the cluster time until which its timers pause, because one has reached the time limit."""
 
     # The log
 
@@ -121,8 +123,14 @@ class ClassLedger(Ledger):
             raw = self._types.encode_request(known) if is_from_client else None
             outcome = outcome if raw is None else self.outcome(raw, refusal or value)
         self._logged[entry.index] = logged, changes
-        if changes:
-            self._tasks.update(task_id(key) for key, value in split_changes(changes)[0] if value and key[:1] == TASK)
+        if logged.is_timer and elapsed_ms < (until := self._pauses.get(method_in(call), 0)):
+            text = f"entry {entry.id} has a timer of {method_in(call)} at {elapsed_ms} ms, which pauses until {until}"
+            raise self._checker.violated("validity", text)
+        for key, record in split_changes(changes)[0] if changes else ():
+            if record and key.startswith(TASK):
+                self._tasks.add(task_id(key))
+            elif record and key.startswith(PAUSE):
+                self._pauses[key.removeprefix(PAUSE).decode()] = int.from_bytes(record)
         context, source = ApplyContext(entry.index, time_ms, elapsed_ms), Source("the leader", self._scenario.new)
         self._add(Executed(raw, context, self._indexes[-1], outcome, Summary("", b"", ()), b"", source))
 
@@ -165,11 +173,13 @@ class ClassLedger(Ledger):
         if digest != known:
             raise self._checker.violated("determinism", f"{name} and {first} have different states after entry {index}")
 
-    def starts_task(self, name: str, task: str) -> None:
-        """Check that the task with this id may run."""
+    def starts_task(self, name: str, task: str, machine: Any) -> None:
+        """Check that the task with this id may run, at the node that has this machine."""
         self._counts["task started"] += 1
         if task not in self._tasks:
             raise self._checker.violated("validity", f"{name} starts the task {task}, whose command is not committed")
+        if not _leads(machine):
+            raise self._checker.violated("validity", f"{name} starts the task {task}, but its release does not lead")
 
     # The clients
 

@@ -7,13 +7,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-from twisted.internet.defer import Deferred, fail
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from ...._encoding.method_calls import method_in
 from ...._encoding.raft_types import Command, Query
 from ....errors import CallFailed, DomainError, UnknownCall
-from ....node import Change, ConsensusNode, ITask, SnapshotRestored
+from ....node import Change, ConsensusNode, Evaluation, ITask, SnapshotRestored
 from ....replicated import RETURNED, TASK, task_id
 from ....storage import ApplyContext
 from ..._contracts._state_machine import digest_of
@@ -57,6 +58,7 @@ class ClassReplica:
         machine.use_threads(threads.make_executor)
         replaced = {
             "apply": self._apply,
+            "draft": self._draft,
             "next_due": lambda context: None if timers_hidden() else machine.next_due(context),
             "due_tasks": lambda *arguments: [] if timers_hidden() else self._due_tasks(*arguments),
         }
@@ -82,12 +84,22 @@ class ClassReplica:
             and (key.startswith(RETURNED) or (key.startswith(TASK) and method_in(stored.call) in self._substitutes))
         }
 
+    def _draft(self) -> Proxy:
+        draft = self.machine.draft()
+
+        def evaluate_stored(*arguments: Any) -> Evaluation:
+            evaluation: Evaluation = draft.evaluate_stored(*arguments)
+            self._threads.timer_evaluated()
+            return evaluation
+
+        return Proxy(draft, {"evaluate_stored": evaluate_stored})
+
     def _due_tasks(self, elapsed_ms: int, running: Mapping[str, str]) -> list[ITask]:
         """Return only substitutes. A task's own function would have real effects, outside the simulation."""
         tasks = [each for each in self.machine.due_tasks(elapsed_ms, running) if each.method in self._substitutes]
         for task in tasks:
             self._reach()
-            self._ledger.starts_task(self._name, task.id)
+            self._ledger.starts_task(self._name, task.id, self.machine)
         return [task.replaced(partial(self._substitute, task.method)) for task in tasks]
 
     def _substitute(self, method: str, /, **arguments: Any) -> object:
@@ -112,6 +124,8 @@ class ClassReplica:
     def _apply(self, command: list[bytes], context: ApplyContext) -> Deferred[None] | None:
         self._reach()
         applying: Deferred[None] | None = self.machine.apply(command, context)
+        if delay := self._threads.apply_delay():
+            applying = (applying or succeed(None)).addCallback(lambda _: deferLater(self._threads.clock, delay))
         if applying is None:
             self._compare(context.index)
             return None

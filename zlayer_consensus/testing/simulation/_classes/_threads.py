@@ -39,6 +39,10 @@ class Threads:
         self.random = random
         self.is_inline = False
         """Whether executors do their work at once, because the simulator itself is calling the state machine."""
+        self.slow_apply_until = 0.0
+        """The simulated time before which it takes long to apply changes."""
+        self.hang = 0.0
+        """If set, the method that is running takes so many seconds, and cannot be interrupted."""
         self._context = context
         self._wall_clock = wall_clock
         self._writers: list[SimulatedExecutor] = []
@@ -58,6 +62,17 @@ class Threads:
     def _evaluated(self) -> None:
         if waiting := self._context.after_command:
             self._context.later(0.0, waiting.pop(0), self.clock.node_id)
+
+    def timer_evaluated(self) -> None:
+        """Note that the worker has evaluated a timer in its present step."""
+        if waiting := self._context.after_timer:
+            waiting.pop(0)(self.clock.node_id)
+
+    def apply_delay(self) -> float:
+        """Draw how many seconds longer than usual it takes to apply a batch of changes."""
+        context = self._context
+        is_slow = context.timeline.now < self.slow_apply_until and not context.calm
+        return self.random.uniform(0.0, context.config.election_timeout_min / 2) if is_slow else 0.0
 
     @property
     def is_locked(self) -> bool:
@@ -118,6 +133,7 @@ class _Worker:
         self._duration = duration
         self._stepped = stepped
         self._timer: Timer | None = None
+        self._hang = 0.0
 
     def run(self, steps: Iterator[None]) -> Deferred[None]:
         done: Deferred[None] = Deferred()
@@ -141,13 +157,16 @@ class _Worker:
             done.errback()
         else:
             self._stepped()
-            self._step_in(self._duration(), steps, done)
+            self._hang, threads.hang = threads.hang, 0.0
+            self._step_in(self._hang or self._duration(), steps, done)
 
     def stack(self) -> list[FrameSummary]:
         return []
 
     def interrupt(self) -> None:
-        if self._timer is not None and self._timer.active() and self._threads.random.random() < _INTERRUPTIBLE:
+        if self._hang or self._timer is None or not self._timer.active():
+            return
+        if self._threads.random.random() < _INTERRUPTIBLE:
             self._timer.reset(0)
 
     def stop(self) -> None:

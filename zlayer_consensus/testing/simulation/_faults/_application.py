@@ -1,4 +1,4 @@
-"""Faults around the application: rolling upgrades, an ``apply`` that raises, and clients that overload the nodes."""
+"""Faults around the application: rolling upgrades, an ``apply`` that raises or is slow, hanging timers, overload."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from .._replica import Replica
 from .._scenario import Scenario
 from .._working_time import WorkingTime
 from .._workload import Workload
+
+_PAUSE_LIMITS, _RETRY_SECONDS = 10, 1.0
+"""After a timer has reached ``method_timeout``, its method pauses for so many limits, and it waits so many seconds."""
 
 
 class ApplicationFaults:
@@ -43,6 +46,32 @@ class ApplicationFaults:
             host.expects.add("apply_failed")
             host.process.replica.will_raise = True
 
+    def slow_apply(self, random: Random) -> None:
+        """Let the leader of a class apply its entries long after their commit, while clients repeat their calls."""
+        for host in self._cluster.leaders()[:1]:
+            assert host.process is not None
+            seconds = self._context.long_span(random)
+            self._context.harm("slow apply")
+            self._context.trace("slow apply", f"node {host.node_id} for {seconds:.3f} s")
+            host.process.threads.slow_apply_until = self._context.timeline.now + seconds
+            self._workload.focus(host, seconds, repeats=True)
+
+    def hanging_timer(self, random: Random) -> None:
+        """Let the next timer of a class hang beyond ``method_timeout``, and until its method is due again."""
+        context, limit = self._context, self._context.config.method_timeout
+        unit = context.config.election_timeout_min
+
+        def hang(node_id: int) -> None:
+            process = self._cluster.hosts[node_id].process
+            if process is not None and not context.calm:
+                context.harm("hanging timer")
+                context.trace("hanging timer", f"node {node_id}")
+                process.threads.hang = limit + unit * random.uniform(2, 4)
+                context.later(limit + unit / 2, self._skip, _PAUSE_LIMITS * limit + _RETRY_SECONDS)
+
+        if limit <= 2 * unit:  # no command runs until the limit, and a longer one would take up much of the run
+            context.after_timer.append(hang)
+
     def overload(self, random: Random) -> None:
         """Let all clients send many more requests for a while."""
         self._context.harm("overload")
@@ -57,10 +86,14 @@ class ApplicationFaults:
         context.count("idle period")
         context.trace("idle", f"for {seconds:.3f} s, and {skipped:g} s more")
         self._workload.idle_until = context.timeline.now + seconds
+        self._skip(skipped)
+
+    def _skip(self, seconds: float) -> None:
+        """Advance the leader's cluster time."""
         for host in self._cluster.leaders()[:1]:
             assert host.process is not None
-            self._working.skip(skipped)
-            host.process.internals.age(skipped)
+            self._working.skip(seconds)
+            host.process.internals.age(seconds)
 
     def upgrade(self, random: Random) -> None:
         """Upgrade the nodes one at a time. Some may hold their feature levels, or return to the old release."""

@@ -106,6 +106,8 @@ class Faults:
             "purge": members.purge,
             "upgrade": application.upgrade,
             "failing apply": application.failing_apply,
+            "slow apply": application.slow_apply,
+            "hanging timer": application.hanging_timer,
             "overload": application.overload,
             "idle": application.idle,
             "hanging name": links.hanging_name,
