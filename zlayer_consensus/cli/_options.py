@@ -27,6 +27,8 @@ class _Named(click.Path):
 DIRECTORY = _Named(readable=False)
 FILE = _Named(exists=True, dir_okay=False)
 NEW_FILE = _Named(dir_okay=False, readable=False)
+CREDENTIAL = NEW_FILE
+"""Its reader checks that it exists. It may be ``env:NAME``, or by mistake a secret, which no error may show."""
 STREAM = _Named(dir_okay=False, readable=False, allow_dash=True)
 
 YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -12,7 +12,7 @@ from ..errors import ConfigError
 from ._chains import read_certificates, trust
 from ._connection import HandshakeFailed, TlsConnection, refuses_certificate, tls_reason, wrap_endpoint
 from ._context import is_ip_address, is_valid_for, make_context, verify_certificate
-from ._files import WatchedFiles
+from ._files import WatchedFiles, check_path
 from ._identity import describe
 from ._revocation import Revocations
 
@@ -32,6 +32,8 @@ class ClientTls:
     """
 
     def __init__(self, authority: str = "", certificate: str = "", key: str = "", crl: str = "") -> None:
+        check_path("certificate", certificate)
+        check_path("crl", crl)
         if bool(certificate) != bool(key):
             raise ConfigError("certificate", certificate, "needs a key, and a key needs a certificate")
         if crl and not authority:

@@ -13,6 +13,7 @@ _T = TypeVar("_T")
 
 _LARGEST_FILE: Final = 1 << 20
 _OTHERS_MAY_ACCESS: Final = 0o006
+_HIDDEN: Final = "..."
 
 
 def read_file(field: str, path: str) -> bytes:
@@ -35,16 +36,29 @@ def read_secret(field: str, path: str) -> bytes:
     return data
 
 
+def check_path(field: str, path: str) -> None:
+    """Refuse the content of a file in place of its path, before another error quotes it.
+
+    :raises ConfigError: if so.
+    """
+    if "-----BEGIN" in path:
+        raise ConfigError(
+            field, _HIDDEN, "must be the path of a file, or env:NAME if the variable NAME has its content"
+        )
+
+
 def _read(field: str, path: str) -> tuple[bytes, int]:
+    check_path(field, path)
+    shown = _HIDDEN if field == "key" else path  # what names nothing may be the key itself, in any encoding
     if names_variable(path):
         if (content := read_variable(path)) is None:
-            raise ConfigError(field, path, "names an environment variable that is not set")
+            raise ConfigError(field, shown, "names an environment variable that is not set")
         return content, 0o600
     try:
         with open(path, "rb") as file:
             data, mode = file.read(_LARGEST_FILE + 1), os.fstat(file.fileno()).st_mode
     except OSError as error:
-        raise ConfigError(field, path, f"cannot be read: {error.strerror or error}") from None
+        raise ConfigError(field, shown, f"cannot be read: {error.strerror or error}") from None
     if len(data) > _LARGEST_FILE:
         raise ConfigError(field, path, "is larger than 1 MiB")
     return data, mode

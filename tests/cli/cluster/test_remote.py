@@ -691,6 +691,28 @@ class OptionsTests(RemoteTestCase):
         self.assertIn("the token file cannot be read: No such file or directory", shown)
         self.assertNotIn("s3cr3t", shown)
 
+    def test_private_key_in_place_of_a_file_is_not_shown(self) -> None:
+        authority, certificate, key = self.files()
+        text = Path(key).read_text()
+        secret = text.splitlines()[1]
+        files = {"--authority": authority, "--certificate": certificate, "--key": key}
+        cases: tuple[dict[str, Any], ...] = (
+            *(files | {option: text} for option in (*files, "--crl")),
+            files | {"--key": secret},
+            files | {"--key": f"env:{text}"},
+            {"--certificate": text},
+            {"--crl": text},
+        )
+        for given in cases:
+            shown = self.run_program("status", *(f"{name}={each}" for name, each in given.items()), exit_code=2)
+            self.assertNotIn(secret, shown.output)
+
+    def test_certificates_and_key_can_be_in_variables(self) -> None:
+        with patch.dict(
+            os.environ, {name: Path(each).read_text() for name, each in zip("ACK", self.files(), strict=True)}
+        ):
+            self.assertIsNotNone(self.remote("--authority", "env:A", "--certificate", "env:C", "--key", "env:K").tls)
+
     def test_token_file_can_be_a_pipe(self) -> None:
         """An example is ``--token-file <(pass show cluster)``."""
         reading, writing = os.pipe()

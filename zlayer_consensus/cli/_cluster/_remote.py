@@ -35,7 +35,7 @@ from ...errors import (
     for_python,
 )
 from .._exit import CommandFailed
-from .._options import FILE, NEW_FILE, common_options
+from .._options import CREDENTIAL, FILE, common_options
 from .._output import Output
 
 _T = TypeVar("_T")
@@ -316,21 +316,23 @@ _OPTIONS = (
     ),
     click.option(
         "--authority",
-        type=FILE,
+        type=CREDENTIAL,
         envvar="ZCONSENSUS_AUTHORITY",
         help="Certificate of the CA that issued the nodes' certificates.",
     ),
-    click.option("--crl", type=FILE, envvar="ZCONSENSUS_CRL", help="The revocation list of this CA."),
+    click.option("--crl", type=CREDENTIAL, envvar="ZCONSENSUS_CRL", help="The revocation list of this CA."),
     click.option(
         "--certificate",
-        type=FILE,
+        type=CREDENTIAL,
         envvar="ZCONSENSUS_CERTIFICATE",
         help="Your certificate, if the nodes ask for one; with --key.",
     ),
-    click.option("--key", "key_file", type=FILE, envvar="ZCONSENSUS_KEY", help="The private key of this certificate."),
+    click.option(
+        "--key", "key_file", type=CREDENTIAL, envvar="ZCONSENSUS_KEY", help="The private key of this certificate."
+    ),
     click.option(
         "--token-file",
-        type=NEW_FILE,  # FILE would show the name of a missing file, which may be the token itself
+        type=CREDENTIAL,
         envvar="ZCONSENSUS_TOKEN_FILE",
         help="A file with your token. Or set ZCONSENSUS_TOKEN to the token itself.",
     ),
