@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, Final
 
 from ..errors import DomainError
-from ._database import Database, Rows, check_script, statements_of
+from ._database import Database, InvalidValue, Rows, check_script, quoted, statements_of
 
 _MAX_ROWS: Final = 10_000
 _MAX_BYTES: Final = 1 << 20
@@ -26,22 +26,52 @@ def run_sql(db: Database, script: str, may_write: bool) -> str:
         raise DomainError(
             "invalid_sql", f"expected one statement, not {len(statements)}; only a write may have several"
         )
-    rows: Rows = Rows((), list)
+    result: dict[str, object] = {}
     db._restrict(_candidates)
     try:
         check_script(script)
         for number, (_, statement) in enumerate(statements, 1):
             where = f"statement {number}: " if len(statements) > 1 else ""
-            rows = db.execute(statement)
+            try:
+                rows = db.execute(statement)
+                shown, has_more = _first_rows(rows)
+            except InvalidValue as error:
+                if not isinstance(error.__context__, UnicodeDecodeError):
+                    raise
+                rows = _with_escapes(db, statement)
+                shown, has_more = _first_rows(rows)
             changed += max(0, rows.rowcount)
-        shown, has_more = _first_rows(rows)
-        return json.dumps({"columns": rows.columns, "rows": shown, "more": has_more, "changed": changed})
+            result = {"columns": rows.columns, "rows": shown, "more": has_more, "changed": changed}
+        return json.dumps(result)
     except (sqlite3.Error, ValueError) as error:  # the latter for a null character
         is_write = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_READONLY and not may_write
         problem = "this statement writes; if you mean that, use --write" if is_write else str(error)
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_TOOBIG:
             problem += "; with fewer columns in the result, each value may be larger"
         raise DomainError("invalid_sql", where + problem) from None
+
+
+def _with_escapes(db: Database, statement: str) -> Rows:
+    """Run a statement again whose result has a text that is not UTF-8.
+
+    APSW cannot return such a text. So texts are fetched as blobs, and blobs as hexadecimal texts.
+    """
+    try:
+        columns = db.execute(f"SELECT * FROM ({statement}\n) LIMIT 0").columns
+    except sqlite3.OperationalError:  # it is no SELECT, and must not run twice
+        raise InvalidValue("a text in its result is not UTF-8; return it with CAST(... AS BLOB)") from None
+    swapped = ", ".join(
+        f"CASE typeof({each}) WHEN 'text' THEN CAST({each} AS BLOB) WHEN 'blob' THEN hex({each}) ELSE {each} END"
+        for each in map(quoted, columns)
+    )
+    rows = db.execute(f"SELECT {swapped} FROM ({statement}\n)")
+    return Rows((tuple(map(_swapped_back, row)) for row in rows), lambda: columns)
+
+
+def _swapped_back(value: object) -> object:
+    if isinstance(value, bytes):
+        return value.decode(errors="backslashreplace")
+    return bytes.fromhex(value) if isinstance(value, str) else value
 
 
 def _candidates(rows: Iterable[Any]) -> Iterator[Any]:

@@ -76,6 +76,21 @@ def test_rows_are_printed_as_json_or_as_a_table_that_cannot_control_the_terminal
     assert table.splitlines() == ["\\x1b", "NULL", "inf", "\\x1b[2J", "x'ff'"]
 
 
+def test_sql_may_begin_with_a_comment_but_a_misspelt_option_is_refused(operator: Operator) -> None:
+    assert operator("sql", "-- a=b\nINSERT INTO notes VALUES (1)", "--write").stdout == "1 row changed\n"
+    assert operator.objects("sql", "--all\nSELECT count(*) FROM notes")[0]["rows"] == [[1]]
+    assert "--wirte" in operator("sql", "--wirte", "DELETE FROM notes", code=2).stderr
+
+
+def test_text_that_is_not_utf_8_is_shown_with_escapes(operator: Operator) -> None:
+    operator("sql", "--write", "INSERT INTO notes VALUES ('é'), (CAST(x'61ff' AS TEXT)), (x'ff'), (1.5), (NULL)")
+    for options in ([], ["--write"]):
+        [found] = operator.objects("sql", "SELECT body FROM notes ORDER BY rowid DESC -- all", *options)
+        assert (found["columns"], found["rows"]) == (["body"], [[None], [1.5], [{"hex": "ff"}], ["a\\xff"], ["é"]])
+    assert "AS BLOB" in operator("sql", "--write", "DELETE FROM notes RETURNING body", code=19).stderr
+    assert len(operator.notes()) == 5
+
+
 def test_endless_or_large_result_is_cut_with_a_note(operator: Operator) -> None:
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {} FROM n"
     for column, rows in (("i", "10,000 rows"), ("zeroblob(200000)", "2 rows")):

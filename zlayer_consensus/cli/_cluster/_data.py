@@ -48,8 +48,15 @@ class _Changed(TypedDict):
     method: str
 
 
-@click.command("sql")
-@click.argument("statements", metavar="SQL")
+def _statements(ctx: click.Context, _param: click.Parameter, value: str) -> str:
+    """Refuse a misspelt option. SQL that begins with a comment has a second line."""
+    if value.startswith("--") and "\n" not in value:
+        raise click.NoSuchOption(value, ctx=ctx)
+    return value
+
+
+@click.command("sql", context_settings={"ignore_unknown_options": True})
+@click.argument("statements", metavar="SQL", callback=_statements)
 @click.option("--write", is_flag=True, help="Run the statements as one command, which may change the data.")
 @cluster_command
 def sql_command(remote: Remote, out: Output, statements: str, write: bool) -> None:
