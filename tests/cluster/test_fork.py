@@ -32,6 +32,38 @@ if __name__ == "__main__":
     os._exit(0)  # as twistd does after a signal, without waiting for the worker
 """
 
+POOL = """
+import dataclasses, multiprocessing, os, signal, time
+import zlayer_consensus as zc
+
+@dataclasses.dataclass
+class Workers(zc.Replicated):
+    @zc.command
+    def start(self) -> None:
+        self.work.enqueue()
+
+    @zc.task
+    @staticmethod
+    def work() -> None:
+        forking, codes = multiprocessing.get_context("fork"), []
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            child = forking.Process(target=time.sleep, args=(20,))
+            child.start()
+            os.kill(child.pid, number)
+            child.join()
+            codes.append(-child.exitcode)
+        if all(codes):
+            with forking.Pool(2) as pool:
+                print(codes, pool.map(abs, [-1, -2]), flush=True)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+async def main(node):
+    await node.propose(Workers.start(), timeout=60)
+
+members = [zc.InitialMember(1, "127.0.0.1:{}", "127.0.0.1:{}")]
+zc.run(1, members, "data", zc.Application(Workers, main=main), log_level=None)
+"""
+
 
 class WorkerProcessTests(SynchronousTestCase):
     def setUp(self) -> None:
@@ -65,6 +97,14 @@ class WorkerProcessTests(SynchronousTestCase):
         self.assertEqual(self.run_until("fork", signal.SIGTERM), 3)
         self.assertRegex((self.directory / "errors").read_text(), "Address already in use.* fork")
         RealFileSystem().lock(str(self.directory / "data" / "LOCK")).release()  # the worker has only the ports
+
+    def test_signals_end_the_forked_children_of_a_task_so_that_a_pool_can_close(self) -> None:
+        (self.directory / "pool.py").write_text(POOL.format(*free_ports(2)))
+        command = [sys.executable, "pool.py"]
+        done = subprocess.run(
+            command, cwd=self.directory, env=child_environment(), capture_output=True, text=True, timeout=60, check=True
+        )
+        self.assertEqual(done.stdout, "[15, 1] [1, 2]\n", done.stderr)
 
     def test_spawn_and_forkserver_workers_do_not_block_restart(self) -> None:
         self.assertEqual(self.run_until("spawn", signal.SIGKILL), -signal.SIGKILL)

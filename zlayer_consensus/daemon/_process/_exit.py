@@ -12,6 +12,7 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from twisted.internet.error import ReactorNotRunning
@@ -45,10 +46,31 @@ def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
             stop()
 
     reactor.stop = stop_once  # which Twisted's signal handlers call
+    reactor.callWhenRunning(_reset_signals_in_children, reactor)  # twistd forks before that, to daemonise
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         return
     # Use Twisted's SIGTERM handler: after the shutdown, the received signal terminates the process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN if daemonised else reactor.sigTerm)
+
+
+def _reset_signals_in_children(reactor: Any) -> None:
+    """Let signals end a forked child, as ``multiprocessing`` expects. The handlers would only stop the reactor."""
+    defaults: dict[int, Any] = {
+        signal.SIGTERM: signal.SIG_DFL,
+        signal.SIGHUP: signal.SIG_DFL,
+        signal.SIGINT: signal.default_int_handler,
+    }
+    # Python discards a signal that reaches the child before it is set up, so they are blocked during the fork.
+    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, defaults)
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, defaults)
+
+    def reset() -> None:
+        for number, default in defaults.items():
+            if signal.getsignal(number) in (reactor.sigTerm, reactor.sigInt):
+                signal.signal(number, default)
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
 class ProcessExit:
