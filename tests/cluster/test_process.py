@@ -88,6 +88,21 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual((process.wait(WAIT_TIMEOUT), node.errors.read_text()), (-signal.SIGHUP, ""))
         self.assertIn("node 1 has stopped", node.output.read_text())
 
+    def twist(self, node: Node) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-m", "twisted", "zconsensus", "--config", "node.toml"]
+        with node.output.open("w") as output, node.errors.open("w") as errors:
+            return subprocess.Popen(command, cwd=node.directory, env=child_environment(), stdout=output, stderr=errors)
+
+    def test_twist_runs_the_node_with_the_log_and_the_exit_codes_of_twistd(self) -> None:
+        node = self.node()
+        with socket.create_server(("127.0.0.1", node.client)), self.twist(node) as process:
+            self.assertEqual(process.wait(WAIT_TIMEOUT), 3)
+        self.assertRegex(node.errors.read_text(), "zconsensus: cannot listen on .*\n$")
+        with node.running(process=self.twist(node)) as process:
+            self.assertEqual(node.get("/v1/kv/key", "PUT", b"value")[0], 200)
+        self.assertEqual((process.returncode, node.errors.read_text()), (-signal.SIGTERM, ""))
+        self.assertRegex(node.output.read_text(), r"(?s)#info\] node 1 is recovering .*#info\] node 1 has stopped")
+
     def test_repeated_signals_do_not_interrupt_graceful_shutdown(self) -> None:
         """An idle client connection prolongs the shutdown, so that the later signals arrive while it is in progress."""
         node = self.node()

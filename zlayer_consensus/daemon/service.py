@@ -7,7 +7,7 @@ where they are used, and so is Klein, which installs a reactor.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import MutableMapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 from twisted.application.service import IService
@@ -164,15 +164,19 @@ def makeService(options: Options) -> IService:
     from .._util.clock import install_monotonic_clock
     from ._application import load_application
     from ._process._exit import ProcessExit, exit_on_error, stop_on_signals
+    from ._process._log import set_up_twist
     from ._process_service import ProcessService
 
     process = ProcessExit()
     process.install()
     install_monotonic_clock(reactor)
-    stop_on_signals(reactor, daemonised=options.parent is not None and not options.parent["nodaemon"])
+    twistd: MutableMapping[str, Any] | None = options.parent
+    if twistd is not None and "nodaemon" not in twistd:
+        twistd = set_up_twist(twistd, options.settings.log, reactor)
+    stop_on_signals(reactor, daemonised=twistd is not None and not twistd["nodaemon"])
     with exit_on_error():
         application = load_application(options.settings)
-        return ProcessService(options.settings, application, reactor, process, twistd=options.parent)
+        return ProcessService(options.settings, application, reactor, process, twistd)
 
 
 def _refuse(line: str) -> NoReturn:

@@ -10,8 +10,9 @@ import json
 import math
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 from twisted.logger import (
@@ -96,6 +97,21 @@ def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: A
         return None
     else:
         file = LogFile.fromFullPath(name or "twistd.log")
+    return _observer(config, reactor, file)
+
+
+def set_up_twist(twist: MutableMapping[str, Any], config: LogConfig, reactor: Any) -> dict[str, Any]:
+    """Give ``twist`` the observer, which it does not take from the application; return the like options of twistd."""
+    twist["fileLogObserverFactory"] = partial(_observer, config, reactor)
+    twist["logLevel"] = LogLevel.debug  # the observer filters
+    return {
+        "nodaemon": True,
+        "logger": True,
+        "logfile": "-" if twist["logFile"] is sys.stdout else twist["logFile"].name,
+    }
+
+
+def _observer(config: LogConfig, reactor: Any, file: Any) -> ILogObserver:
     show = as_json if config.format == "json" else as_text
     writer: Any = BackgroundWriter(file, show)
     reactor.addSystemEventTrigger("after", "shutdown", writer.drain)
