@@ -16,6 +16,8 @@ from .._encoding.plain import PlainCodec
 from .._encoding.validation import U64, matching, validate
 from .._util.node_ids import follows
 from ..errors import (
+    NO_CLUSTER_YET,
+    ClusterMismatch,
     ConsensusError,
     InvalidMessage,
     NodeRemoved,
@@ -162,7 +164,9 @@ def decode_forwarded_error(code: str, payload: bytes) -> ConsensusError:
 
 
 def is_routine(error: Exception) -> bool:
-    """Return whether a refusal is normal while a member restarts or gets a new id. If it lasts, the sender logs it."""
+    """Return whether a refusal is normal while a member starts or gets a new id. If it lasts, one side logs that."""
+    if isinstance(error, ClusterMismatch):
+        return error.expected == NO_CLUSTER_YET
     if isinstance(error, TargetMismatch):
         return follows(error.found, error.expected) or follows(error.expected, error.found)
     return isinstance(error, SenderUnconfirmed)

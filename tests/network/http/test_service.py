@@ -17,7 +17,14 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 
 from tests.kits.heads import head_for
-from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped, Overloaded, TargetMismatch
+from zlayer_consensus.errors import (
+    NO_CLUSTER_YET,
+    ClusterMismatch,
+    NodeRemoved,
+    NodeStopped,
+    Overloaded,
+    TargetMismatch,
+)
 from zlayer_consensus.network import (
     Envelope,
     RpcReply,
@@ -363,6 +370,10 @@ class LogTests(ServiceTestCase):
         self.send()
         [line] = self.lines()
         self.assertIn("cluster id bb is not ours", line)
+
+    def test_message_that_arrives_just_before_the_node_has_adopted_its_cluster_is_not_logged(self) -> None:
+        self.node.reply = ClusterMismatch(NO_CLUSTER_YET, "bb")
+        self.assertEqual((self.send().code, self.lines()), (412, []))
 
     def test_message_for_another_id_is_logged_unless_the_node_is_changing_between_the_two(self) -> None:
         for own, target, count in ((4, 1004, 0), (2004, 4, 0), (4, 1005, 1)):
