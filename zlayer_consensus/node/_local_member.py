@@ -36,6 +36,8 @@ class LocalMember:
         """The identity in the log store; :meth:`update` replaces it as a whole."""
         self.initial_members = b""
         """The encoded list of initial members while this node is bootstrapping a cluster; else empty."""
+        self.missing_members: list[str] = []
+        """The names of the initial members that have not responded, while this node bootstraps a cluster."""
         self.awaited_members = b""
         """The encoded list of members if this node bootstraps a cluster only when an operator says so; else empty."""
         self.outside: Outside | None = None

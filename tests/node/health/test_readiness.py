@@ -30,6 +30,14 @@ class ReadinessTests(NodeTestCase):
             (node.metrics().ready, node.metrics().not_ready), (False, "the node is not a member of a cluster yet")
         )
 
+    def test_node_that_bootstraps_names_the_members_that_have_never_started(self) -> None:
+        node = self.cluster.make(4)
+        waiting = node.bootstrap([self.cluster.member(node_id) for node_id in (4, 5, 6)])
+        self.cluster.run(1.0)
+        self.assertEqual(node.metrics().not_ready, "it cannot create the cluster without node-5, node-6")
+        waiting.addErrback(lambda _: None).cancel()
+        self.assertEqual(node.metrics().not_ready, "the node is not a member of a cluster yet")
+
     def test_node_is_not_ready_until_it_has_caught_up(self) -> None:
         """A restarted node must have applied what the cluster committed while it was down, not only its own log."""
         victim = self.follower.node_id

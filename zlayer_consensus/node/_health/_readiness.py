@@ -95,6 +95,8 @@ class Readiness(Part):
         if lag and (arriving := self._receiver.under_way()):
             return arriving
         if me not in core.membership.members:
+            if self._me.missing_members:
+                return f"it cannot create the cluster without {', '.join(self._me.missing_members)}"
             return self._me.outside.reason if self._me.outside else "the node is not a member of a cluster yet"
         if core.distrusted:
             return "its log lacks entries that it had acknowledged, so it does not count towards a quorum"

@@ -212,7 +212,7 @@ class Bootstrap(Part):
             found = await self._agree(members, listed)
             await self._start(found, listed, name)
         finally:
-            self._me.initial_members = b""
+            self._me.initial_members, self._me.missing_members = b"", []
             for member in members:
                 self._problems.resolve(RELEASE_DIFFERS, str(member.node_id))
 
@@ -257,14 +257,14 @@ class Bootstrap(Part):
         log_limit = LogLimit(self._clock.seconds(), _FIRST_LOG_AFTER)
         while True:
             found = {self._me.node_id: self._me.identity.incarnation}
-            missing = []
+            missing: dict[str, str] = {}
             for member in members:
                 if member.node_id == self._me.node_id:
                     continue
                 reply = await self._ask_anywhere(member, listed)
                 if isinstance(reply, str):
                     self._problems.forget(RELEASE_DIFFERS, str(member.node_id))
-                    missing.append(f"{_where(member)} {reply}")
+                    missing[member.name] = f"{_where(member)} {reply}"
                 elif reply.cluster_id and reply.membership:
                     return self._existing(member, reply, members, listed)
                 elif difference := _difference(reply, declaration):
@@ -273,10 +273,11 @@ class Bootstrap(Part):
                 else:
                     self._problems.resolve(RELEASE_DIFFERS, str(member.node_id))
                     found[member.node_id] = reply.incarnation
+            self._me.missing_members = list(missing)
             if len(found) == len(members):
                 return _initial(members, found, declaration)
             if missing:
-                self._log_waiting(log_limit, "the other initial members", missing)
+                self._log_waiting(log_limit, "the other initial members", missing.values())
             await self._lifecycle.sleep(next(delays))
 
     def _log_waiting(self, log_limit: LogLimit, whom: str, reasons: Iterable[str]) -> None:
