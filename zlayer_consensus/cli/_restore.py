@@ -42,7 +42,20 @@ _MOVE_AWAY = (
 # What is kept and what is lost
 
 
-def _show(plan: RestorePlan, paths: Mapping[BackupFile, str], out: Output) -> None:
+def _cut(paths: Mapping[BackupFile, str], index: int) -> range:
+    """Make the backups end before an entry; return the indexes that are dropped."""
+    last = RestorePlan(list(paths)).chosen.end.last.index
+    if index > last:
+        raise click.UsageError(f"--before: no backup has entry {index}; the log ends at {last}")
+    for backup, path in paths.items():
+        try:
+            backup.cut_before(index)
+        except ValueError as error:
+            raise CommandFailed(f"{path}: {error}", ExitCode.CONFIGURATION) from error
+    return range(index, last + 1)
+
+
+def _show(plan: RestorePlan, paths: Mapping[BackupFile, str], cut: range, out: Output) -> None:
     out.text(f"{out.heading('cluster')}   {plan.chosen.header.cluster_id.hex()}")
     out.text(f"  {'node':>6} {'log ends':>12} {'in term':>8} {'committed':>12}  backup")
     for backup, path in paths.items():
@@ -51,7 +64,7 @@ def _show(plan: RestorePlan, paths: Mapping[BackupFile, str], out: Output) -> No
         marks += [out.warning("from a damaged directory")] if header.directory and header.directory.damage else []
         row = f"  {header.stale_of or '-':>6} {last.index:>12} {last.term:>8} {backup.commit_index:>12}"
         out.put("backup", backup_fields(backup, path), f"{row}  {', '.join([printable(path), *marks])}")
-    for heading, text in _consequences(plan, paths):
+    for heading, text in _consequences(plan, paths, cut):
         style = str if heading == "kept" else out.warning
         out.text(f"{out.heading(heading.ljust(9))} {style(printable(text))}")
     fields = {
@@ -63,23 +76,26 @@ def _show(plan: RestorePlan, paths: Mapping[BackupFile, str], out: Output) -> No
             for backup, path in paths.items()
             if (dropped := plan.dropped(backup))
         ],
+        "cut_entries": len(cut),
         "intact_majority": plan.intact_majority,
         "terms_used_up": plan.terms_used_up,
     }
     out.put("restore_plan", fields)
 
 
-def _consequences(plan: RestorePlan, paths: Mapping[BackupFile, str]) -> Iterator[tuple[str, str]]:
+def _consequences(plan: RestorePlan, paths: Mapping[BackupFile, str], cut: range) -> Iterator[tuple[str, str]]:
     """Yield the lines that say what a restore keeps and loses, each with its heading."""
     end, committed = plan.chosen.end, plan.commit_index
     last = end.last.index
     yield "kept", f"entries up to {committed}, which are known to be committed"
     if last > committed:
         yield "kept", f"entries {committed + 1} to {last}, which may not have been committed: from now on they are"
+    if cut:
+        yield "dropped", f"{amount(len(cut), 'entry')}, from {cut[0]} to {cut[-1]}, also those that were acknowledged"
     for backup, path in paths.items():
         if dropped := plan.dropped(backup):
             yield "dropped", f"entries {dropped[0]} to {dropped[-1]} of {path}, which conflict with the chosen backup"
-        if (directory := backup.header.directory) and directory.found_index > last:
+        if (directory := backup.header.directory) and directory.found_index > max(last, directory.last_index):
             yield "damaged", f"{path} lacks {left_out(directory)}"
     # Others may have committed different entries in place of the uncommitted ones, also before the last one's time.
     which = "that only other members had" if last > committed else f"({at_time(end.time_ms)})"
@@ -88,9 +104,9 @@ def _consequences(plan: RestorePlan, paths: Mapping[BackupFile, str]) -> Iterato
         yield "terms", "the old cluster has used up its terms; the new one starts in a low term"
 
 
-def _warnings(plan: RestorePlan) -> Iterator[str]:
+def _warnings(plan: RestorePlan, is_cut: bool) -> Iterator[str]:
     """Yield what to consider before the restore is confirmed."""
-    if plan.intact_majority:
+    if plan.intact_majority and not is_cut:
         yield (
             f"the intact survivors ({', '.join(map(str, plan.intact_majority))}) are a majority of the voters. If "
             "their directories still exist, you need no restore: simply start them, and replace the other members"
@@ -226,6 +242,12 @@ def _members(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ..
     metavar="ID=PEER,CLIENT[,NAME]",
     help="Instead of --node: a member's id, its two addresses as host:port, and its name. It gets only its data.",
 )
+@click.option(
+    "--before",
+    type=click.IntRange(1),
+    metavar="INDEX",
+    help="Drop this entry and all later ones, also acknowledged ones; for an entry that no member can apply.",
+)
 @click.option("--drop-tasks", is_flag=True, help="Remove the pending tasks of a class, as in a copy for staging.")
 @YES
 @common_options
@@ -241,6 +263,7 @@ def restore_command(
     client_port: int | None,
     members: list[InitialMember],
     cluster_name: str | None,
+    before: int | None,
     drop_tasks: bool,
     yes: bool,
     out: Output,
@@ -281,6 +304,7 @@ def restore_command(
         else:
             opened = [open_regular(path) for path in files]
         paths = {verified(stack.enter_context(each), path, out): path for each, path in zip(opened, files, strict=True)}
+        cut = range(0) if before is None else _cut(paths, before)
         plan = RestorePlan(list(paths))
         tasks = PendingTasks()
         if application:
@@ -289,10 +313,10 @@ def restore_command(
             _require_no_application(plan.chosen, setup is not None)
         plan.added_commands = list(tasks.removal()) if drop_tasks else ()
         if not is_import:
-            _show(plan, paths, out)
+            _show(plan, paths, cut, out)
         _show_tasks(tasks, drop_tasks, out)
         out.flush()
-        for warning in () if is_import else _warnings(plan):
+        for warning in () if is_import else _warnings(plan, bool(cut)):
             out.note(warning)
         if not confirmed(f"Create a new cluster with {amount(len(places), 'member')}?", yes):
             out.note("nothing was written")

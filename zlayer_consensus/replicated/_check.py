@@ -14,7 +14,8 @@ from twisted.python.failure import Failure
 from .._encoding import cbor
 from .._encoding.method_calls import OWN_PREFIX, method_in
 from .._encoding.shapes import Shape, changes
-from ..node import Evaluated, EvaluatedKind, describe, kept_result, next_checksum, read_sessions
+from ..errors import last_resort
+from ..node import ChangesDiffer, Evaluated, EvaluatedKind, describe, kept_result, next_checksum, read_sessions
 from ..raft import Entry, EntryKind
 from ..storage import ApplyContext, IWorkingDirectory, SavedState
 from ._listing import call_text
@@ -109,27 +110,25 @@ class StateCopy:
         index = saved.point.last.index + len(saved.entries) + 1
         elapsed_ms = saved.entries[-1].elapsed_ms if saved.entries else saved.point.elapsed_ms
         self._context = ApplyContext(index, int(time.time() * 1000), elapsed_ms)
-        for batch in self._batches(saved.entries):
-            _wait(self._machine.apply(batch, self._context))
+        for index, own in self._changes(saved.entries):
+            try:
+                _wait(self._machine.apply([own], self._context))
+            except (ValueError, ChangesDiffer) as error:
+                raise ValueError(f"entry {index} cannot be applied: {error}; {last_resort(index)}") from error
 
-    def _batches(self, entries: Iterable[Entry]) -> Iterator[list[bytes]]:
-        """Yield the changes that a member would apply. Those of a migration come alone, and only if complete."""
-        batch: list[bytes] = []
+    def _changes(self, entries: Iterable[Entry]) -> Iterator[tuple[int, bytes]]:
+        """Yield the changes that a member would apply, each after its index. Those of a migration only if complete."""
         parts: list[bytes] = []
-        for payload in (entry.payload for entry in entries if entry.kind == EntryKind.COMMAND):
+        for index, payload in ((each.index, each.payload) for each in entries if each.kind == EntryKind.COMMAND):
             kind, builds_on, _, outcome, own = Evaluated.decode(payload)
             if kind == EvaluatedKind.REPETITION or builds_on != self._checksum:
                 continue
             self._checksum = next_checksum(payload)
-            if kind < EvaluatedKind.PART:
-                batch += [own] if own else []
-                continue
-            parts[int.from_bytes(outcome) :] = [own]
-            if kind == EvaluatedKind.LAST_PART:
-                yield from filter(None, (batch, [b"".join(parts)]))
-                batch = []
-        if batch:
-            yield batch
+            if kind >= EvaluatedKind.PART:
+                parts[int.from_bytes(outcome) :] = [own]
+                own = b"".join(parts) if kind == EvaluatedKind.LAST_PART else b""
+            if own:
+                yield index, own
 
     def check(self, cluster_id: bytes) -> ReleaseCheck:
         """Do what a leader with this release would, and then decode every item and timer. This changes the copy.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,6 +21,7 @@ from tests.kits.served_node import served
 from zlayer_consensus import kv
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._demo._local_cluster import free_ports
+from zlayer_consensus.sqlite._writer import Writer
 
 
 def run(*arguments: object, code: int = 0, address: str = "") -> Result:
@@ -215,6 +217,26 @@ def test_restore_lists_and_drops_the_tasks_of_the_snapshot_and_of_later_entries(
         operator("propose", "mail", '{"to": "fine"}')  # with one slot, it would come after the others
         wait_until(lambda: not operator.calls("--method", "_send") or len(ATTEMPTS) > 1)
         assert (ATTEMPTS, "void_entry" in operator("status", "--json").stdout) == (["fine"], False)
+
+
+def test_restore_names_an_entry_that_it_cannot_apply_and_continues_before_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, copy, backup = tmp_path / "old", tmp_path / "copy", tmp_path / "backup"
+    old.mkdir()
+    with operating(Bare, old) as operator:
+        for body in ("1", "abs(2)", "3"):
+            operator("sql", "--write", f"INSERT INTO notes VALUES ({body})")
+        copytree(old, copy, ignore=lambda _path, names: {"work"} & set(names))
+    run("backup", backup, "--directory", copy)
+    attempt = Writer.attempt
+    monkeypatch.setattr(Writer, "attempt", lambda db, sql, *rest: attempt(db, sql.replace("abs", "unknown"), *rest))
+    peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
+    options = "--out", tmp_path, "--member", f"1={peer},{client}", "--application", "tests.kits.mailer:Bare", "--yes"
+    [index] = re.findall(r"restore --before (\d+)", run("restore", backup, *options, code=9).stderr)
+    run("restore", backup, *options, "--before", index)
+    with operating(Bare, tmp_path / "node-1", peer) as operator:
+        assert operator.notes() == [1]
 
 
 def test_database_works_in_a_data_directory_behind_a_symbolic_link(tmp_path: Path) -> None:

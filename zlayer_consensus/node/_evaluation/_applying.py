@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
 from ..._encoding.method_calls import method_in
 from ..._encoding.raft_types import RaftTypes
-from ...errors import CallFailed, ConsensusError, DomainError, InvariantBroken, for_python
+from ...errors import CallFailed, ConsensusError, DomainError, InvariantBroken, for_python, last_resort
 from ...raft import Entry, EntryKind
 from ...status import Status
 from ...storage import ApplyContext
@@ -74,6 +74,8 @@ class ChangeApplier(Part):
         self._unfit = unfit
         self.parts: list[bytes] = []
         """The changes in the parts of a migration whose last part has not been applied."""
+        self._singly_to = 0
+        """The end of a batch that has failed. Its entries are applied one by one, to find the one that is at fault."""
         self._problems.add_check(self._find_problems)
 
     def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
@@ -83,15 +85,26 @@ class ChangeApplier(Part):
             if entries[first].term != state.term:
                 self.parts.clear()  # their leader cannot complete them
             return [Outcome(entries[first])]
-        steps, changes = self._batch(entries[first : first + _MAX_BATCH])
+        steps, changes = self._batch(entries[first : first + (_MAX_BATCH if state.index >= self._singly_to else 1)])
         context = ApplyContext(steps[-1].entry.index, state.time_ms, state.elapsed_ms)
-        applying: Deferred[None] | None = self._machine.apply(changes, context) if changes else None
+        try:
+            applying: Deferred[None] | None = self._machine.apply(changes, context) if changes else None
+        except Exception:  # it is treated like an error in a thread
+            applying = fail()
         if applying is None:
             return succeed(self._outcomes(steps, started))
 
         def failed(failure: Failure) -> Iterable[Outcome]:
-            failure.trap(ChangesDiffer)
-            self._unfit(f"it cannot apply entry {steps[0].entry.index} or one that follows: {failure.value}")
+            index = steps[0].entry.index
+            if failure.check(ConsensusError) or not self._lifecycle.running:
+                failure.raiseException()
+            if not failure.check(ChangesDiffer):
+                self._log.failure("Applying failed", failure)
+                raise InvariantBroken(f"entry {index} or one that follows cannot be applied; {last_resort(index)}")
+            if len(steps) > 1:
+                self._singly_to = context.index
+            else:
+                self._unfit(f"it cannot apply entry {index}: {failure.value}; {last_resort(index)}")
             return ()
 
         return applying.addCallbacks(lambda _: self._outcomes(steps, started), failed)
@@ -109,7 +122,8 @@ class ChangeApplier(Part):
             try:
                 evaluated = Evaluated.decode(payload)
             except ValueError as error:
-                raise InvariantBroken(f"entry {entry.index} cannot be applied: {error}") from None
+                text = f"entry {entry.index} cannot be applied: {error}; {last_resort(entry.index)}"
+                raise InvariantBroken(text) from None
             is_part = evaluated.kind >= EvaluatedKind.PART
             if is_part and steps:
                 break

@@ -12,6 +12,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
+from math import inf
 from typing import Annotated, BinaryIO, NamedTuple
 
 import msgspec
@@ -200,6 +201,8 @@ class BackupFile:
         self._terms = [self.end.last]
         """The position of the snapshot, and of the first entry of each later term."""
         self._entries_digest = b""
+        self._cut = inf
+        """The first index that is left out."""
 
     @property
     def size(self) -> int:
@@ -228,7 +231,6 @@ class BackupFile:
             whole.update(data)
             entries.update(entry.raw)
             self.entry_bytes += len(data)
-            self.has_commands |= entry.kind in (EntryKind.COMMAND, EntryKind.TIMER)
             self._advance_to(entry)
         self._entries_digest = entries.digest()
         if b"".join(self._read(BACKUP_DIGEST_BYTES)) != whole.digest():
@@ -237,6 +239,22 @@ class BackupFile:
             raise BackupDamage("there is more data after its end")
         if not self.end.membership.members or self.term_at(self.commit_index) is None:
             raise BackupDamage("it has no configuration, or lacks entries up to its commit index")
+
+    def cut_before(self, index: int) -> None:
+        """From now on, leave out an entry and all later ones, even if they are committed. The file stays as it is.
+
+        :raises ValueError: if no state would be left that lacks the entry.
+        """
+        start = self.header.snapshot
+        if index <= start.last.index:
+            raise ValueError(f"its snapshot includes entry {index}; use a backup whose snapshot is older")
+        self._cut = index
+        self.end, self._terms, self.has_commands = start, [start.last], False
+        for entry in self.entries():
+            self._advance_to(entry)
+        self.commit_index = min(self.commit_index, self.end.last.index)
+        if not self.end.membership.members:
+            raise ValueError(f"no entry before {index} names the members")
 
     def _verify_part(self, part: int) -> Iterator[bytes]:
         size, digest = self.header.parts[part]
@@ -258,6 +276,7 @@ class BackupFile:
         last, membership = self.end.last, self.end.membership
         if entry.index != last.index + 1 or not last.term <= entry.term <= MAX_TERM:
             raise BackupDamage(f"entry {entry.id} does not follow {last}")
+        self.has_commands |= entry.kind in (EntryKind.COMMAND, EntryKind.TIMER)
         if entry.term != last.term:
             self._terms.append(entry.id)
         if entry.kind == EntryKind.CONFIG:
@@ -302,7 +321,8 @@ class BackupFile:
         sha = hashlib.sha256()
         for entry in self._read_entries():
             sha.update(entry.raw)
-            yield entry
+            if entry.index < self._cut:
+                yield entry
         if sha.digest() != self._entries_digest:
             raise BackupDamage("the checksum of the entries does not match")
 
