@@ -172,6 +172,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param is_migrating: whether this member is running them now.
     :param unfit: why the member runs no methods until somebody acts, such as the error of a migration; or empty.
     :param can_lead: whether the member is fit, has disk space, and is not stopping.
+    :param damage: what is wrong with the member's database, or empty. It then leads only if no sound voter can.
     """
 
     id: str
@@ -182,6 +183,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     is_migrating: bool = False
     unfit: str = ""
     can_lead: bool = False
+    damage: str = ""
 
 
 class TaskStatus(Struct, frozen=True, omit_defaults=True):

@@ -19,7 +19,17 @@ from zlayer_consensus.replicated._records import split_changes
 from zlayer_consensus.sqlite import Database, describe_changes
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-from ..kits.sqlite import MAX_BYTES, NOW_MS, HeldExecutor, Scripted, apply, evaluate, numbered, start_query
+from ..kits.sqlite import (
+    MAX_BYTES,
+    NOW_MS,
+    HeldExecutor,
+    Scripted,
+    apply,
+    damage_index,
+    evaluate,
+    numbered,
+    start_query,
+)
 from ._cases import MachineTestCase, rows
 
 
@@ -250,6 +260,16 @@ class ApplyTests(BatchTestCase):
         self.machine._writer.run("INSERT INTO t VALUES (5, 'only there')")
         evaluation = evaluate(self.machine, self.draft, statements("INSERT INTO child VALUES (5)"))
         self.assertIn("foreign key", str(self.failureResultOf(apply(self.follower, evaluation), ChangesDiffer).value))
+
+    def test_damage_that_is_found_only_here_is_a_difference_and_no_storage_error(self) -> None:
+        for machine in (self.machine, self.follower):
+            machine._writer.run("CREATE INDEX i ON t (value)")
+            machine._writer.run("INSERT INTO t VALUES (1, 'needle')")
+        self.follower._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
+        self.follower._writer.run("PRAGMA shrink_memory")
+        damage_index(self.follower._writer.path, b"needle", b"noodle")
+        evaluation = evaluate(self.machine, self.draft, statements("DELETE FROM t WHERE id = 1"))
+        self.assertIn("CORRUPT", str(self.failureResultOf(apply(self.follower, evaluation), ChangesDiffer).value))
 
     def test_full_disk_is_a_storage_error_and_no_difference(self) -> None:
         evaluation = evaluate(self.machine, self.draft, statements("INSERT INTO t VALUES (1, zeroblob(100000))"))

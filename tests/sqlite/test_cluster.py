@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import sqlite3
 import threading
 from collections.abc import Callable
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -17,7 +20,7 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 import zlayer_consensus as zc
-from zlayer_consensus.errors import StorageFailed, StorageFull
+from zlayer_consensus.errors import OutOfSpace, SnapshotFailed
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.sqlite import Database
 from zlayer_consensus.testing import Cluster, MemoryNetwork
@@ -29,6 +32,12 @@ from ..kits.sqlite import HeldExecutor, Scripted, damage_index, database_class, 
 TABLE = "CREATE TABLE jobs (name TEXT PRIMARY KEY, token, luck DEFAULT (random()), at DEFAULT CURRENT_TIMESTAMP)"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
 DUE = "ALTER TABLE jobs ADD due DEFAULT 7"
+BOSSES = """
+CREATE TABLE p (id INTEGER PRIMARY KEY, mail UNIQUE,
+    boss REFERENCES p ON DELETE SET NULL DEFERRABLE INITIALLY DEFERRED);
+INSERT INTO p VALUES (1, 'a', NULL), (2, 'b', 1);
+"""
+REPLACE_BOSS = "UPDATE OR REPLACE p SET mail = 'a' WHERE id = 2"
 
 
 class Jobs(Scripted):
@@ -64,6 +73,16 @@ def release(**later: Any) -> Any:
 
 def machine_of(node: Any) -> Any:
     return node.machine
+
+
+def problems(node: Any) -> dict[str, Any]:
+    return {each.kind: each for each in node.metrics().problems}
+
+
+def insert_of(size: int) -> str:
+    """Return a short statement that writes about so many bytes."""
+    numbers = f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n LIMIT {size >> 20})"
+    return f"{numbers} INSERT INTO jobs (token) SELECT zeroblob({1 << 20}) FROM n"
 
 
 class ClusterTests(SynchronousTestCase):
@@ -184,31 +203,98 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual((node.metrics().stopped, machine_of(node).read(names)), (False, ["a", "b"]))
         self.flushLoggedErrors()
 
-    def test_full_disk_stops_the_node(self) -> None:
+    def test_entry_that_cannot_be_applied_is_named_and_those_before_it_in_its_batch_are_applied(self) -> None:
+        cluster = self.start(release())
+        cluster._replicas.is_enabled = False  # it would notice the difference before the nodes do
+        follower, thread = self.hold_changes(cluster)
+        leader, node = cluster.wait_for_leader(), cluster.node(follower)
+        machine_of(node)._writer.run("INSERT INTO jobs (name) VALUES ('d')")
+        for name in "bcd":
+            cluster.at(leader).propose(Jobs.add(name))
+        index = cluster.node(leader).metrics().last_applied
+        cluster.at(leader).propose(Jobs.add("e"))
+        cluster.advance(1)
+        thread.release()
+        cluster.advance(1)
+        self.assertRegex(node.metrics().release.unfit, f"cannot apply entry {index}: .*restore --before {index}")
+        self.assertEqual((node.metrics().last_applied, machine_of(node).read(names)), (index - 1, [*"dabc"]))
+        self.flushLoggedErrors()
+
+    def test_defect_in_applying_stops_the_node_with_the_index_and_the_way_out(self) -> None:
+        cluster = self.start(release(), 1)
+        cluster.propose(Jobs.add("a"))
+        node = cluster.node()
+        index = node.metrics().last_applied + 1
+        self.patch(machine_of(node), "apply", lambda changes, context: 1 / 0)
+        self.assertRaises(ZeroDivisionError, cluster.propose, Jobs.add("b"))
+        self.assertRegex(str(self.successResultOf(node.when_stopped())), f"entry {index} .*restore --before {index}")
+        self.flushLoggedErrors()
+
+    def test_command_that_repairs_a_foreign_key_which_sqlite_has_broken_stops_nobody(self) -> None:
+        """SQLite's count of violations becomes negative, which only a commit would notice."""
+        cluster = self.start(release(bosses=BOSSES))
+        for sql in (REPLACE_BOSS, "INSERT INTO p VALUES (3, 'c', 1), (1, 'd', NULL)"):
+            cluster.propose(Jobs.run(sql))
+        self.assertRaises(zc.DomainError, cluster.propose, Jobs.run("INSERT INTO p VALUES (4, 'e', 9)"))
+        for node_id in (1, 2, 3):
+            self.assertEqual(cluster.at(node_id).query(Jobs.select("SELECT id FROM p ORDER BY 1")), [(1,), (2,), (3,)])
+
+    def test_command_that_fills_the_disk_is_refused_and_its_timer_is_kept(self) -> None:
         def fill(jobs: Any) -> None:
             fill_disk(jobs.db)
-            jobs.add("a" * 50_000)
+            with contextlib.suppress(Exception):
+                jobs.add("a" * 50_000)
+            raise zc.DomainError("no")
 
-        cluster = self.start(release(), 1)
-        failed = self.assertRaises(zc.CallFailed, cluster.propose, Jobs.run("nonsense"))
-        self.assertEqual(failed.exception, "OperationalError")
-        self.assertRaises(StorageFull, cluster.propose, Jobs.change(numbered(fill)))
+        cluster, call = self.start(release(), 1), Jobs.change(numbered(fill))
+        self.assertRaises(OutOfSpace, cluster.propose, call)
+        cluster.propose(Jobs.change(numbered(lambda jobs: jobs.timers.set(call, after=1))))
+        self.assertRaisesRegex(zc.CallFailed, "lacks the space", cluster.advance, 3)
+        self.assertIn("timers_fail", problems(cluster.node()))
         self.flushLoggedErrors()
 
-    def test_member_whose_working_copy_is_damaged_stops_instead_of_saving_it(self) -> None:
-        cluster = self.start(release(), 1)
+    def test_command_whose_pages_are_still_in_memory_is_refused_if_the_disk_lacks_space_for_them(self) -> None:
+        cluster = self.start(release())
+        self.patch(shutil, "disk_usage", lambda path: SimpleNamespace(free=12 << 20))
+        insert = "INSERT INTO jobs (name, token) VALUES ('a', zeroblob({}))"
+        self.assertRaises(OutOfSpace, cluster.propose, Jobs.run(insert.format(6 << 20)))
+        cluster.propose(Jobs.run(insert.format(1 << 20)))
+        self.flushLoggedErrors()
+
+    def test_damaged_member_saves_no_snapshot_and_hands_over_and_a_restart_repairs_it(self) -> None:
+        cluster = self.start(release())
         cluster.propose(Jobs.add("needle"))
-        machine = machine_of(cluster.node())
-        machine._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
-        damage_index(machine._writer.path, b"needle", b"noodle")
-        node = cluster.node()
-        with self.assertRaisesRegex(StorageFailed, "the database is damaged"):
+        leader = cluster.wait_for_leader()
+        node = cluster.node(leader)
+        machine_of(node)._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
+        damage_index(machine_of(node)._writer.path, b"needle", b"noodle")
+        with self.assertRaisesRegex(SnapshotFailed, "the database is damaged"):
             cluster.wait(node.snapshot())
-            cluster.advance(1)
-        self.assertEqual((node.metrics().stopped, node.metrics().snapshot), (True, None))
+        cluster.advance(5)
+        self.assertNotEqual(cluster.wait_for_leader(), leader)
+        self.assertEqual((node.metrics().snapshot, "database_damaged" in problems(node)), (None, True))
+        cluster.restart(leader)
+        cluster.advance(5)
+        cluster.wait(cluster.node(leader).snapshot())
         self.flushLoggedErrors()
-        cluster.restart(1)
-        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, Jobs.add("needle")).reason, "constraint")
+
+    def test_cluster_whose_index_sqlite_has_damaged_goes_on_and_is_repaired_as_the_alarm_says(self) -> None:
+        cluster = self.start(release(bosses=BOSSES, index="CREATE INDEX bosses ON p (boss)"))
+        for sql in (REPLACE_BOSS, "INSERT INTO p VALUES (3, 'c', 1), (1, 'd', NULL)"):
+            cluster.propose(Jobs.run(sql))
+        first = cluster.node(cluster.wait_for_leader())
+        self.assertRaisesRegex(zc.CallFailed, "damaged", cluster.propose, Jobs.run("DELETE FROM p"))
+        self.assertIn("REINDEX", problems(first)["database_damaged"].remedy)
+        for node_id in (1, 2, 3):
+            self.assertRaises(SnapshotFailed, cluster.wait, cluster.node(node_id).snapshot())
+        cluster.advance(10)
+        cluster.propose(Jobs.run("REINDEX"))
+        cluster.advance(1)
+        for node_id in (1, 2, 3):
+            cluster.wait(cluster.node(node_id).snapshot())
+            self.assertLessEqual(problems(cluster.node(node_id)).keys(), {"calls_fail"})
+        cluster.propose(Jobs.run("DELETE FROM p"))
+        self.flushLoggedErrors()
 
     def test_status_names_the_library(self) -> None:
         self.assertIn(f"SQLite {apsw.sqlite_lib_version()} ", self.start(release(), 1).node().metrics().library)
@@ -252,7 +338,7 @@ class ThreadTests(TestCase):
 
     timeout = 120
 
-    async def start(self, directory: str, application: Any) -> Any:
+    async def start(self, directory: str, application: Any, *, is_ready: bool = True) -> Any:
         from twisted.internet import reactor
 
         self.reactor: Any = reactor
@@ -269,7 +355,8 @@ class ThreadTests(TestCase):
         self.addCleanup(node.shutdown)
         await node.start()
         await node.bootstrap([zc.InitialMember(1, "one:1")])
-        await node.wait.ready(timeout=60)
+        if is_ready:
+            await node.wait.ready(timeout=60)
         return node
 
     async def wait_until(self, condition: Callable[[], object]) -> None:
@@ -324,11 +411,26 @@ class ThreadTests(TestCase):
         self.assertEqual({each.reason for each in refusals}, {"query_interrupted"})
 
     @pytest.mark.slow
-    async def test_really_full_disk_stops_the_node_with_storage_full(self) -> None:
-        node = await self.start(mount(self, 128 << 20) + "/node", release())
-        insert = f"INSERT INTO jobs (token) VALUES {', '.join(['(zeroblob(60000000))'] * 3)}"
-        await self.assertFailure(node.propose(Jobs.run(insert), timeout=60), zc.ConsensusError)
-        self.assertIsInstance(await node.when_stopped(), StorageFull)
+    async def test_commands_that_do_not_fit_the_disk_are_refused_and_give_their_space_back(self) -> None:
+        directory = mount(self, 128 << 20)
+        node = await self.start(directory + "/node", release())
+        free = shutil.disk_usage(directory).free
+        # The first fits into the write-ahead log, but not into the database as well.
+        for size in (free * 2 // 3, free * 2):
+            await self.assertFailure(node.propose(Jobs.run(insert_of(size)), timeout=60), OutOfSpace)
+            self.assertGreater(shutil.disk_usage(directory).free, free * 3 // 4)
+        await node.wait.metrics(lambda status: not status.full, timeout=60)
+        await node.propose(Jobs.run(insert_of(free // 8)), timeout=60)
+        self.flushLoggedErrors()
+
+    @pytest.mark.slow
+    async def test_migration_that_does_not_fit_the_disk_makes_the_member_unfit(self) -> None:
+        directory = mount(self, 128 << 20)
+        await (await self.start(directory + "/node", release())).shutdown()
+        fill = insert_of(shutil.disk_usage(directory).free * 2 // 3)
+        node = await self.start(directory + "/node", release(fill=fill), is_ready=False)
+        status = await node.wait.metrics(lambda status: status.release and status.release.unfit, timeout=60)
+        self.assertRegex(status.release.unfit, "migration fill.*space")
         self.flushLoggedErrors()
 
     async def test_timeout_frees_the_thread_of_a_query_with_few_but_slow_instructions(self) -> None:

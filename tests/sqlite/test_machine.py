@@ -20,8 +20,8 @@ import apsw
 from twisted.internet.defer import CancelledError, Deferred, execute, succeed
 
 from zlayer_consensus import ConfigError, DomainError, Overloaded
-from zlayer_consensus.errors import RequestRefused, StorageFailed, StorageFull
-from zlayer_consensus.sqlite import Database, _contents, _jobs
+from zlayer_consensus.errors import RequestRefused, StorageFull
+from zlayer_consensus.sqlite import Database, _contents, _jobs, _workspace
 from zlayer_consensus.sqlite._console import run_sql
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
@@ -426,6 +426,7 @@ class QueryThreadTests(MachineTestCase):
     def setUp(self) -> None:
         for limit in ("CHECKPOINT_PAGES", "_WAIT_BYTES", "_INLINE_BYTES", "_KEPT_BYTES"):
             self.patch(_jobs, limit, getattr(_jobs, limit) // 8)
+        self.patch(_workspace, "_SPARE_BYTES", _workspace._SPARE_BYTES // 8)
         super().setUp()
         self.threads = self.machine._jobs._query_threads = [HeldExecutor() for _ in range(4)]
         self.connect_queries()
@@ -559,7 +560,7 @@ class SnapshotTests(MachineTestCase):
         self.apply("INSERT INTO t VALUES (1, 'needle')", "CREATE INDEX i ON t (value)")
         self.machine._writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
         damage_index(self.machine._writer.path, b"needle", b"noodle")
-        with self.assertRaisesRegex(StorageFailed, "damaged .*index i"):
+        with self.assertRaisesRegex(sqlite3.DatabaseError, "damaged.*index i"):
             list(self.machine.snapshot())
 
     def test_row_that_this_library_would_not_accept_does_not_prevent_a_snapshot(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import zlayer_consensus as zc
-from zlayer_consensus.errors import StorageFull
 from zlayer_consensus.sqlite import Database, ReplicatedDatabase
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
@@ -105,13 +104,13 @@ class MigrationTests(MachineTestCase):
         self.deploy(parent="INSERT INTO t VALUES (1, 1)", child="INSERT INTO child VALUES (7)")
         self.assertRegex(self.error(), "parent, child: .*row 1 of child refers to a row that is missing in t")
 
-    def test_full_disk_is_a_failure_of_the_host_and_not_of_the_migration(self) -> None:
+    def test_full_disk_fails_the_migration_and_not_the_host(self) -> None:
         def fill(db: Database, context: zc.ApplyContext) -> None:
             fill_disk(db)
             db.execute("INSERT INTO t VALUES (1, zeroblob(100000))")
 
         self.deploy(fill=fill)
-        self.assertRaises(StorageFull, migration_of, self.machine)
+        self.assertRegex(self.error(), "migration fill.*StorageFull")
 
     def test_edited_migration_makes_a_member_unfit_and_a_reformatted_one_does_not(self) -> None:
         self.deploy(note="ALTER TABLE t ADD note DEFAULT 'a b'")

@@ -13,11 +13,11 @@ import apsw
 from msgspec.msgpack import encode
 
 from .._util.sync import sync_data
-from ..errors import ConfigError, StorageFailed, StorageFull
+from ..errors import ConfigError, StorageFull
 from ..replicated import Records
 from ._connections import RECORDS, Connection, Reader, as_sqlite3
 from ._database import quoted, words_of
-from ._library import LIBRARY, LIBRARY_ID
+from ._library import LIBRARY, LIBRARY_ID, is_damage
 from ._writer import Writer
 
 DIGEST_KIND: Final = "sqlite rows 3"
@@ -202,17 +202,6 @@ def damage_in(database: Connection, *, constraints: bool = False) -> str:
             database.run("PRAGMA ignore_check_constraints = OFF")
 
 
-def is_damage(error: BaseException | None) -> bool:
-    """Return whether an exception says that the file of a database is damaged."""
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF in (apsw.SQLITE_CORRUPT, apsw.SQLITE_NOTADB)
-
-
-def damaged(path: str, damage: object) -> StorageFailed:
-    """Return the error that stops a node whose working copy is damaged."""
-    reason = f"the database is damaged ({damage}). Check disk and memory; the next start rebuilds it from the snapshot"
-    return StorageFailed("a check", path, reason)
-
-
 def take_over(writer: Writer) -> None:
     """Rebuild the indexes that another library has computed, and check the database, unless this library wrote it.
 
@@ -270,6 +259,14 @@ def checkpoint(database: Connection, mode: str = "PASSIVE") -> tuple[int, int]:
         [(_, length, copied)] = database.run(f"PRAGMA wal_checkpoint({mode})")
         return max(0, length), max(0, copied)
     return 0, 0
+
+
+def file_bytes(path: str) -> int:
+    """Return the size of a file of the working copy."""
+    try:
+        return os.path.getsize(path)
+    except FileNotFoundError:  # somebody has deleted the working copy, which stays usable while it is open
+        return 0
 
 
 def read_chunk(path: str, offset: int) -> bytes:

@@ -22,7 +22,7 @@ from .._util.threads import interrupt
 from ..errors import NodeStopped, Overloaded, RequestRefused
 from ..storage import IExecutor
 from ._connections import Reader, ThreadReader
-from ._contents import CHECKPOINT_PAGES, checkpoint
+from ._contents import CHECKPOINT_PAGES, checkpoint, file_bytes
 from ._database import Database
 from ._writer import Writer
 
@@ -300,10 +300,7 @@ class Jobs:
         return shutil.disk_usage(os.path.dirname(self.path)).free + self._log_file_bytes()
 
     def _log_file_bytes(self) -> int:
-        try:
-            return os.path.getsize(f"{self.path}-wal")
-        except FileNotFoundError:  # somebody has deleted the working copy, which stays usable while it is open
-            return 0
+        return file_bytes(f"{self.path}-wal")
 
 
 def _begun(reader: ThreadReader) -> ThreadReader:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 from itertools import count
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
 from typing_extensions import Buffer
@@ -37,6 +38,8 @@ _CLASSES: Final[dict[type, type[sqlite3.Error]]] = {
 _JULIAN_1970_MS: Final = 210_866_760_000_000
 _SHRINK_BYTES: Final = 16 << 20
 """How much of a file is given back at a time. That takes about 15 ms."""
+_CHECK_BYTES: Final = 1 << 20
+"""The free space is measured at each multiple of this in a file."""
 
 
 def translated(error: apsw.Error, kind: type[sqlite3.Error] | None = None) -> sqlite3.Error:
@@ -48,6 +51,16 @@ def translated(error: apsw.Error, kind: type[sqlite3.Error] | None = None) -> sq
     made.sqlite_errorcode = code
     made.sqlite_errorname = str(apsw.mapping_extended_result_codes.get(code) or apsw.mapping_result_codes.get(code))
     return made
+
+
+def is_damage(error: BaseException | None) -> bool:
+    """Return whether an exception says that the file of a database is damaged."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in (apsw.SQLITE_CORRUPT, apsw.SQLITE_NOTADB)
+
+
+def damaged(damage: object) -> sqlite3.DatabaseError:
+    """Return the error of a command or a snapshot that has found the working copy damaged."""
+    return sqlite3.DatabaseError(f"the database is damaged: {damage}")
 
 
 class WriterVfs(apsw.VFS):
@@ -65,8 +78,15 @@ class WriterVfs(apsw.VFS):
         self.time_ms = 0
         self.is_disk_full = False
         """Whether a write has found no space. SQLite reports a table without further rowids with the same code."""
+        self.has_written = False
+        self.spare_bytes = 0
+        """With less free space than this, the disk counts as full."""
         self._directory = directory
         super().__init__(self.name, "")
+
+    def free_bytes(self) -> int:
+        """Return how much may still be written; negative if less than :attr:`spare_bytes` is free."""
+        return shutil.disk_usage(self._directory).free - self.spare_bytes
 
     def xCurrentTimeInt64(self) -> int:
         """Return the time of the command, in milliseconds since the start of the Julian period."""
@@ -84,10 +104,17 @@ class _File(apsw.VFSFile):
         super().__init__("", name, flags)
 
     def xWrite(self, data: Buffer, offset: int) -> None:
+        vfs = self._vfs
+        vfs.has_written = True
+        is_measured = vfs.spare_bytes and offset % _CHECK_BYTES + len(memoryview(data)) >= _CHECK_BYTES
         try:
+            if is_measured and vfs.free_bytes() < 0:
+                full: Any = apsw.FullError("the rest of the disk is kept for the log")
+                full.result = full.extendedresult = apsw.SQLITE_FULL  # APSW passes this very exception on
+                raise full
             super().xWrite(data, offset)
         except apsw.FullError:
-            self._vfs.is_disk_full = True
+            vfs.is_disk_full = True
             raise
 
     def xTruncate(self, size: int) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import count
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -19,9 +20,10 @@ from zope.interface import implementer
 from ..errors import NodeStopped, StorageFailed
 from ..node import IEvaluatingMachine, ThreadedQuery
 from ..replicated import ClassMachine, Definition, RecordChange, Records, Workspace
+from ..status import ReleaseStatus
 from ..storage import IExecutor, IWorkingDirectory
 
-from ._library import LIBRARY  # isort: skip  # first, for its error if the extra is missing
+from ._library import LIBRARY, damaged, is_damage  # isort: skip  # first, for its error if the extra is missing
 from . import _contents
 from ._adoption import adopt
 from ._connections import Reader, ThreadReader
@@ -51,6 +53,8 @@ class DatabaseMachine(ClassMachine):
         """The connection to a snapshot that is being made ready."""
         self._workspaces: list[DatabaseWorkspace] = []
         """Those that still have their connections."""
+        self._damage = ""
+        """What was found to be wrong with the working copy, until a snapshot finds it sound."""
         self._closed = False
 
     # Opening and closing
@@ -99,7 +103,9 @@ class DatabaseMachine(ClassMachine):
 
     def _workspace(self) -> Workspace:
         try:
-            workspace = DatabaseWorkspace(self._writer.path, self.definition.cls, self._release_workspace)
+            workspace = DatabaseWorkspace(
+                self._writer.path, self.definition.cls, self._release_workspace, self._note_damage
+            )
         except sqlite3.Error as error:
             raise StorageFailed("the opening", self._writer.path, str(error)) from error
         self._workspaces.append(workspace)
@@ -118,6 +124,14 @@ class DatabaseMachine(ClassMachine):
 
         releasing = self._changes.run(workspace.release, lambda: not self._closed)
         _ = releasing.addCallback(released).addErrback(self._cleaning_failed)
+
+    def _note_damage(self, damage: str) -> None:
+        self._damage = damage
+
+    def release(self, cluster_id: bytes) -> ReleaseStatus:
+        """See :meth:`IEvaluatingMachine.release`."""
+        release = super().release(cluster_id)
+        return replace(release, damage=self._damage) if self._damage else release
 
     def _obstacle(self) -> str:
         for workspace in self._workspaces:
@@ -197,11 +211,12 @@ class DatabaseMachine(ClassMachine):
                 # Now the writer can start its log over again, however long the check takes.
                 damage = yield from _wait_for(work := self._jobs.start(self._snapshots, _contents.damage_in, path))
             except sqlite3.DatabaseError as error:
-                if not _contents.is_damage(error):
+                if not is_damage(error):
                     raise
                 damage = str(error)
+            self._damage = damage
             if damage:
-                raise _contents.damaged(self._reader.path, damage)
+                raise damaged(damage)
             offset = 0
             while chunk := (yield from _wait_for(self._snapshots.run(_contents.read_chunk, path, offset))):
                 offset += len(chunk)
@@ -233,7 +248,7 @@ class DatabaseMachine(ClassMachine):
         self._close_workspaces()
         discard_old = partial(_discard, self._reader.path, self._disconnect)
         self._connect(writer)
-        self.records = records
+        self.records, self._damage = records, ""
         self._clean_up(self._changes, discard_old)  # running jobs keep their open files
 
     def adopt(self, source: str, directory: str) -> str:

@@ -16,13 +16,15 @@ from secrets import token_hex
 from typing import Any, Final, TypeVar
 
 from .._util.threads import Interrupted, application_frames
-from ..errors import DomainError
+from ..errors import DomainError, StorageFull
 from ..node import MAX_ENTRY_BYTES, ChangesTooLarge, describe
 from ..storage import ApplyContext
 from ._changes import Section, StatementEncoder, Values
-from ._connections import Handle, single_statement
+from ._connections import Handle, as_sqlite3, single_statement
+from ._contents import checkpoint, file_bytes, size_of
 from ._database import Database, Migration, Parameters, Rows, plain_values, shortened, statements_of
-from ._writer import READS, Writer, name_of
+from ._library import damaged, is_damage
+from ._writer import CACHE_KIB, READS, Writer, name_of
 
 T = TypeVar("T")
 
@@ -31,13 +33,24 @@ _COMMAND: Final = f"command_{token_hex(8)}"
 _BUSY_SECONDS: Final = 0.001
 _POLL_SECONDS, _PATIENCE_SECONDS = 0.05, 1.0
 """An interrupted statement usually ends at once. One that lasts longer than the second value is reported."""
+_SPARE_BYTES: Final = 8 << 20
+"""The disk space that a command or a migration has to leave."""
 
 
 class _Evaluator(Writer):
-    """A connection that another thread may close as soon as no statement runs."""
+    """A connection that another thread may close as soon as no statement runs.
 
-    def __init__(self, path: str) -> None:
+    It commits nothing. So a full disk or damage fails only the command or the migration, and not the node.
+    """
+
+    def __init__(self, path: str, on_damage: Callable[[str], object]) -> None:
         super().__init__(path)
+        self._on_damage = on_damage
+        self._vfs.spare_bytes = _SPARE_BYTES
+        self.obstacle: Exception | None = None
+        """The full disk or the damage that has ended this transaction. The application cannot suppress it."""
+        self._ample_bytes = 0
+        """What is free even if the whole cache is written, until something is."""
         self.in_use = threading.Lock()
         """Take it only in a plain ``with`` statement, which releases it wherever ``Interrupted`` is raised."""
         self.raw.set_busy_handler(self._wait)
@@ -47,6 +60,52 @@ class _Evaluator(Writer):
         """Wait for the write lock, which a checkpoint or the previous workspace still has."""
         time.sleep(_BUSY_SECONDS)
         return not self.is_interrupted
+
+    def begin(self) -> None:
+        """See :meth:`Writer.begin`."""
+        self.obstacle, self._vfs.has_written = None, False
+        self._ample_bytes = self._vfs.free_bytes() - file_bytes(f"{self.path}-wal") - 2 * (CACHE_KIB << 10)
+        super().begin()
+
+    def _fail(self, error: sqlite3.Error) -> Exception:
+        if is_damage(error):
+            self._on_damage(str(error))
+            return self._obstruct(damaged(error))
+        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+            return self._obstruct(StorageFull("an update", self.path, "the disk lacks the space for it"))
+        return super()._fail(error)
+
+    def _obstruct(self, error: Exception) -> Exception:
+        self.obstacle = self.obstacle or error
+        self.abort(error)
+        return error
+
+    def check_space(self, log_bytes: int) -> None:
+        """Check that this transaction could be applied: its pages go to the write-ahead log, and then to the database.
+
+        :param log_bytes: the space that its entries need.
+        :raises StorageFull: if not.
+        """
+        if not self._vfs.has_written and log_bytes < self._ample_bytes:
+            return
+        try:
+            with as_sqlite3():
+                self.raw.cache_flush()
+        except sqlite3.Error as error:
+            raise self._fail(error) from error
+        missing = max(0, size_of(self) - file_bytes(self.path)) + log_bytes - self._vfs.free_bytes()
+        if missing > 0:
+            raise self._obstruct(StorageFull("an update", self.path, f"it needs {missing:,} more bytes of disk space"))
+
+    def free_log(self) -> None:
+        """Give back the space that a transaction has taken in the write-ahead log, unless a query is reading."""
+        if self._vfs.has_written:
+            self.raw.set_busy_handler(None)
+            before = inf
+            while 0 < (size := file_bytes(f"{self.path}-wal")) < before:
+                before = size
+                checkpoint(self, "TRUNCATE")  # which gives back only a part of a long file
+            self.raw.set_busy_handler(self._wait)
 
     def _columns_of(self, sql: str, parameters: Parameters) -> list[str]:
         with self.in_use:
@@ -60,12 +119,19 @@ class DatabaseWorkspace:
 
     :param make_instance: returns a new instance of the class, so that nothing can be kept outside the database.
     :param on_close: gets the workspace, and has to call its :meth:`release` in a thread.
+    :param on_damage: gets the error, in the worker's thread, if SQLite finds the database damaged.
     """
 
     def __init__(
-        self, path: str, make_instance: Callable[[], object], on_close: Callable[[DatabaseWorkspace], object]
+        self,
+        path: str,
+        make_instance: Callable[[], object],
+        on_close: Callable[[DatabaseWorkspace], object],
+        on_damage: Callable[[str], object] = bool,
     ) -> None:
-        self._writer = _Evaluator(path)
+        self._writer = _Evaluator(path, on_damage)
+        self._has_undone = False
+        """Whether a command of this batch has failed."""
         self._make_instance = make_instance
         self._on_close = on_close
         self.is_batch_over = False
@@ -110,6 +176,9 @@ class DatabaseWorkspace:
             self._call(partial(method, self._make_instance()), Section(context.index, context.time_ms))
             accept(self._changes.encode())
         except BaseException as error:
+            self._has_undone = True
+            if self._writer.obstacle is not None:  # the batch is over
+                raise self._writer.obstacle from None
             self._use(self._undo_command)
             if isinstance(error, sqlite3.IntegrityError):
                 raise DomainError("constraint", str(error)) from error
@@ -136,7 +205,9 @@ class DatabaseWorkspace:
         """See :meth:`Workspace.end_batch`."""
         with suppress(Interrupted):
             self._use(self._writer.roll_back)
-        self._changes, self.is_batch_over = StatementEncoder(), False
+            if self._has_undone:  # otherwise the changes need that space again
+                self._use(self._writer.free_log)
+        self._changes, self.is_batch_over, self._has_undone = StatementEncoder(), False, False
 
     # Statements
 
@@ -155,6 +226,8 @@ class DatabaseWorkspace:
     def _finish(self) -> None:
         self._check_complete()
         self._writer.finish()
+        if self._changes.size:
+            self._writer.check_space(2 * self._changes.size)  # the log, and the reserve for a snapshot
 
     def _check_complete(self) -> None:
         """Fail a method that goes on after an error such as ``RecursionError`` has cut a statement short."""

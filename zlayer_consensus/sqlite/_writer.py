@@ -19,7 +19,7 @@ from ._changes import Section, Statement, Values, decode_changes, outcome_of
 from ._connections import RECORDS, STATEMENT_ERRORS, Connection, single_statement, skip_rows
 from ._database import LOWER_CASE, Parameters, Rows, quoted, shortened, words_of
 from ._functions import LOCAL, Functions
-from ._library import LIBRARY, LIBRARY_ID, WriterVfs
+from ._library import LIBRARY, LIBRARY_ID, WriterVfs, is_damage
 
 LARGEST_ROWID: Final = 2**63 - 1
 """Once a table has it, SQLite chooses rowids at random, so members would differ."""
@@ -28,7 +28,7 @@ READS: Final = frozenset(["select", "values", "pragma", "explain", ""])
 _BUILDS_JSON: Final = re.compile("jsonb?_(array|array_insert|insert|object|quote|replace|set)")
 _BUILT_IN_NAMES: Final = frozenset(["true", "false", "rowid", "_rowid_", "oid"])
 """These have their meaning only as long as no column has the name."""
-_CACHE_KIB: Final = 16 << 10
+CACHE_KIB: Final = 16 << 10
 _OUTERMOST: Final = f"section_{token_hex(8)}"
 """Encloses the savepoints of a section, so that those which it leaves open end with it."""
 
@@ -41,7 +41,7 @@ class Writer(Connection):
     def __init__(self, path: str) -> None:
         path = os.path.realpath(path)  # with a VFS in Python, APSW cannot open a path that has a symbolic link
         self._vfs = WriterVfs(os.path.dirname(path))
-        settings = ("journal_mode = WAL", "foreign_keys = ON", f"cache_size = -{_CACHE_KIB}")
+        settings = ("journal_mode = WAL", "foreign_keys = ON", f"cache_size = -{CACHE_KIB}")
         try:
             super().__init__(path, *settings, vfs=self._vfs)
         except BaseException:
@@ -58,6 +58,8 @@ class Writer(Connection):
         """The error with which the current section fails, even if the application catches it."""
         self._functions = Functions(self.raw, self._vfs)
         self._is_migration = self._has_savepoints = self._is_applying = False
+        self._may_defer = bool(self.run("SELECT 1 FROM sqlite_master WHERE sql LIKE '%deferred%'"))
+        """False if there certainly is no deferred foreign key."""
         self.raw.set_update_hook(self._row_changed)
         self.raw.set_wal_hook(self._committed)
 
@@ -123,6 +125,9 @@ class Writer(Connection):
         self._check()
         if self.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
             raise sqlite3.IntegrityError("FOREIGN KEY constraint failed")
+        if self._may_defer:  # only then, because the PRAGMA discards all prepared statements
+            # SQLite's count of violations can be negative, which only a commit would notice. This sets it to zero.
+            self.control("PRAGMA defer_foreign_keys = OFF")
         if self._has_savepoints:
             self.control(f"RELEASE {_OUTERMOST}")
 
@@ -153,6 +158,7 @@ class Writer(Connection):
         if keyword in ("create", "alter"):
             _check_definition(sql)
             self._check_column(sql)
+            self._may_defer |= "deferred" in sql.lower()
         elif keyword == "savepoint" and not self._has_savepoints:
             self.control(f"SAVEPOINT {_OUTERMOST}")
             self._has_savepoints = True
@@ -195,7 +201,9 @@ class Writer(Connection):
         elif not self.raw.in_transaction:  # as after OR ROLLBACK
             self.abort(error)
 
-    def _fail(self, error: sqlite3.Error) -> StorageFailed:
+    def _fail(self, error: sqlite3.Error) -> Exception:
+        if self._is_applying and (is_damage(error) or isinstance(error, sqlite3.IntegrityError)):
+            return ChangesDiffer(f"{LIBRARY} refuses its changes: {error}")  # perhaps at every member
         kind = StorageFull if _code_of(error) == apsw.SQLITE_FULL else StorageFailed
         self.failure = self.failure or kind("an update", self.path, str(error))
         return self.failure
@@ -209,7 +217,7 @@ class Writer(Connection):
     def apply(self, changes: list[bytes], records: list[RecordChange]) -> None:
         """Apply the changes of consecutive entries in one transaction.
 
-        :raises ChangesDiffer: if a statement has another outcome than it had at the leader.
+        :raises ChangesDiffer: if a statement has another outcome than at the leader, or SQLite refuses the commit.
         :raises StorageFailed: if SQLite has failed for another reason.
         """
         self._is_applying = True

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import attrs
 
 from ..._encoding.method_calls import method_in
-from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutOfSpace, UnknownCall
+from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutOfSpace, StorageFull, UnknownCall
 from ...raft import EntryKind, NewEntry
 from ...storage import ApplyContext
 from .._commands._method_counts import SLOW_SECONDS
@@ -66,6 +66,7 @@ class Batch(Job):
     :param hanging: methods that are not started.
     """
 
+    node_id: int
     draft: IDraft
     calls: Sequence[Call]
     checksum: int
@@ -116,6 +117,8 @@ class Batch(Job):
             evaluation = self.draft.evaluate(new.payload, context, self._room_for(new.payload))
         except UnknownCall as error:
             return Done(error, checksum)
+        if isinstance(evaluation.error, StorageFull):
+            return Done(OutOfSpace([self.node_id]), checksum, self.method, error=evaluation.error)
         return self.entry_for(new, checksum, evaluation)
 
     def _stored_call(self, checksum: int, context: ApplyContext) -> Done | None:

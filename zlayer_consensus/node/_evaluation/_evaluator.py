@@ -216,6 +216,7 @@ class Evaluator(Part):
         self._timers_went_last = not calls
         if calls or has_timers:
             batch = self._batch = Batch(
+                node_id=self._me.node_id,
                 draft=self._open_draft(),
                 calls=calls,
                 checksum=self._checksum,

@@ -15,7 +15,8 @@ class Evaluation(NamedTuple):
     """The outcome of a call, and its changes.
 
     :param result: the encoded result; empty if there is an error.
-    :param error: a ``DomainError`` for a refusal, or whatever else the call has raised.
+    :param error: a ``DomainError`` for a refusal, ``StorageFull`` if the changes would not fit on the disk, or whatever
+        else the call has raised.
     :param changes: for ``apply``. After an error they are empty, unless they remove or postpone a timer.
     """
 

@@ -63,6 +63,15 @@ UNFIT: Final = ProblemKind(
     "restart it with a corrected release, or with the former one",
     ended="runs methods again",
 )
+DATABASE_DAMAGED: Final = ProblemKind(
+    "database_damaged",
+    ExitCode.DATA_DAMAGED,
+    LogLevel.critical,
+    "It saves no snapshot, leads only if no sound voter can, and its results may be wrong.",
+    "restart it, which rebuilds the database; if the damage comes back, or all members have it: zconsensus sql --write "
+    "REINDEX, and then zconsensus snapshot",
+    ended="has a sound database again",
+)
 VOID_ENTRY: Final = ProblemKind(
     "void_entry",
     ExitCode.BROKEN_INVARIANT,

@@ -24,13 +24,13 @@ from .._replies import describe
 from .._state._applied import AppliedState
 from .._state._space import Space
 from ._interfaces import IEvaluatingMachine
-from ._problems import UNFIT
+from ._problems import DATABASE_DAMAGED, UNFIT
 
 _POLL_SECONDS: Final = 0.25
 _REFRESH_SECONDS: Final = 5.0
 """How often the leader asks for the others' releases while no member has restarted, and none is better."""
-_NEW, _PENDING = 1 << 32, 1 << 33
-"""The ranks of a release that has never led, and of pending migrations, which come before all numbers."""
+_NEW, _PENDING, _SOUND = 1 << 32, 1 << 33, 1 << 34
+"""The ranks of a release that has never led, of pending migrations, and of sound data. They exceed all numbers."""
 _NO_EVENTS: Final = (1 << 62) - 1
 _MAX_ERROR_TEXT: Final = 600
 
@@ -164,6 +164,8 @@ class Releases(Part):
     def _find_problems(self, status: Status) -> Iterator[Found]:
         if status.release is not None and status.release.unfit:
             yield Found(UNFIT, f"runs no methods: {status.release.unfit}")
+        if status.release is not None and status.release.damage:
+            yield Found(DATABASE_DAMAGED, f"has found its database damaged: {status.release.damage}")
 
     # The other members
 
@@ -271,7 +273,8 @@ class Releases(Part):
             self._changed()
 
     async def _hand_over(self, target: int) -> None:
-        why = "has a newer release" if self.status().can_lead else "is able to run commands"
+        own = self.status()
+        why = "has a newer release" if own.can_lead and not own.damage else "is able to run commands"
         self._log.info(
             "node {node} hands over to node {target}, which {why}", node=self._me.node_id, target=target, why=why
         )
@@ -286,4 +289,4 @@ class Releases(Part):
 
 
 def _rank(release: ReleaseStatus) -> int:
-    return (release.number or _NEW) + _PENDING * bool(release.pending)
+    return (release.number or _NEW) + _PENDING * bool(release.pending) + _SOUND * (not release.damage)
