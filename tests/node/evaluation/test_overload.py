@@ -41,7 +41,9 @@ class OverloadTests(ClassTestCase):
         self.follower = self.cluster.followers()[0]
 
     def outcomes(self, calls: list[Deferred[Any]]) -> Counter[str]:
-        named = [each.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__) for each in calls]
+        named: list[Deferred[str]] = [
+            each.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__) for each in calls
+        ]
         return Counter(self.cluster.result(gatherResults(named)))
 
     def overload(self, node: zc.ConsensusNode, **options: Any) -> None:
