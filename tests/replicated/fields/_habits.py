@@ -305,6 +305,10 @@ AS_IN_PYTHON = [
     "self.c['z'] += 1; self.c.update('aab'); self.c.subtract(b=9); r = self.c['no'], self.c.most_common(2), self.c.total(), +self.c, -self.c, sorted(self.c.elements()), 'no' in self.c, self.c.get('no'), ('no', 0) in self.c.items()",
     "self.c += Counter(z=1); self.c -= Counter(a=2); del self.c['no']; r = self.c + self.c, self.c | Counter(q=1), Counter(q=1) | self.c, Counter(q=1) - self.c, self.c == Counter(b=1, z=1, y=0), Counter(b=1, z=1) == self.c, self.c <= self.c",
     "self.c.clear(); self.c.update({'k': 2}); self.c |= Counter(k=1, m=1); self.c &= Counter(k=1) ;; r = self.c",
+    "try: self.c.update('a' * (1 // n) for n in (1, 1, 0))\nexcept ZeroDivisionError: r = self.c",
+    "try: self.c.subtract('a' * (1 // n) for n in (1, 1, 0))\nexcept ZeroDivisionError: r = self.c",
+    "try: self.s.difference_update(1 // n for n in (1, 0))\nexcept ZeroDivisionError: r = self.s",
+    "self.c.update(self.c); self.c.update(); self.s.difference_update([7], self.s)",
     "x = y = Counter(); x += self.c; x |= self.c; r = y",
     # Lists
     "self.ns.append(7); self.ns.insert(0, 0); self.ns += [8]; r = self.ns.pop(), self.ns.pop(0), self.ns[-1], self.ns[1:], self.ns[::-1]",
@@ -359,12 +363,19 @@ AS_IN_PYTHON = [
     "self.n += 1; self.d['a'].n = 7; del self.i['b']; self.ns.append(1); self.s.clear(); 1 / 0",
     # Libraries
     "r = json.dumps(dict(self.i)), json.dumps(self.dd['a'])",
+    "r = json.dumps([self.i, self.c], default=dict), json.dumps(self.i, indent=1, default=list)",
+    "r = json.dumps([self.s, self.q, self.ns], default=list), json.dumps([self.s, self.q, self.ns], default=repr)",
     "r = pydantic.TypeAdapter(dict[str, int]).validate_python(self.i), cattrs.unstructure(self.d), cbor2.loads(cbor2.dumps(self.i))",
 ]
 
 RAISING = {
     "r = json.dumps(self.i)": "write dict(self.i)",
     "r = json.dumps({'i': self.i}, default=str)": "write dict(self.i)",
+    "r = json.dumps({'i': self.i}, default=list)": "write dict(self.i)",
+    "r = json.dumps({'c': self.c}, default=lambda each: sorted(each))": "write Counter(self.c)",
+    "r = json.dumps({'i': self.i}, default=lambda each: [str(key) for key in each])": "write dict(self.i)",
+    "r = json.dumps({'i': self.i}, default=lambda each: str(each))": "write dict(self.i)",
+    "r = json.dumps({'i': self.i}, default=repr)": "write dict(self.i)",
     "r = msgspec.json.encode(self.i)": "write dict(self.i)",
     "r = marshal.dumps(self.i)": "write dict(self.i)",
     "r = yaml.safe_dump(self.i)": "write dict(self.i)",

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import copy
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import Any, ClassVar, Final, Self
 
 from ..._encoding.plain import StandIn, real
@@ -18,6 +20,8 @@ from ._store import Change
 
 _MAX_CACHED_ITEMS: Final = 1 << 17
 _MAX_CACHED_BYTES: Final = 16 << 20
+_HOOK_FRAMES: Final = 5
+"""How many calls may lie between ``json.dumps`` and a stand-in's method, by way of the hook ``default``."""
 
 
 class Cache:
@@ -119,13 +123,19 @@ class Collection(StandIn):
     def __repr__(self) -> str:
         if "_error" in self.__dict__:
             return f"<{self._REAL.__name__} of a call that has ended>"
+        if self._REAL not in (set, deque):  # json passes the real ones to its hook, too
+            self._refuse_json()
         return repr(self._real_copy())
 
-    def __str__(self) -> str:
-        # Otherwise json.dumps(self.items, default=str) would silently write the whole collection as one string.
-        if sys._getframe(1).f_globals.get("__name__") == "json.encoder":
-            raise TypeError(f"Object of type {self._REAL.__name__} is not JSON serializable")
-        return repr(self)
+    def _refuse_json(self) -> None:
+        """Keep ``json.dumps`` with ``default=str`` or ``default=list`` from writing one string, or only the keys."""
+        frame: FrameType | None = sys._getframe(2)
+        for _ in range(_HOOK_FRAMES):
+            if frame is None:
+                return
+            if frame.f_globals.get("__name__") == "json.encoder":
+                raise TypeError(f"Object of type {self._REAL.__name__} is not JSON serializable")
+            frame = frame.f_back
 
     def copy(self) -> Any:
         """Return a real collection with the same items."""

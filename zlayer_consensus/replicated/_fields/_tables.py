@@ -10,6 +10,7 @@ from collections.abc import (
     Iterable,
     Iterator,
     KeysView,
+    Mapping,
     MutableMapping,
     MutableSet,
     ValuesView,
@@ -107,7 +108,7 @@ class _Table(Collection):
         key = self._standard(key)
         return key in self._new or (key in self._base and key not in self._gone)
 
-    def __iter__(self) -> Iterator[Any]:
+    def _forwards(self) -> Iterator[Any]:
         return self._unless_resized(chain(self._stored_keys(iter), self._new), self._resizes)
 
     def _backwards(self) -> Iterator[Any]:
@@ -188,7 +189,8 @@ class _View:
 
 class _Keys(_View, KeysView[Any]):
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._mapping)
+        keys: Iterator[Any] = self._mapping._forwards()
+        return keys
 
     def __reversed__(self) -> Iterator[Any]:
         keys: Iterator[Any] = reversed(self._mapping)
@@ -197,7 +199,7 @@ class _Keys(_View, KeysView[Any]):
 
 class _Values(_View, ValuesView[Any]):
     def __iter__(self) -> Iterator[Any]:
-        return map(self._mapping.get, self._mapping)
+        return map(self._mapping.get, self._mapping._forwards())
 
     def __reversed__(self) -> Iterator[Any]:
         return map(self._mapping.__getitem__, reversed(self._mapping))
@@ -208,7 +210,7 @@ class _Items(_View, ItemsView[Any, Any]):
         return isinstance(pair, tuple) and len(pair) == 2 and pair[0] in self._mapping and super().__contains__(pair)
 
     def __iter__(self) -> Iterator[Any]:
-        return ((key, self._mapping.get(key)) for key in self._mapping)
+        return ((key, self._mapping.get(key)) for key in self._mapping._forwards())
 
     def __reversed__(self) -> Iterator[Any]:
         return ((key, self._mapping[key]) for key in reversed(self._mapping))
@@ -220,6 +222,10 @@ class DictField(_Table, MutableMapping[Any, Any]):
     _REAL: ClassVar[Any] = dict
     fromkeys = dict.fromkeys
     __reversed__ = _Table._backwards
+
+    def __iter__(self) -> Iterator[Any]:
+        self._refuse_json()
+        return self._forwards()
 
     def _real_copy(self) -> Any:
         return dict(self.items())
@@ -312,6 +318,13 @@ def _in_place(operation: Callable[[Any, Any], Any]) -> Callable[..., Any]:
     return method
 
 
+def _counts_in(counts: Any) -> Iterable[tuple[Any, int]]:
+    """Return keys with their counts. Elements come one by one, so that the earlier ones count if an iterator raises."""
+    if isinstance(counts, Mapping):
+        return real(counts).items()  # type: ignore[no-any-return]
+    return () if counts is None else ((each, 1) for each in counts)
+
+
 class CounterField(DictField):
     """Stands in for a Counter. Its methods are those of ``Counter``."""
 
@@ -326,12 +339,12 @@ class CounterField(DictField):
 
     def update(self, counts: Any = None, /, **more: int) -> None:
         """Add counts, or count elements."""
-        for key, count in chain(Counter(real(counts)).items(), more.items()):
+        for key, count in chain(_counts_in(counts), more.items()):
             self[key] += count
 
     def subtract(self, counts: Any = None, /, **more: int) -> None:
         """Subtract counts, or elements."""
-        for key, count in chain(Counter(real(counts)).items(), more.items()):
+        for key, count in chain(_counts_in(counts), more.items()):
             self[key] -= count
 
     def most_common(self, n: int | None = None) -> Any:
@@ -365,6 +378,7 @@ class SetField(_Table):
 
     _REAL = set
     _RESIZED = "Set changed size during iteration"
+    __iter__ = _Table._forwards
 
     def _real_copy(self) -> Any:
         return set(self)
@@ -402,13 +416,13 @@ class SetField(_Table):
 
     def difference_update(self, *others: Iterable[Any]) -> None:
         """Remove the members of others."""
-        for member in list(chain(*others)):
+        for member in chain(*map(real, others)):
             self.discard(member)
 
     def intersection_update(self, *others: Iterable[Any]) -> None:
         """Keep only what all others have, too."""
         kept = self.intersection(*others)
-        self.difference_update(member for member in self if member not in kept)
+        self.difference_update([member for member in self if member not in kept])
 
     def symmetric_difference_update(self, other: Iterable[Any], /) -> None:
         """Remove the members of another that this set has, and add the rest."""
