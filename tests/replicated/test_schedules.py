@@ -91,7 +91,7 @@ class ScheduleTests(ClassTestCase):
         self.assertEqual(len(self.ticks(19)), 1)
         self.assertEqual(len(self.ticks(3)), 2)
 
-    def test_release_without_the_schedule_does_not_run_it_and_the_last_run_is_kept(self) -> None:
+    def test_release_without_the_schedule_does_not_run_it_and_one_that_brings_it_back_counts_from_then(self) -> None:
         self.begin(every=20)
         without = ticking()
         for node_id in (1, 2, 3):
@@ -99,7 +99,8 @@ class ScheduleTests(ClassTestCase):
         self.cluster.run(30, step=0.05)
         self.assertEqual(self.query(without.all()), [])
         self.cluster.result(self.restart(1, self.kind).wait.ready())
-        self.assertEqual(len(self.ticks(1)), 1)
+        self.began = self.now()
+        self.assertEqual(self.seconds(25), [20])
 
     def test_run_is_not_repeated_by_a_clock_that_is_behind_and_a_last_run_in_the_future_is_reported(self) -> None:
         self.begin(datetime(2027, 1, 1, 1, 59, 45, tzinfo=UTC), cron="0 2 * * *")
@@ -173,6 +174,7 @@ class ScheduleTests(ClassTestCase):
         ({"every": 1, "cron": "* * * * *"}, "either every, or cron"),
         ({"every": 1, "timezone": "UTC"}, "either every, or cron"),
         ({"cron": "0 25 * * *"}, "cron must be an expression"),
+        ({"cron": "0 9 * * * *"}, "it needs five fields"),
         ({"cron": "0 0 30 2 *"}, "cron must be an expression"),
         ({"cron": "0 2 * * *", "timezone": "Berlin"}, "timezone must be a name"),
     ],

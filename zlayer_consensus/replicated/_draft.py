@@ -265,8 +265,11 @@ class Draft:
             value = self._records.items.get(key := SCHEDULE + name.encode())
             old = None if value is None else StoredCall.decode(value)
             call = self._types.encode_request(self._definition.methods[name].make())
-            new = _scheduled(call, schedule, context.time_ms if old is None else old.last_run_ms, context)
-            if old and schedule.is_cron and new.due_ms <= context.time_ms < old.due_ms < NEVER_MS and not old.failures:
+            last_ms = context.time_ms if old is None else old.last_run_ms
+            if old and old.due_ms == NEVER_MS:  # the former release lacks it, so no run was missed
+                last_ms = max(last_ms, context.time_ms)
+            new = _scheduled(call, schedule, last_ms, context)
+            if old and schedule.is_cron and new.due_ms <= context.time_ms < old.due_ms and not old.failures:
                 # The expression was edited, and matches a time before this deploy. That is not a missed run.
                 new = new._replace(due_ms=schedule.next_run(context.time_ms))
             calls.put(key, old._replace(due_ms=min(old.due_ms, new.due_ms)) if old and old.failures else new)

@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from cronsim import CronSim, CronSimError
 
 NEVER_MS: Final = (1 << 62) - 1
+_CRON_FIELDS: Final = 5
 _SHORTEST_SECONDS: Final = 0.1
 _LONGEST_SECONDS: Final = 10**12
 
@@ -57,6 +58,8 @@ class Schedule:
         except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
             raise TypeError(f"timezone must be a name such as 'Europe/Berlin', not {timezone!r}") from None
         try:
+            if len(cron.split()) != _CRON_FIELDS:  # the library takes the first of six for seconds
+                raise CronSimError("it needs five fields")
             if self.next_run(0) == NEVER_MS:
                 raise CronSimError("it never matches")
         except (CronSimError, AttributeError) as error:
