@@ -104,6 +104,12 @@ class MigrationTests(MachineTestCase):
         self.deploy(parent="INSERT INTO t VALUES (1, 1)", child="INSERT INTO child VALUES (7)")
         self.assertRegex(self.error(), "parent, child: .*row 1 of child refers to a row that is missing in t")
 
+    def test_foreign_key_to_a_table_that_does_not_exist_fails_a_migration_although_no_row_uses_it(self) -> None:
+        self.deploy(drop="DROP TABLE t")
+        self.assertIn("a foreign key of child refers to the table t, which does not exist", self.error())
+        self.deploy(other_case="CREATE TABLE other (parent REFERENCES T)")
+        self.migrate()
+
     def test_full_disk_fails_the_migration_and_not_the_host(self) -> None:
         def fill(db: Database, context: zc.ApplyContext) -> None:
             fill_disk(db)

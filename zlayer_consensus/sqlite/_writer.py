@@ -28,6 +28,11 @@ READS: Final = frozenset(["select", "values", "pragma", "explain", ""])
 _BUILDS_JSON: Final = re.compile("jsonb?_(array|array_insert|insert|object|quote|replace|set)")
 _BUILT_IN_NAMES: Final = frozenset(["true", "false", "rowid", "_rowid_", "oid"])
 """These have their meaning only as long as no column has the name."""
+_MISSING_PARENTS: Final = """
+    SELECT child.name, link."table" FROM sqlite_master AS child, pragma_foreign_key_list(child.name) AS link
+    WHERE child.type = 'table'
+    AND lower(link."table") NOT IN (SELECT lower(name) FROM sqlite_master WHERE type = 'table')
+"""
 CACHE_KIB: Final = 16 << 10
 _OUTERMOST: Final = f"section_{token_hex(8)}"
 """Encloses the savepoints of a section, so that those which it leaves open end with it."""
@@ -297,8 +302,10 @@ class Writer(Connection):
     def check_foreign_keys(self) -> None:
         """Check all foreign keys.
 
-        :raises sqlite3.IntegrityError: if one is broken.
+        :raises sqlite3.IntegrityError: if one is broken, or lacks its table. Then no row could be inserted.
         """
+        for table, parent in self.run(_MISSING_PARENTS):
+            raise sqlite3.IntegrityError(f"a foreign key of {table} refers to the table {parent}, which does not exist")
         for table, rowid, parent, _ in self.run("SELECT * FROM pragma_foreign_key_check LIMIT 1"):
             raise sqlite3.IntegrityError(f"row {rowid} of {table} refers to a row that is missing in {parent}")
 
