@@ -21,11 +21,14 @@ from twisted.internet.defer import CancelledError, Deferred, execute, succeed
 
 from zlayer_consensus import ConfigError, DomainError, Overloaded
 from zlayer_consensus.errors import RequestRefused, StorageFull
+from zlayer_consensus.node import Evaluation
+from zlayer_consensus.replicated._records import join_changes
 from zlayer_consensus.sqlite import Database, _contents, _jobs, _workspace
+from zlayer_consensus.sqlite._changes import Section, StatementEncoder
 from zlayer_consensus.sqlite._console import run_sql
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-from ..kits.sqlite import HeldExecutor, damage_index, fill_disk, other_library, start_query
+from ..kits.sqlite import HeldExecutor, apply, damage_index, fill_disk, other_library, start_query
 from ._cases import MachineTestCase, rows
 
 LARGEST = 2**63 - 1
@@ -251,6 +254,27 @@ class CommandTests(MachineTestCase):
         sql = "SELECT random(), random(), randomblob(9)"
         [first], [again], [other] = (self.apply(sql, index=index) for index in (2, 2, 3))
         self.assertEqual((first, len(first[2]), len({*first, *other})), (again, 9, 6))
+
+    def test_function_that_is_not_known_to_be_deterministic_fails_a_command_that_catches_the_error(self) -> None:
+        def caught(sql: str, db: Database) -> None:
+            with contextlib.suppress(sqlite3.Error):
+                db.execute(sql)
+
+        self.machine._writer.run("CREATE TABLE d (a, b DEFAULT (fts5_locale('a', 'b')))")
+        for sql in (
+            "INSERT INTO t SELECT 1, fts5_locale('a', 'b')",
+            "INSERT INTO t SELECT 1, FTS5_INSTTOKEN('a')",
+            "INSERT INTO d (a) VALUES (1)",
+        ):
+            error = self.assertRaises(sqlite3.NotSupportedError, self.apply, partial(caught, sql))
+            self.assertRegex(str(error), r"fts5_\w+\(\) is not allowed")
+
+    def test_entry_of_an_earlier_version_is_applied_although_its_function_is_no_longer_allowed(self) -> None:
+        changes = StatementEncoder()
+        changes.start(Section(2, 0))
+        changes.add("INSERT INTO t VALUES (1, geopoly_area('[[0,0],[2,0],[0,2],[0,0]]'))", [], 1, 1, "")
+        self.successResultOf(apply(self.machine, Evaluation(changes=join_changes({}, changes.encode()))))
+        self.assertEqual(self.select(), [(1, 2.0)])
 
     def test_sql_that_could_differ_between_members_is_refused(self) -> None:
         self.machine._writer.run("CREATE TABLE d (a, b DEFAULT (changes()))")  # older libraries accept this

@@ -20,7 +20,26 @@ LOCAL: Final = UNSAFE | {
     *("sqlite_compileoption_get", "sqlite_compileoption_used", "sqlite_offset", "sqlite_source_id", "sqlite_version"),
     *("fts5_source_id", "rtreecheck"),
 }
-"""These describe one connection, file or library."""
+"""These describe one connection, file or library. Their errors can be in the log, so the list must not change."""
+_DETERMINISTIC: Final = """
+    abs char coalesce concat concat_ws format glob hex if ifnull iif instr length like likelihood likely lower ltrim max
+    min nullif octet_length printf quote random randomblob replace round rtrim sign soundex substr substring trim typeof
+    unhex unicode unistr unistr_quote unlikely upper zeroblob
+
+    acos acosh asin asinh atan atan2 atanh ceil ceiling cos cosh degrees exp floor ln log log10 log2 mod pi pow power
+    radians sin sinh sqrt tan tanh trunc
+
+    current_date current_time current_timestamp date datetime julianday strftime time timediff unixepoch
+
+    avg count group_concat median percentile percentile_cont percentile_disc string_agg sum total
+    cume_dist dense_rank first_value lag last_value lead nth_value ntile percent_rank rank row_number
+
+    -> ->> json json_array json_array_insert json_array_length json_error_position json_extract json_group_array
+    json_group_object json_insert json_object json_patch json_pretty json_quote json_remove json_replace json_set
+    json_type json_valid jsonb jsonb_array jsonb_array_insert jsonb_extract jsonb_group_array jsonb_group_object
+    jsonb_insert jsonb_object jsonb_patch jsonb_remove jsonb_replace jsonb_set
+"""
+"""The functions that are known to give the same result at every member, some because :class:`Functions` sees to it."""
 MAX_ARGUMENTS: Final = 127
 _FIRST_MODIFIER: Final = {"date": 1, "datetime": 1, "julianday": 1, "strftime": 2, "time": 1, "unixepoch": 1}
 """The position of the first modifier among the arguments of each date function."""
@@ -49,9 +68,14 @@ class Functions:
         for function, first in _FIRST_MODIFIER.items():
             for count in range(first + 1, MAX_ARGUMENTS + 1):
                 define(function, partial(self._date, function), count)
+        known = set(_DETERMINISTIC.split())
+        self.unknown: list[tuple[str, int]] = []
+        """The name and the number of arguments of each function of this library that neither list has."""
         for name, arguments in cast("Any", self._original.execute("SELECT name, narg FROM pragma_function_list")):
             if name in LOCAL:  # older authorizers miss them in a column's default
                 define(name, partial(_refuse, f"{name}()"), arguments)
+            elif name not in known:
+                self.unknown.append((name, arguments))
         define("random", lambda: int.from_bytes(self._random(8), signed=True), 0)
         define("randomblob", self._random, 1)
 

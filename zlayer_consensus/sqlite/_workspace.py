@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from secrets import token_hex
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from .._util.threads import Interrupted, application_frames
 from ..errors import DomainError, StorageFull
@@ -55,6 +55,14 @@ class _Evaluator(Writer):
         """Take it only in a plain ``with`` statement, which releases it wherever ``Interrupted`` is raised."""
         self.raw.set_busy_handler(self._wait)
         self.raw.set_commit_hook(lambda: True)  # refuses: the database changes only by committed entries
+        for name, arguments in self._functions.unknown:  # as deterministic, or an index that has one would be invalid
+            self.raw.create_scalar_function(name, partial(self._refuse, name), max(-1, arguments), deterministic=True)
+
+    def _refuse(self, function: str, *_: object) -> NoReturn:
+        """Fail the whole command. Members would run the function in a statement whose error the method has caught."""
+        error = sqlite3.NotSupportedError(f"{function}() is not allowed, because it may differ between members")
+        self.abort(error)
+        raise error
 
     def _wait(self, _attempts: int) -> bool:
         """Wait for the write lock, which a checkpoint or the previous workspace still has."""
