@@ -18,7 +18,7 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
 from tests.kits.node_cluster import problems_of
-from zlayer_consensus.errors import StorageFailed
+from zlayer_consensus.errors import MemberUnfit, StorageFailed
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
@@ -343,3 +343,11 @@ def test_old_member_with_subscribers_applies_an_unknown_call_that_has_objects_as
         assert cluster.propose(LaterHall.price({Seat(1)})) == {Seat(1): 10}
         cluster.advance(1)
         assert len({cluster.node(each).metrics().last_applied for each in (1, 2, 3)}) == 1
+
+
+def test_cluster_for_tests_names_the_mistake_in_a_first_migration() -> None:
+    class Misspelt(ReplicatedDatabase):
+        migrations = {"notes": "CREATE TABEL notes (text)"}
+
+    with pytest.raises(MemberUnfit, match=r"migration notes, line 1.*TABEL"):
+        Cluster(Misspelt)
