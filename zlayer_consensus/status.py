@@ -173,6 +173,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param unfit: why the member runs no methods until somebody acts, such as the error of a migration; or empty.
     :param can_lead: whether the member is fit, has disk space, and is not stopping.
     :param damage: what is wrong with the member's database, or empty. It then leads only if no sound voter can.
+    :param unused_fields: the fields that are still stored, although the release that runs commands lacks them.
     """
 
     id: str
@@ -184,6 +185,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     unfit: str = ""
     can_lead: bool = False
     damage: str = ""
+    unused_fields: tuple[str, ...] = ()
 
 
 class TaskStatus(Struct, frozen=True, omit_defaults=True):

@@ -47,6 +47,11 @@ class Seats(zc.Replicated):
 
 
 @dataclass
+class WithoutFields(zc.Replicated, name="Seats"):
+    pass
+
+
+@dataclass
 class Sale:
     buyer: str
 

@@ -65,6 +65,10 @@ def test_changed_calls_and_migrations_are_listed_and_timers_without_a_method_are
     assert [each.partition(",")[0] for each in found["timers"]] == ["2 timers of _expire cannot be decoded"]
 
 
+def test_field_that_is_dropped_without_a_migration_is_listed(seats: Path) -> None:
+    assert "unused    holds stays in the data" in run("check", name_of(releases.WithoutFields), seats).stdout
+
+
 def test_sql_migration_runs_on_a_copy_and_its_duration_is_shown(jobs: Path) -> None:
     before = fingerprint(jobs.parent)
     found = run("check", name_of(releases.Prioritized), jobs)

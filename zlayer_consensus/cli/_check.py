@@ -42,6 +42,7 @@ def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None
     if found.migrations and not found.error:
         cost = f"writes would wait for about {found.seconds:.1f} s, and {size(found.change_bytes)} be replicated"
         lines.append(("migrated", f"{', '.join(found.migrations)}: {cost}"))
+    lines += [("unused", f"{each} stays in the data until a migration deletes it") for each in found.unused_fields]
     lines += [("warning", each) for each in found.timers]
     for heading, text in lines:
         out.text(f"{out.heading(heading.ljust(9))} {printable(text)}")

@@ -67,6 +67,7 @@ class ReleaseCheck(NamedTuple):
     :param change_bytes: the size of their changes in the log.
     :param timers: a sentence for each method that has timers or tasks which the release cannot decode.
     :param tasks: those in the data.
+    :param unused_fields: those that would stay in the data, although the release lacks them.
     """
 
     error: str = ""
@@ -76,6 +77,7 @@ class ReleaseCheck(NamedTuple):
     change_bytes: int = 0
     timers: tuple[str, ...] = ()
     tasks: PendingTasks = PendingTasks()
+    unused_fields: tuple[str, ...] = ()
 
 
 class StateCopy:
@@ -154,7 +156,9 @@ class StateCopy:
             machine.verify()
         except Exception as error:  # the constructor of an item may raise anything
             return found._replace(error=f"it cannot decode the data: {describe(error, _MAX_ERROR_TEXT)}")
-        return found._replace(timers=tuple(self._unknown_timers()))
+        return found._replace(
+            timers=tuple(self._unknown_timers()), unused_fields=machine.release(cluster_id).unused_fields
+        )
 
     def _unknown_timers(self) -> Iterator[str]:
         types = self._machine.definition.types

@@ -92,6 +92,10 @@ class ClassMachine(ABC):
         """
         return ""
 
+    def _unused_fields(self) -> tuple[str, ...]:
+        """Return the stored fields that the release that leads does not declare."""
+        return ()
+
     def _obstacle(self) -> str:
         """Return why no method can run at the moment, or an empty string. It must be quick."""
         return ""
@@ -158,6 +162,7 @@ class ClassMachine(ABC):
             leading_since=leading.since,
             pending=(*pending, *(["on_new_cluster"] if is_restored else [])),
             unfit=unfit,
+            unused_fields=self._unused_fields(),
         )
 
     def next_due(self, context: ApplyContext) -> int | None:

@@ -6,6 +6,7 @@ Each record is a pair of byte strings. A machine keeps all of them in memory, an
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import takewhile
 from struct import Struct
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
@@ -40,7 +41,8 @@ CALLS: Final = b"C"
 KEYS: Final = b"Y"
 """The value has, by the name of a command, the shape with which the keys of its timers were made."""
 FIELD: Final = b"D"
-"""Followed by the name of a field that a release has declared. The value is empty."""
+"""Followed by the name of a field that a release has declared. The value is empty. Those of the release that leads were
+written after :data:`LEADING`, and all others before it."""
 
 RecordChange: TypeAlias = tuple[bytes, bytes | None]
 """A key, and its new value; None to remove the record."""
@@ -158,7 +160,7 @@ class Records:
         self.items: dict[bytes, bytes] = {}
         """Change it only with :meth:`update`."""
         self.releases: dict[bytes, bytes] = {}
-        """The records that are about releases and migrations. Each change replaces the dict."""
+        """The records that are about releases and migrations, the latest last. Each change replaces the dict."""
         self.queues: dict[Queue, Calls] = {}
         """None of them is empty."""
         self.update(items)
@@ -179,7 +181,7 @@ class Records:
             if key.startswith(_STORED_CALLS):
                 self._index(key, old, value)
             elif value is not None and not key.startswith(PAUSE):
-                self.releases = {**self.releases, key: value}
+                self.releases = {other: each for other, each in self.releases.items() if other != key} | {key: value}
 
     def _index(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         kind = key[:1]
@@ -222,6 +224,11 @@ class Records:
     def stored_calls(self) -> Iterator[tuple[bytes, StoredCall]]:
         """Iterate over the keys and calls of all timers, schedules and tasks, in no particular order."""
         return ((key, StoredCall.decode(value)) for key, value in self.items.items() if key.startswith(_STORED_CALLS))
+
+    def former_fields(self) -> list[str]:
+        """Return the fields that an earlier release has declared, and that the one that leads does not."""
+        earlier = takewhile(lambda key: key != LEADING, self.releases)
+        return [key.removeprefix(FIELD).decode() for key in earlier if key.startswith(FIELD)]
 
     @property
     def leading(self) -> Leading:

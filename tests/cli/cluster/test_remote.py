@@ -407,6 +407,12 @@ class ClusterCommandTests(RemoteTestCase):
                 self.assertIn(text, self.run_program("status").stdout)
                 self.assertIn(text, self.run_program("doctor", exit_code=1).stdout)
 
+    def test_status_lists_the_fields_that_a_release_has_dropped(self) -> None:
+        self.node.membership = Membership.initial([member(1)])
+        status = structs.replace(self.node.metrics(), release=ReleaseStatus("abc", 2, 2, unused_fields=("a", "b")))
+        with patch.object(self.node, "metrics", return_value=status):
+            self.assertIn("has fields that the release lacks: a, b", self.run_program("status").stdout)
+
     def test_status_stops_waiting_at_its_timeout_and_says_for_what(self) -> None:
         self.node.not_ready = "its log lacks entries"
 

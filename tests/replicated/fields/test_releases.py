@@ -152,6 +152,16 @@ class AdditionTests(SynchronousTestCase):
         new = Member(seats(item(("billing", billing), ("shipping", shipping))), old, leads=False)
         self.assertIn("shipping.is_verified is new in several classes that are stored as one", new.unfit())
 
+    def test_a_field_that_an_earlier_release_has_dropped_is_listed_and_does_not_prevent_additions(self) -> None:
+        hold = self.old.cls.HOLD
+        with_sold = started(seats(hold, sold=SOLD), "self.sold = 3")
+        later = Member(seats(hold, bought=SOLD), Member(seats(hold), with_sold))
+        self.assertEqual((later.unfit(), later.run("self.bought += 1; r = self.bought")), ("", "1"))
+        self.assertEqual(later.machine.release(b"cluster").unused_fields, ("sold",))
+        back = Member(with_sold.cls, later)
+        self.assertEqual((back.state().sold, back.machine.release(b"cluster").unused_fields), (3, ("bought",)))
+        self.assertIn("sold was removed; other is new", Member(seats(hold, other=SOLD), back, leads=False).unfit())
+
     def test_any_other_difference_makes_a_member_unfit(self) -> None:
         old = Member(seats(item(CUSTOMER, ("ttl", int, 60)), sold=SOLD))
         hold = old.cls.HOLD

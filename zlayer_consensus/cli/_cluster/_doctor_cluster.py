@@ -372,6 +372,19 @@ def _migrations(cluster: _ClusterState) -> Iterator[Finding]:
             yield Finding(ExitCode.OK, name, f"has pending migrations: {migrations}", "It is not ready.", remedy)
 
 
+def _unused_fields(cluster: _ClusterState) -> Iterator[Finding]:
+    """Report the fields that a release has dropped without a migration."""
+    releases = [status.release for status in (cluster.reports | cluster.responding).values() if status.release]
+    if releases and (fields := max(releases, key=lambda each: each.leading_since).unused_fields):
+        yield Finding(
+            ExitCode.OK,
+            "The state",
+            f"has fields that the release lacks: {', '.join(fields)}",
+            "They take memory, and a release that declares them again gets their old values.",
+            "delete them in a migration, once you will not go back",
+        )
+
+
 def _few_voters(cluster: _ClusterState) -> Iterator[Finding]:
     """Report a cluster that cannot tolerate the loss of a voter."""
     voters = len(cluster.voters)
@@ -414,6 +427,7 @@ _CHECKS: Final[Sequence[Callable[[_ClusterState], Iterator[Finding]]]] = (
     _versions,
     _libraries,
     _migrations,
+    _unused_fields,
     _few_voters,
     _clocks,
 )

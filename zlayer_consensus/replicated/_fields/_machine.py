@@ -77,11 +77,15 @@ class FieldsMachine(ClassMachine):
             lacked = [name for name in have_run if name not in definition.migrations]
             has_led = RELEASE + definition.release_id.encode() in known
             names = [key.removeprefix(FIELD).decode() for key in known if key.startswith(FIELD)]
-            fitted = self._fitted = shapes, known, Fit(definition.cls, shapes, lacked, has_led, names)
+            fit = Fit(definition.cls, shapes, lacked, has_led, names, self._unused_fields())
+            fitted = self._fitted = shapes, known, fit
         return fitted[2]
 
     def _misfit(self, pending: Mapping[str, Any]) -> str:
         return "" if pending else self._fit(self._store).misfit
+
+    def _unused_fields(self) -> tuple[str, ...]:
+        return tuple(sorted(self._store.shapes.keys() & self.records.former_fields()))
 
     def _size(self) -> int:
         return self._store.size

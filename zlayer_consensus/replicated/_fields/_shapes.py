@@ -130,16 +130,23 @@ class Fit:
     :param lacked: the migrations that have run, and that the class does not have.
     :param has_led: whether its release has led before.
     :param known: the names of the fields that any release has had.
+    :param unused: those that the release that leads lacks already. A new field cannot be one of them, renamed.
     """
 
     def __init__(
-        self, cls: type, recorded: Mapping[str, bytes], lacked: list[str], has_led: bool, known: Container[str] = ()
+        self,
+        cls: type,
+        recorded: Mapping[str, bytes],
+        lacked: list[str],
+        has_led: bool,
+        known: Container[str] = (),
+        unused: Container[str] = (),
     ) -> None:
         declared = declared_shapes(cls)
         shapes = {name: cbor.loads(data) for name, data in recorded.items()}
         found = {name: Difference(name, shapes[name], shape) for name, shape in declared.items() if name in shapes}
         added = {name: found[name].added if name in found else [f"{name} is new"] for name in declared}
-        lacking = [f"{name} was removed" for name in sorted(shapes) if name not in declared]
+        lacking = [f"{name} was removed" for name in sorted(shapes) if name not in declared and name not in unused]
         lacking += [clause for each in found.values() for clause in each.lacking]
         other = [clause for each in found.values() for clause in each.other]
         additions = [clause for clauses in added.values() for clause in clauses]
