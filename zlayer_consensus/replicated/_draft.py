@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import count
 from typing import Any, NamedTuple, Protocol
@@ -53,13 +53,21 @@ class Workspace(Protocol):
     def failure(self) -> BaseException | None:
         """A failure of this host, such as its disk. The node stops, even if the method has caught the exception."""
 
-    def run(self, method: Method, context: ApplyContext, accept: Callable[[bytes], object]) -> None:
+    def run(self, method: Method, calls: StoredCalls, accept: Callable[[bytes], object]) -> None:
         """Run a method, pass its encoded changes to ``accept``, and then keep them. They are empty if there are none.
 
         If anything raises, nothing is kept, and the exception is raised again; a violated constraint as a refusal.
+
+        :param calls: those of the command, with its context. A rollback to a savepoint includes them.
         """
 
-    def migrate(self, migrations: Mapping[str, Any], then: Method | None, context: ApplyContext) -> bytes:
+    def watch(self, arguments: object) -> AbstractContextManager[Callable[[], bool]]:
+        """Watch a command that the running method calls. The context's value returns whether it has changed the data.
+
+        A workspace that does not know may return False, and then run the method again.
+        """
+
+    def migrate(self, migrations: Mapping[str, Any], then: Method | None, calls: StoredCalls) -> bytes:
         """Run migrations in order, and then a method; return the changes of all, with which the data fits the class.
 
         This is called whenever another release starts to lead, also without migrations, and at a cluster's start.
@@ -175,28 +183,28 @@ class Draft:
     ) -> Evaluation:
         """Run a call. ``changed`` has the changes of the records to which it adds its own."""
         result = changes = b""
-        initial, unused = changed, [decode()]
+        calls, unused = StoredCalls(self._types, self._records, context, self._cluster_id), [decode()]
 
         def run(instance: object, db: object) -> None:
-            nonlocal result, changed
-            calls = StoredCalls(self._types, self._records, context, self._cluster_id)
+            nonlocal result
             # A workspace may discard a run, and start another. The first may have changed its arguments.
-            changed = calls.changed = initial.copy()
+            calls.start(changed)
             call = unused.pop() if unused else decode()
-            running = Running(instance, context, calls, db)
+            running = Running(instance, context, calls, db, self._workspace.watch)
             result = self._definition.run(call, running, self._types.response_codec(call).encode)
+            calls.check()
 
         def accept(data: bytes) -> None:
             nonlocal changes
-            changes = join_changes(changed, data)
+            changes = join_changes(calls.changed, data)
             if (size := len(result) + len(changes)) > max_bytes:
                 raise ChangesTooLarge(f"its result and changes take {size:,} of at most {max_bytes:,} bytes")
 
         try:
-            self._workspace.run(run, context, accept)
+            self._workspace.run(run, calls, accept)
         except BaseException as error:
             return self._failed(error)
-        self._records.update(changed.items())
+        self._records.update(calls.changed.items())
         return Evaluation(result, None, changes)
 
     def _failed(self, error: BaseException) -> Evaluation:
@@ -223,12 +231,13 @@ class Draft:
         self._reschedule(calls)
 
         def on_new_cluster(instance: Any, db: object) -> None:
-            definition.call(Running(instance, context, calls, db), instance.on_new_cluster)
+            definition.call(Running(instance, context, calls, db, self._workspace.watch), instance.on_new_cluster)
+            calls.check()
 
         is_restored = LEADING in known and self._records.leading.cluster_id != cluster_id
         try:
             data = definition.call(
-                None, lambda: self._workspace.migrate(pending, on_new_cluster if is_restored else None, context)
+                None, lambda: self._workspace.migrate(pending, on_new_cluster if is_restored else None, calls)
             )
         except BaseException as error:
             return self._failed(error)

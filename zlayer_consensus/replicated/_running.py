@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -36,16 +38,45 @@ class StoredCalls:
 
     :param records: as they were before the command.
     :param cluster_id: a part of the ids of new tasks.
-    :ivar changed: what the command has changed in the records.
     """
 
     def __init__(self, types: _CallTypes, records: Records, context: ApplyContext, cluster_id: bytes) -> None:
         self.types = types
         self.context = context
-        self.changed: dict[bytes, bytes | None] = {}
         self.records = records
         self._cluster_id = cluster_id
+        self.start({})
+
+    def start(self, changed: Mapping[bytes, bytes | None]) -> None:
+        """Begin a run of the command, with the changes that precede it. Those of an earlier run are dropped."""
+        self.changed = dict(changed)
+        """What the command has changed in the records."""
+        self.writes = 0
+        """How often it has done so."""
+        self.failure: Exception | None = None
+        """The error with which it fails, even if its method returns."""
         self._enqueued = 0
+        self._undo: list[tuple[bytes, bool, bytes | None]] | None = None
+        """From the first savepoint on, each key that was written, whether it had changed before, and to what."""
+
+    def savepoint(self) -> int:
+        """Return a position for :meth:`roll_back`."""
+        self._undo = self._undo or []
+        return len(self._undo)
+
+    def roll_back(self, savepoint: int) -> None:
+        """Undo the changes since a savepoint."""
+        while self._undo and len(self._undo) > savepoint:
+            key, was_changed, value = self._undo.pop()
+            if was_changed:
+                self.changed[key] = value
+            else:
+                del self.changed[key]
+
+    def check(self) -> None:
+        """Raise :attr:`failure`, if there is one."""
+        if self.failure is not None:
+            raise self.failure
 
     def get(self, key: bytes) -> StoredCall | None:
         """Return a stored call, if there is one with that key."""
@@ -54,7 +85,10 @@ class StoredCalls:
 
     def put(self, key: bytes, stored: StoredCall | None) -> None:
         """Store a call, or with None remove one."""
+        if self._undo is not None:
+            self._undo.append((key, key in self.changed, self.changed.get(key)))
         self.changed[key] = None if stored is None else stored.encode()
+        self.writes += 1
 
     def enqueue(self, call: Any) -> None:
         """Store a task.
@@ -162,12 +196,16 @@ def current_task() -> TaskInfo:
 
 
 class Running(NamedTuple):
-    """The call that is being executed. ``context`` and ``calls`` are None in a query."""
+    """The call that is being executed. ``context``, ``calls`` and ``watch`` are None in a query.
+
+    :param watch: :meth:`Workspace.watch`.
+    """
 
     instance: object
     context: ApplyContext | None
     calls: StoredCalls | None
     db: Any
+    watch: Callable[[object], AbstractContextManager[Callable[[], bool]]] | None = None
 
     @property
     def timers(self) -> Timers | None:

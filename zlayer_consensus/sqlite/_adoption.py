@@ -10,7 +10,7 @@ from typing import Final
 
 import apsw
 
-from ..replicated import MIGRATION, Definition, for_new_cluster
+from ..replicated import MIGRATION, Definition, Records, StoredCalls, for_new_cluster
 from ..storage import ApplyContext
 from ._connections import RECORDS, as_sqlite3
 from ._contents import create_records, damage_in, digest, rebuild_indexes, records_of, rowid_names, schema_of, tables_of
@@ -60,11 +60,12 @@ def _schema_after(definition: Definition, records: Mapping[bytes, bytes], path: 
     """Return the schema that the recorded migrations make in a new database."""
     pending = definition.pending_migrations(records)
     migrations = {name: each for name, each in definition.migrations.items() if name not in pending}
+    calls = StoredCalls(definition.types, Records(), ApplyContext(1, 0, 0), b"")
     with closing(Writer(path)) as writer:
         _replace_records(writer, {})
         with closing(DatabaseWorkspace(path, definition.cls, lambda closed: closed.release(bool))) as workspace:
             try:
-                changes = definition.call(None, lambda: workspace.migrate(migrations, None, ApplyContext(1, 0, 0)))
+                changes = definition.call(None, lambda: workspace.migrate(migrations, None, calls))
             except MigrationFailed as error:
                 raise ValueError(f"the application's migrations fail in an empty database: {error}") from error
         writer.apply([changes], [])

@@ -134,6 +134,16 @@ def words_of(sql: str, keywords: Container[str] = ()) -> Iterator[str]:
         yield word
 
 
+def as_name(word: str) -> str:
+    """Return a result of :func:`words_of` where a name is expected. There, SQLite also takes a text for one."""
+    return word[1:-1].replace("''", "'").translate(LOWER_CASE) if word[:1] == "'" else word
+
+
+def last_name_in(sql: str) -> str:
+    """Return the name with which a statement ends, such as that of a savepoint."""
+    return as_name(list(words_of(sql))[-1])
+
+
 def statements_of(script: str) -> Iterator[tuple[int, str]]:
     """Yield the statements of a script, each with the number of its first line. Comments between them are left out."""
     start, line, counted = None, 1, 0

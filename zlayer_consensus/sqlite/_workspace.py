@@ -9,7 +9,7 @@ import time
 import traceback
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from math import inf
 from secrets import token_hex
@@ -18,11 +18,11 @@ from typing import Any, Final, NoReturn, TypeVar
 from .._util.threads import Interrupted, application_frames
 from ..errors import DomainError, StorageFull
 from ..node import MAX_ENTRY_BYTES, ChangesTooLarge, describe
-from ..storage import ApplyContext
+from ..replicated import StoredCalls
 from ._changes import Section, StatementEncoder, Values
 from ._connections import Handle, as_sqlite3, single_statement
 from ._contents import checkpoint, file_bytes, size_of
-from ._database import Database, Migration, Parameters, Rows, plain_values, shortened, statements_of
+from ._database import Database, Migration, Parameters, Rows, last_name_in, plain_values, shortened, statements_of
 from ._library import damaged, is_damage
 from ._writer import CACHE_KIB, READS, Writer, name_of
 
@@ -30,6 +30,7 @@ T = TypeVar("T")
 
 _COMMAND: Final = f"command_{token_hex(8)}"
 """The savepoint of a command. The application cannot name it."""
+_CHANGE_WITHOUT_ROWS: Final = frozenset(["create", "alter", "drop", "rollback"])
 _BUSY_SECONDS: Final = 0.001
 _POLL_SECONDS, _PATIENCE_SECONDS = 0.05, 1.0
 """An interrupted statement usually ends at once. One that lasts longer than the second value is reported."""
@@ -151,6 +152,11 @@ class DatabaseWorkspace:
         """The statement that is running. It stays if anything but SQLite's own result has ended it."""
         self._failed: tuple[sqlite3.Error, str] | None = None
         """The latest error of a statement, and that statement."""
+        self._writes = 0
+        """How many statements have changed something."""
+        self._calls: StoredCalls | None = None
+        self._savepoints: list[tuple[str, int]] = []
+        """The names of the method's open savepoints, each with that of its stored calls."""
         self._disconnect = weakref.finalize(self, self._writer.close)  # a simulated crash does not close it
         self._disconnect.atexit = False
 
@@ -172,16 +178,14 @@ class DatabaseWorkspace:
 
     # Commands
 
-    def run(
-        self, method: Callable[[Any, Any], object], context: ApplyContext, accept: Callable[[bytes], object]
-    ) -> None:
+    def run(self, method: Callable[[Any, Any], object], calls: StoredCalls, accept: Callable[[bytes], object]) -> None:
         """See :meth:`Workspace.run`."""
         assert not self.is_batch_over
         self._changes, self._count = StatementEncoder(), 0
         self.is_batch_over = True  # until the savepoint is known to be released, with the transaction still open
         self._use(self._begin_command)
         try:
-            self._call(partial(method, self._make_instance()), Section(context.index, context.time_ms))
+            self._call(partial(method, self._make_instance()), calls)
             accept(self._changes.encode())
         except BaseException as error:
             self._has_undone = True
@@ -194,6 +198,11 @@ class DatabaseWorkspace:
                 raise DomainError("invalid_value", str(error)) from error
             raise
         self._use(self._end_command)
+
+    def watch(self, arguments: object) -> AbstractContextManager[Callable[[], bool]]:
+        """See :meth:`Workspace.watch`."""
+        before = self._writes
+        return nullcontext(lambda: self._writes != before)
 
     def _begin_command(self) -> None:
         if not self._writer.raw.in_transaction:
@@ -219,9 +228,10 @@ class DatabaseWorkspace:
 
     # Statements
 
-    def _call(self, function: Callable[[Database], object], section: Section) -> None:
+    def _call(self, function: Callable[[Database], object], calls: StoredCalls, is_migration: bool = False) -> None:
         """Call a function of the application, and add its statements to the changes."""
-        self._running, self._failed = "", None
+        section = Section(calls.context.index, calls.context.time_ms, is_migration)
+        self._running, self._failed, self._calls, self._savepoints = "", None, calls, []
         self._changes.start(section)
         self._use(self._writer.start, section)
         db = Handle(self._writer, self._execute)
@@ -259,6 +269,9 @@ class DatabaseWorkspace:
                 self._changes.add(sql, values, self._count, rows, name_of(outcome))
             except (OverflowError, UnicodeEncodeError):  # SQLite has refused that value before it ran the statement
                 assert isinstance(outcome, sqlite3.Error)
+        if isinstance(outcome, Rows) and keyword in ("savepoint", "release", "rollback"):
+            self._follow_savepoint(keyword, last_name_in(sql))
+        self._writes += bool(rows or (isinstance(outcome, Rows) and keyword in _CHANGE_WITHOUT_ROWS))
         self._running = ""
         if self._changes.size > self._max_bytes:  # at once, since a loop could otherwise fill memory and disk
             self._writer.abort(ChangesTooLarge(f"its statements take more than {MAX_ENTRY_BYTES:,} bytes"))
@@ -266,6 +279,19 @@ class DatabaseWorkspace:
             self._failed = outcome, sql
             raise outcome
         return outcome
+
+    def _follow_savepoint(self, keyword: str, name: str) -> None:
+        """Do to the timers and tasks what a statement has done to the tables."""
+        assert self._calls is not None
+        savepoints = self._savepoints
+        if keyword == "savepoint":
+            savepoints.append((name, self._calls.savepoint()))
+            return
+        at = next(at for at in reversed(range(len(savepoints))) if savepoints[at][0] == name)
+        if keyword == "rollback":
+            self._calls.roll_back(savepoints[at][1])
+            at += 1  # the savepoint itself stays
+        del savepoints[at:]
 
     def progress(self) -> str:
         """See :meth:`Workspace.progress`."""
@@ -276,7 +302,7 @@ class DatabaseWorkspace:
     # Migrations
 
     def migrate(
-        self, migrations: Mapping[str, Migration], then: Callable[[Any, Any], object] | None, context: ApplyContext
+        self, migrations: Mapping[str, Migration], then: Callable[[Any, Any], object] | None, calls: StoredCalls
     ) -> bytes:
         """See :meth:`Workspace.migrate`. Foreign keys are on again for the method."""
         if not migrations and then is None:
@@ -286,30 +312,29 @@ class DatabaseWorkspace:
         self._use(self._writer.begin)
         try:
             for name, migration in migrations.items():
-                self._migrate(name, migration, context)
+                self._migrate(name, migration, calls)
             if migrations:
                 names = f"migration{'s' * (len(migrations) > 1)} {', '.join(migrations)}"
                 self._named(lambda: f"after the {names}", partial(self._use, self._writer.check_schema))
             if then is not None:
-                method, section = partial(then, self._make_instance()), Section(context.index, context.time_ms)
-                self._named(lambda: "on_new_cluster", partial(self._call, method, section))
+                self._named(lambda: "on_new_cluster", partial(self._call, partial(then, self._make_instance()), calls))
             return self._changes.encode()
         finally:
             self.end_batch()
 
-    def _migrate(self, name: str, migration: Migration, context: ApplyContext) -> None:
+    def _migrate(self, name: str, migration: Migration, calls: StoredCalls) -> None:
         where = f"migration {name}"
 
         def run(db: Database) -> None:
             nonlocal where
             if not isinstance(migration, str):
-                migration(db, context)
+                migration(db, calls.context)
                 return
             for line, statement in statements_of(migration):
                 where = f"migration {name}, line {line}"
                 db.execute(statement)
 
-        self._named(lambda: where, partial(self._call, run, Section(context.index, context.time_ms, True)))
+        self._named(lambda: where, partial(self._call, run, calls, is_migration=True))
 
     def _named(self, where: Callable[[], str], function: Callable[[], object]) -> None:
         """Call a function. Its exception gets the place, and the statement that has failed."""

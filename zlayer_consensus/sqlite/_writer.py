@@ -17,7 +17,7 @@ from ..node import ChangesDiffer
 from ..replicated import RecordChange
 from ._changes import Section, Statement, Values, decode_changes, outcome_of
 from ._connections import RECORDS, STATEMENT_ERRORS, Connection, single_statement, skip_rows
-from ._database import LOWER_CASE, Parameters, Rows, quoted, shortened, words_of
+from ._database import Parameters, Rows, as_name, quoted, shortened, words_of
 from ._functions import LOCAL, Functions
 from ._library import LIBRARY, LIBRARY_ID, WriterVfs, is_damage
 
@@ -346,8 +346,7 @@ def _check_names(sql: str) -> None:
 
 def _altered_column(sql: str) -> tuple[str, str, str]:
     """Return the table of an ``ALTER TABLE``, its action, and the column that comes or goes; else empty texts."""
-    # SQLite also takes a text for a name.
-    words = [word[1:-1].replace("''", "'").translate(LOWER_CASE) if word[:1] == "'" else word for word in words_of(sql)]
+    words = list(map(as_name, words_of(sql)))
     match words[:2] + words[4 if words[3:4] == ["."] else 2 :]:
         case ["alter", "table", table, "add" | "drop" as action, "column", column, *_]:
             return table, action, column

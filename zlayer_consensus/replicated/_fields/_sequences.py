@@ -17,7 +17,6 @@ def _on_whole(name: str) -> Callable[..., Any]:
     """Return a method that decodes all items, and calls that of the real collection."""
 
     def method(self: _Sequence, /, *arguments: Any, **keywords: Any) -> Any:
-        self._resizes += 1
         return getattr(self._whole(), name)(*arguments, **keywords)
 
     return method
@@ -47,10 +46,12 @@ class _Sequence(Collection, MutableSequence[Any]):
 
     def _real_copy(self) -> Any:
         made = self._empty()
-        made.extend(self._tail if self._is_whole else self)
+        made.extend(self._reader.uses.hand_out(self._tail) if self._is_whole else self)
         return made
 
     def _whole(self) -> Any:
+        """Return the real collection, for a change that may move its items."""
+        self._resizes += 1
         if not self._is_whole:
             self._tail, self._head, self._used = self._real_copy(), [], {}
             self._first, self._is_whole = self._end, True
@@ -68,18 +69,21 @@ class _Sequence(Collection, MutableSequence[Any]):
     def _item(self, position: int) -> Any:
         at = self._first + position - len(self._head)
         if at < self._first:
-            return self._head[-1 - position]
-        if at >= self._end:
-            return self._tail[at - self._end]
-        if at not in self._used:
-            self._used[at] = self._reader.item(self._stored[at], position)
-        return self._used[at]
+            item = self._head[-1 - position]
+        elif at >= self._end:
+            item = self._tail[at - self._end]
+        elif at in self._used:
+            item = self._used[at]
+        else:
+            item = self._used[at] = self._reader.item(self._stored[at], position)
+        return self._reader.uses.hand_out(item)
 
     def __getitem__(self, index: Any) -> Any:
         return self._item(self._position(index))
 
     def __setitem__(self, index: Any, item: Any) -> None:
         position = self._position(index)
+        self._reader.uses.assignments += 1
         at = self._first + position - len(self._head)
         if at < self._first:
             self._head[-1 - position] = item
@@ -152,7 +156,6 @@ class _Sequence(Collection, MutableSequence[Any]):
         raise ValueError(f"{item!r} is not in {self._REAL.__name__}")
 
     def __imul__(self, times: int) -> Self:  # type: ignore[misc]
-        self._resizes += 1
         operator.imul(self._whole(), times)
         return self
 

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final, Self
 from ..._encoding.plain import StandIn, real
 from ._codec import FieldCodec
 from ._store import Change
+from ._watch import Uses
 
 _MAX_CACHED_ITEMS: Final = 1 << 17
 _MAX_CACHED_BYTES: Final = 16 << 20
@@ -47,10 +48,11 @@ class Cache:
 class Reader:
     """Decodes the items of one field for one call, and counts them."""
 
-    __slots__ = ("_cache", "codec", "count")
+    __slots__ = ("_cache", "codec", "count", "uses")
 
-    def __init__(self, codec: FieldCodec, cache: Cache | None) -> None:
+    def __init__(self, codec: FieldCodec, cache: Cache | None, uses: Uses) -> None:
         self.codec = codec
+        self.uses = uses
         self._cache = cache
         self.count = 0
 
@@ -78,6 +80,8 @@ class Collection(StandIn):
     """A field's collection during one call. It decodes what is used, and keeps its changes apart from the store."""
 
     _REAL: ClassVar[Any]
+    _resizes: int
+    """Rises whenever items are added, removed or moved."""
     __hash__ = None  # type: ignore[assignment]
 
     def __new__(cls, /, *arguments: Any, **keywords: Any) -> Any:

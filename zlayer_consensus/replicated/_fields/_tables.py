@@ -234,11 +234,14 @@ class DictField(_Table, MutableMapping[Any, Any]):
         """Return the item of a key, or the default."""
         key = self._standard(key)
         if key in self._used:
-            return self._used[key]
-        if key in self._base and key not in self._gone:
+            item = self._used[key]
+        elif key in self._base and key not in self._gone:
             item = self._used[key] = self._reader.item(self._base[key], key)
-            return item
-        return self._new.get(key, default)
+        elif key in self._new:
+            item = self._new[key]
+        else:
+            return default
+        return self._reader.uses.hand_out(item)
 
     def __getitem__(self, key: Any) -> Any:
         item = self.get(key, _ABSENT)
@@ -249,6 +252,7 @@ class DictField(_Table, MutableMapping[Any, Any]):
 
     def __setitem__(self, key: Any, item: Any) -> None:
         key = self._standard(key)
+        self._reader.uses.assignments += 1
         if key in self._base and key not in self._gone:
             self._used[key] = item
             self._assigned.add(key)

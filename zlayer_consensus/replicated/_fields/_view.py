@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from functools import cache
 from typing import Any, ClassVar, Final, TypeVar
@@ -21,6 +21,7 @@ from ._shapes import Fit, forms_of_fields
 from ._stand_in import Cache, Collection, Reader
 from ._store import Change, Store
 from ._tables import CounterField, DictField, SetField
+from ._watch import Uses, Watch
 
 T = TypeVar("T")
 
@@ -36,6 +37,10 @@ _WANTS_REAL: Final = re.compile(r"\b(List|Set|Deque)Field\b|of type list is not 
 _NAMES_STAND_IN: Final = re.compile(r"(Dict|Counter|List|Set|Deque)Field\b|of type (dict|Counter) is not|marshal")
 _NOTHING: Final = Store()
 """For a view that has ended, so that it does not keep a former state in memory."""
+
+
+class _NotWatched(Exception):
+    """An inner command has raised an exception, and it is not known whether it had written."""
 
 
 def _ended() -> BaseException:
@@ -68,17 +73,22 @@ class Access:
     def run(self, store: Store, function: Callable[[View], T], *, only_once: bool = False) -> T:
         """Call a function with a view, which ends with it. The store is not changed.
 
-        If it fails because some code accepts only a real list, set or deque, it is called again with real ones.
+        If it fails because some code accepts only a real list, set or deque, it is called again with real ones. If it
+        has caught the exception of an inner command, it is called again while those are watched. Both would be too
+        slow for every call.
 
-        :param only_once: whether it gets real ones from the start.
+        :param only_once: whether it gets both from the start.
         """
-        if not only_once:
+        has_real_ones = is_watched = only_once
+        while True:
             try:
-                return self._run(View(self, store, real_kinds=()), function)
+                return self._run(View(self, store, (list, set, deque) if has_real_ones else (), is_watched), function)
+            except _NotWatched:
+                is_watched = True
             except TypeError as error:
-                if not _WANTS_REAL.search(_text_of(error)):
+                if has_real_ones or not _WANTS_REAL.search(_text_of(error)):
                     raise
-        return self._run(View(self, store, real_kinds=(list, set, deque)), function)
+                has_real_ones = True
 
     def _run(self, view: View, function: Callable[[View], T]) -> T:
         self._view = view
@@ -92,6 +102,11 @@ class Access:
         finally:
             view.revoke(Interrupted if self._is_revoked else _ended)
             self.unknowns.clear()
+
+    def watch(self, arguments: object) -> AbstractContextManager[Callable[[], bool]]:
+        """See :meth:`Workspace.watch`."""
+        assert self._view is not None
+        return self._view.watch(arguments)
 
     def revoke(self) -> None:
         """Make the running call, and all later ones, raise ``Interrupted``. Any thread may call this."""
@@ -110,11 +125,13 @@ class View:
     """The private copies of what one call has used.
 
     :param real_kinds: the collections that are decoded at once, instead of getting a stand-in.
+    :param is_watched: whether to find out what inner commands write.
     """
 
-    __slots__ = ("_access", "_error", "_real_kinds", "_stand_ins", "_store", "_values", "instance", "readers")
-
-    def __init__(self, access: Access, store: Store, real_kinds: tuple[type, ...]) -> None:
+    def __init__(self, access: Access, store: Store, real_kinds: tuple[type, ...], is_watched: bool) -> None:
+        self._is_watched = is_watched
+        self._needs_watching = False
+        self._uses = Uses()
         self._access = access
         self._store = store
         self._real_kinds = real_kinds
@@ -130,19 +147,31 @@ class View:
         values = self._values
         if name not in values:
             values[name] = self._load(self._codec(name))
-        return values[name]
+        return self._uses.hand_out(values[name])
 
     def set(self, name: str, value: Any) -> None:
         """Assign a value to a field."""
         self._codec(name)
         self._values[name] = value
+        self._uses.assignments += 1
 
     def all_values(self) -> dict[str, Any]:
         """Return the values of all fields. Changing the dict assigns to them."""
         values = {name: self.get(name) for name in field_names(self._access.cls)}
         self._values.clear()
         self._values.update(values)  # in the order of their declaration
-        return self._values
+        return self._uses.hand_out(self._values)
+
+    def watch(self, arguments: object) -> AbstractContextManager[Callable[[], bool]]:
+        """See :meth:`Workspace.watch`."""
+        return Watch(self._uses, self._count_writes, arguments) if self._is_watched else nullcontext(self._ask_to_watch)
+
+    def _count_writes(self) -> int:
+        return self._uses.assignments + sum(each._resizes for each in self._stand_ins.values())
+
+    def _ask_to_watch(self) -> bool:
+        self._needs_watching = True
+        return False
 
     def _codec(self, name: str) -> FieldCodec:
         if self._error is not None:
@@ -157,7 +186,7 @@ class View:
             return getattr(self._access.cls(), codec.name)
         if codec.kind is None:
             return codec.decode(stored, WHOLE) if cache is None else cache.decode(codec, stored, WHOLE)
-        self.readers.append(reader := Reader(codec, cache))
+        self.readers.append(reader := Reader(codec, cache, self._uses))
         stand_in = self._stand_ins[codec.name] = _STAND_INS[codec.kind]._over(stored, reader)
         return stand_in._real_copy() if codec.kind in self._real_kinds else stand_in
 
@@ -166,6 +195,8 @@ class View:
 
         :raises ConversionError: if a value does not have its declared type.
         """
+        if self._needs_watching:
+            raise _NotWatched
         found: list[Change] = []
         for name, value in list(self._values.items()):
             codec = self._codec(name)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 from ..._encoding import cbor
-from ...storage import ApplyContext
 from .._definition import Definition
 from .._draft import Method
+from .._running import StoredCalls
 from ._changes import replacement
 from ._migration import MigrationFailed, migrate
 from ._shapes import Fit
@@ -42,18 +43,22 @@ class FieldsWorkspace:
         self._access = Access(definition.cls, fit)
         self._is_new = is_new
 
-    def run(self, method: Method, context: ApplyContext, accept: Callable[[bytes], object]) -> None:
+    def run(self, method: Method, calls: StoredCalls, accept: Callable[[bytes], object]) -> None:
         """See :meth:`Workspace.run`."""
         changes = self._access.run(self._store, partial(self._evaluate, method))
         accept(encode_changes(changes))
         self._store.apply(changes)
+
+    def watch(self, arguments: object) -> AbstractContextManager[Callable[[], bool]]:
+        """See :meth:`Workspace.watch`."""
+        return self._access.watch(arguments)
 
     def _evaluate(self, method: Method, view: View) -> list[Change]:
         method(view.instance, None)
         # Checking an item may call its constructor, which must have the same context of Decimal as when it is decoded.
         return self._definition.call(None, view.changes) if self._access.has_constructors else view.changes()
 
-    def migrate(self, migrations: Mapping[str, Any], then: Method | None, context: ApplyContext) -> bytes:
+    def migrate(self, migrations: Mapping[str, Any], then: Method | None, calls: StoredCalls) -> bytes:
         """See :meth:`Workspace.migrate`."""
         cls, store, access = self._definition.cls, self._store, self._access
         is_migrating = migrations and not self._is_new
