@@ -45,6 +45,33 @@ def dumps(value: object, *, canonical: bool = True) -> bytes:
     return cbor2.dumps(value, canonical=canonical)
 
 
+class _LimitedFile:
+    """As much of a file as the encoder needs."""
+
+    def __init__(self, max_bytes: float) -> None:
+        self._max_bytes = max_bytes
+        self.contents = bytearray()
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: bytes, /) -> int:
+        if len(self.contents) + len(data) > self._max_bytes:
+            raise CborError(f"it takes more than {self._max_bytes:,} bytes")
+        self.contents += data
+        return len(data)
+
+
+def dumps_within(value: object, max_bytes: float) -> bytes:
+    """Encode plain values with their keys in order. One that is repeated takes far more bytes than it takes memory.
+
+    :raises CborError: as soon as there are more than ``max_bytes``.
+    """
+    file: Any = _LimitedFile(max_bytes)
+    cbor2.dump(value, file)
+    return bytes(file.contents)
+
+
 def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = None, schema: bool = False) -> Any:
     """Decode exactly one item.
 

@@ -12,11 +12,12 @@ import msgspec
 
 from ..errors import ConversionError, DomainError
 from .annotations import hints_of_fields
+from .calls import MAX_RESPONSE_BYTES
 from .cbor import FEW_ITEMS
-from .plain import PlainCodec
+from .plain import LONG, PlainCodec
 from .typed import field_names, is_class_type
 
-REFUSAL: Final = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
+REFUSAL: Final = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS, max_size=MAX_RESPONSE_BYTES // LONG)
 """Its item limit is lower than that for errors forwarded by a leader, which add a few values."""
 _KEPT: Final = (bytes, dt.datetime, dt.date, dt.time, dt.timedelta, Decimal, UUID)
 
@@ -42,7 +43,7 @@ def parts_of(error: DomainError) -> list[Any]:
             return list(REFUSAL.copy([reason, message, details]))
         except ConversionError:
             return list(REFUSAL.copy([reason, message, {_plain(key): _plain(each) for key, each in details.items()}]))
-    except Exception:  # the attributes of a subclass may raise anything
+    except Exception:  # the attributes of a subclass may raise anything, and the details may be too large
         return [reason, message, {}]
 
 

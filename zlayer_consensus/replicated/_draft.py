@@ -183,7 +183,7 @@ class Draft:
     ) -> Evaluation:
         """Run a call. ``changed`` has the changes of the records to which it adds its own."""
         result = changes = b""
-        calls, unused = StoredCalls(self._types, self._records, context, self._cluster_id), [decode()]
+        calls, unused = StoredCalls(self._types, self._records, context, self._cluster_id, max_bytes), [decode()]
 
         def run(instance: object, db: object) -> None:
             nonlocal result

@@ -38,9 +38,13 @@ class StoredCalls:
 
     :param records: as they were before the command.
     :param cluster_id: a part of the ids of new tasks.
+    :param max_bytes: the limit for the changes.
     """
 
-    def __init__(self, types: _CallTypes, records: Records, context: ApplyContext, cluster_id: bytes) -> None:
+    def __init__(
+        self, types: _CallTypes, records: Records, context: ApplyContext, cluster_id: bytes, max_bytes: float = math.inf
+    ) -> None:
+        self._max_bytes = max_bytes
         self.types = types
         self.context = context
         self.records = records
@@ -55,7 +59,7 @@ class StoredCalls:
         """How often it has done so."""
         self.failure: Exception | None = None
         """The error with which it fails, even if its method returns."""
-        self._enqueued = 0
+        self._enqueued = self._bytes = 0
         self._undo: list[tuple[bytes, bool, bytes | None]] | None = None
         """From the first savepoint on, each key that was written, whether it had changed before, and to what."""
 
@@ -68,9 +72,8 @@ class StoredCalls:
         """Undo the changes since a savepoint."""
         while self._undo and len(self._undo) > savepoint:
             key, was_changed, value = self._undo.pop()
-            if was_changed:
-                self.changed[key] = value
-            else:
+            self._write(key, value)
+            if not was_changed:
                 del self.changed[key]
 
     def check(self) -> None:
@@ -84,11 +87,23 @@ class StoredCalls:
         return None if value is None else StoredCall.decode(value)
 
     def put(self, key: bytes, stored: StoredCall | None) -> None:
-        """Store a call, or with None remove one."""
+        """Store a call, or with None remove one.
+
+        :raises ChangesTooLarge: at once, since a loop could otherwise fill the memory.
+        """
+        if self._bytes > self._max_bytes:
+            from ..node import ChangesTooLarge  # a client does not need that package
+
+            self.failure = ChangesTooLarge(f"its timers and tasks take more than {self._max_bytes:,} bytes")
+            raise self.failure
         if self._undo is not None:
             self._undo.append((key, key in self.changed, self.changed.get(key)))
-        self.changed[key] = None if stored is None else stored.encode()
+        self._write(key, None if stored is None else stored.encode())
         self.writes += 1
+
+    def _write(self, key: bytes, value: bytes | None) -> None:
+        self._bytes += len(value or b"") - len(self.changed.get(key) or b"")
+        self.changed[key] = value
 
     def enqueue(self, call: Any) -> None:
         """Store a task.

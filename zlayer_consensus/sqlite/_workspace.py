@@ -261,6 +261,8 @@ class DatabaseWorkspace:
         """Run a statement, and add it to the changes if it can write."""
         db.check()
         self._check_complete()
+        if keyword not in READS and _least_size(values) > self._max_bytes:  # SQLite would copy each value first
+            self._abort_for_size()
         self._running = sql
         self._count += 1
         outcome, rows = self._writer.attempt(sql, values, self._count)
@@ -274,11 +276,14 @@ class DatabaseWorkspace:
         self._writes += bool(rows or (isinstance(outcome, Rows) and keyword in _CHANGE_WITHOUT_ROWS))
         self._running = ""
         if self._changes.size > self._max_bytes:  # at once, since a loop could otherwise fill memory and disk
-            self._writer.abort(ChangesTooLarge(f"its statements take more than {MAX_ENTRY_BYTES:,} bytes"))
+            self._abort_for_size()
         if isinstance(outcome, sqlite3.Error):
             self._failed = outcome, sql
             raise outcome
         return outcome
+
+    def _abort_for_size(self) -> None:
+        self._writer.abort(ChangesTooLarge(f"its statements take more than {MAX_ENTRY_BYTES:,} bytes"))
 
     def _follow_savepoint(self, keyword: str, name: str) -> None:
         """Do to the timers and tasks what a statement has done to the tables."""
@@ -375,6 +380,11 @@ class DatabaseWorkspace:
         finally:
             self.is_stuck = False
             self._writer.in_use.release()
+
+
+def _least_size(values: Values) -> int:
+    each_value = values.values() if isinstance(values, dict) else values
+    return sum([len(each) for each in each_value if type(each) is str or type(each) is bytes])
 
 
 class MigrationFailed(Exception):

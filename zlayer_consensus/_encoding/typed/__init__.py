@@ -8,6 +8,7 @@ and for declared types. A state has :class:`StateCodec`, which works in slices.
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any, Protocol
 
 from ...errors import ConversionError
@@ -179,6 +180,7 @@ class TypedCodec(_WithForm):
     :param tagged: whether a single class is written with its name, so that the type can grow into a union.
     :param lenient: whether decoding ignores unknown fields, which a later version may have added to a result.
     :param explicit: whether fields that have their constant default are written, too.
+    :param max_bytes: beyond so many, the encoding of a value is given up.
     :raises TypeError: if the type, or one that it contains, cannot be converted.
     """
 
@@ -193,7 +195,9 @@ class TypedCodec(_WithForm):
         tagged: bool = True,
         lenient: bool = False,
         explicit: bool = False,
+        max_bytes: float = inf,
     ) -> None:
+        self._max_bytes = max_bytes
         self._name = declared_name(kind)
         self._what = what
         self._max_items = max_items
@@ -204,7 +208,7 @@ class TypedCodec(_WithForm):
     def encode(self, value: Any) -> bytes:
         """See :meth:`Codec.encode`."""
         walk = Walk(max_depth=self._max_depth)
-        data = self._dumps(self._write(value, walk))
+        data = self._dumps(self._write(value, walk), walk)
         if walk.needs_round_trip:
             self._check_round_trip(value, data)
         return data
@@ -214,9 +218,9 @@ class TypedCodec(_WithForm):
         walk = Walk(max_depth=self._max_depth)
         wire = self._write(value, walk)
         if walk.needs_round_trip:
-            return self._check_round_trip(value, self._dumps(wire))
+            return self._check_round_trip(value, self._dumps(wire, walk))
         if self._max_items is not None and walk.size * _ITEMS_PER_VALUE > self._max_items:
-            self._dumps(wire)
+            self._dumps(wire, walk)
         return self.form.read(wire) if walk.mutable else value
 
     def decode(self, data: bytes) -> Any:
@@ -238,13 +242,13 @@ class TypedCodec(_WithForm):
         except Problem as problem:
             raise self._error(problem.at(self._what)) from problem.__cause__
 
-    def _dumps(self, wire: Any) -> bytes:
-        data = dumps(wire)
-        if self._max_items is not None and len(data) > self._max_items:
-            try:
+    def _dumps(self, wire: Any, walk: Walk) -> bytes:
+        try:
+            data = dumps(wire) if self._max_bytes == inf else walk.dumps(wire, self._max_bytes)
+            if self._max_items is not None and len(data) > self._max_items:
                 cbor.check_count(data, self._max_items)
-            except cbor.CborError as error:
-                raise self._error(str(error)) from None
+        except cbor.CborError as error:
+            raise self._error(str(error)) from None
         return data
 
     def _check_round_trip(self, value: Any, data: bytes) -> Any:

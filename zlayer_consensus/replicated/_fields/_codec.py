@@ -6,16 +6,19 @@ import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from math import inf
 from typing import Any, Final, TypeAlias
 
 import attrs
 
+from ..._encoding.cbor import CborError
 from ..._encoding.plain import MAPPINGS, Problem, Walk, dumps, safe_repr, shown
 from ..._encoding.shapes import Shape
 from ..._encoding.times import TIMES
 from ..._encoding.typed import ANY, Choice, Container, Default, FixedTuple, Flags, Form, Optional, Record, Union
 from ..._encoding.typed.compare import compare
 from ...errors import ConversionError
+from ...node import MAX_ENTRY_BYTES, ChangesTooLarge
 from ._changes import key_text
 from ._store import Sequence, Stored, from_key, loads, to_key
 
@@ -217,6 +220,8 @@ class FieldCodec:
         self.name = name
         self.kind: type | None = None
         """The type of the collection; None if the field is stored as one value."""
+        self.room: float = inf
+        """How many more bytes of items may be encoded. Beyond that, :class:`ChangesTooLarge` is raised."""
         self._key = ANY
         if isinstance(declared, Container) and declared.kind not in (tuple, frozenset):
             self.kind = declared.kind
@@ -254,9 +259,15 @@ class FieldCodec:
     def encode(self, value: Any, key: Any) -> bytes:
         """Encode an item, or the value of the field."""
         try:
-            return dumps(_write(self._item, value))
+            data = (walk := Walk()).dumps(_write(self._item, value, walk), self.room)
         except Problem as problem:
             raise self.error(problem, key) from problem.__cause__
+        except CborError:
+            raise too_large(self.name) from None
+        self.room -= len(data)
+        if self.room < 0:
+            raise too_large(self.name)
+        return data
 
     def decode_key(self, stored: Any) -> Any:
         """Return the application's key for that of a table."""
@@ -284,7 +295,7 @@ class FieldCodec:
         """Return the key of a table for a new key of the application."""
         key = self.standard_key(key)
         try:
-            wire = _write(self._key, key)
+            wire = _write(self._key, key, Walk())
             if wire is not key and (to_key(wire) != to_key(wire) or self._key.read(wire) != key):
                 raise Problem(f"{shown(key)} does not equal its copy, so it could never be found again")
         except Problem as problem:
@@ -328,9 +339,13 @@ class FieldCodec:
         return ConversionError("state", self._owner, problem.at(place))
 
 
-def _write(form: Form, value: Any) -> Any:
+def too_large(field: str) -> ChangesTooLarge:
+    """Return the error for a command whose changes have exceeded the limit at a field."""
+    return ChangesTooLarge(f"with those of {field}, its changes take more than {MAX_ENTRY_BYTES:,} bytes")
+
+
+def _write(form: Form, value: Any, walk: Walk) -> Any:
     """Return the wire form of a value that is certain to be decoded unchanged."""
-    walk = Walk()
     wire = form.write(value, _DEPTH, walk)
     if walk.needs_round_trip:
         for _ in compare(value, form.read(wire)):

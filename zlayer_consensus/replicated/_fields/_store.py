@@ -189,6 +189,10 @@ class Store:
         """The approximate size in bytes."""
         return sum(self._sizes.values())
 
+    def size_of(self, name: str) -> int:
+        """Return at least the bytes of all items of a field."""
+        return self._sizes.get(name, 0)
+
     def copy(self) -> Store:
         """Return a store that can be changed independently. The items are shared, since they are immutable."""
         made = Store()

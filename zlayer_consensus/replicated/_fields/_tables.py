@@ -167,15 +167,17 @@ class _Table(Collection):
             yield [TABLE, codec.name]
         elif self._gone:
             yield from deletes(codec.name, map(self._stored_key, self._gone))
-        changed = []
+        if self._used or self._new:
+            yield from puts(codec.name, self._changed_items())
+
+    def _changed_items(self) -> Iterator[tuple[Any, bytes]]:
+        codec = self._reader.codec
         for key, item in list(self._used.items()):  # encoding an item that contains this collection uses more
             may_differ = not codec.is_immutable or key in self._assigned
             if may_differ and (data := codec.encode(item, key)) != self._base[key]:
-                changed.append((self._stored_key(key), data))
+                yield self._stored_key(key), data
         for key, item in self._new.items():
-            changed.append((codec.encode_key(key), b"" if codec.kind is set else codec.encode(item, key)))
-        if changed:
-            yield from puts(codec.name, changed)
+            yield codec.encode_key(key), b"" if codec.kind is set else codec.encode(item, key)
 
 
 class _View:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from functools import cache
+from math import inf
 from typing import Any, ClassVar, Final, TypeVar
 
 from ..._encoding.plain import StandIn, real
@@ -15,11 +16,11 @@ from ..._encoding.typed import field_names, is_class_type
 from ..._util.threads import Interrupted
 from ...errors import DomainError
 from ._changes import replacement
-from ._codec import WHOLE, FieldCodec, Unknowns
+from ._codec import WHOLE, FieldCodec, Unknowns, too_large
 from ._sequences import DequeField, ListField
 from ._shapes import Fit, forms_of_fields
 from ._stand_in import Cache, Collection, Reader
-from ._store import Change, Store
+from ._store import Change, Store, encode_change
 from ._tables import CounterField, DictField, SetField
 from ._watch import Uses, Watch
 
@@ -190,24 +191,36 @@ class View:
         stand_in = self._stand_ins[codec.name] = _STAND_INS[codec.kind]._over(stored, reader)
         return stand_in._real_copy() if codec.kind in self._real_kinds else stand_in
 
-    def changes(self) -> list[Change]:
-        """Encode what has been used, and return how that differs from the store.
+    def changes(self, max_bytes: float) -> tuple[list[Change], bytes]:
+        """Encode what has been used; return how that differs from the store, and the same encoded.
 
         :raises ConversionError: if a value does not have its declared type.
+        :raises ChangesTooLarge: as soon as it is certain that there are more than ``max_bytes``.
         """
         if self._needs_watching:
             raise _NotWatched
         found: list[Change] = []
+        encoded = bytearray()
         for name, value in list(self._values.items()):
             codec = self._codec(name)
-            if name in self._stand_ins and value is self._stand_ins[name]:
-                found += value._changes()
-            else:
-                old = self._store.fields.get(name)
-                found += replacement(name, old, codec.encode_whole(real(value), old))
+            codec.room = self._store.size_of(name) + max_bytes  # what the field has already may be no change
+            try:
+                for change in self._changes_of(codec, value):
+                    found.append(change)
+                    encoded += encode_change(change)
+                    if len(encoded) > max_bytes:
+                        raise too_large(name)
+            finally:
+                codec.room = inf
         if self._error is not None:  # the values may have been taken away
             raise self._error()
-        return found
+        return found, bytes(encoded)
+
+    def _changes_of(self, codec: FieldCodec, value: Any) -> Iterator[Change]:
+        if codec.name in self._stand_ins and value is self._stand_ins[codec.name]:
+            return self._stand_ins[codec.name]._changes()
+        old = self._store.fields.get(codec.name)
+        return replacement(codec.name, old, codec.encode_whole(real(value), old))
 
     def prepare(self, error: Exception) -> None:
         """Make an exception independent of this view, and add advice if a stand-in has caused it."""

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
+from math import inf
 from typing import Any
 
 from ..._encoding import cbor
+from ...node import MAX_ENTRY_BYTES
 from .._definition import Definition
 from .._draft import Method
 from .._running import StoredCalls
@@ -45,18 +47,20 @@ class FieldsWorkspace:
 
     def run(self, method: Method, calls: StoredCalls, accept: Callable[[bytes], object]) -> None:
         """See :meth:`Workspace.run`."""
-        changes = self._access.run(self._store, partial(self._evaluate, method))
-        accept(encode_changes(changes))
+        changes, encoded = self._access.run(self._store, partial(self._evaluate, method, MAX_ENTRY_BYTES))
+        accept(encoded)
         self._store.apply(changes)
 
     def watch(self, arguments: object) -> AbstractContextManager[Callable[[], bool]]:
         """See :meth:`Workspace.watch`."""
         return self._access.watch(arguments)
 
-    def _evaluate(self, method: Method, view: View) -> list[Change]:
+    def _evaluate(self, method: Method, max_bytes: float, view: View) -> tuple[list[Change], bytes]:
         method(view.instance, None)
         # Checking an item may call its constructor, which must have the same context of Decimal as when it is decoded.
-        return self._definition.call(None, view.changes) if self._access.has_constructors else view.changes()
+        if self._access.has_constructors:
+            return self._definition.call(None, partial(view.changes, max_bytes))
+        return view.changes(max_bytes)
 
     def migrate(self, migrations: Mapping[str, Any], then: Method | None, calls: StoredCalls) -> bytes:
         """See :meth:`Workspace.migrate`."""
@@ -70,7 +74,7 @@ class FieldsWorkspace:
         store.apply(decode_changes(data))
         if is_migrating:
             access = self._access = Access(cls, Fit(cls, store.shapes, [], has_led=False))
-        return data + encode_changes(access.run(store, partial(self._evaluate, then), only_once=True))
+        return data + access.run(store, partial(self._evaluate, then, inf), only_once=True)[1]
 
     def end_batch(self) -> None:
         """See :meth:`Workspace.end_batch`. A batch holds nothing."""
