@@ -17,7 +17,7 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
-from tests.kits.node_cluster import problems_of
+from tests.kits.node_cluster import parts, problems_of
 from zlayer_consensus.errors import MemberUnfit, StorageFailed
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
@@ -84,7 +84,7 @@ class Methods(zc.Replicated):
         self._append(text)
         if text in BUGS or text == "refused":
             self.timers.set(Methods.add("from a lost timer"), after=0)
-        if text == "refused":
+        if text.startswith("refused"):
             raise Full("there is no room")
         if text in BROKEN:
             raise NameError("secret")
@@ -116,6 +116,24 @@ class Methods(zc.Replicated):
             self.timers.set(Methods.add(text), after=1)
 
     @zc.command
+    def misuse(self, how: str) -> None:
+        if how == "no delay":
+            self.timers.set(Methods.add("a"), after=-1)
+        elif how == "large task":
+            self._mail.enqueue("x" * (2 << 20))
+        elif isinstance(self, ReplicatedDatabase):
+            self.db.execute(f"INSERT INTO notes VALUES ({how})")
+
+    @zc.command
+    def misuse_later(self, how: str) -> None:
+        self.timers.set(Methods.misuse(how), after=0)
+
+    @zc.task
+    @staticmethod
+    def _mail(text: str) -> None:
+        pass
+
+    @zc.command
     def third(self, digits: int) -> str:
         third = str(Decimal(1) / 3)
         decimal.getcontext().prec = digits
@@ -143,7 +161,7 @@ class Notes(Methods):
 
 
 class NotesInTable(Methods, ReplicatedDatabase):
-    migrations = {"notes": "CREATE TABLE notes (text TEXT)"}
+    migrations = {"notes": "CREATE TABLE notes (text TEXT NOT NULL)"}
 
     def _append(self, text: str) -> None:
         self.db.execute("INSERT INTO notes VALUES (?)", [text])
@@ -252,6 +270,25 @@ class FieldsTests(ClassTestCase):
         self.cluster.run(20)
         self.assert_serving("b", "a")
         self.assertEqual(problems_of(self.cluster.leader(), "timers_fail"), {})
+
+    def test_timer_stays_if_the_toolkit_and_not_its_method_refuses_it(self) -> None:
+        causes = {"no delay": "ValueError", "large task": "ValueError"}
+        if self.kind is NotesInTable:
+            causes |= {"NULL": "IntegrityError", "json('{')": "InvalidValue"}
+        for number, (text, exception) in enumerate(causes.items(), 1):
+            self.cluster.error(self.leader.propose(Methods.misuse(text)), zc.DomainError)
+            self.propose(Methods.misuse_later(text))
+            self.cluster.run(0.1)
+            status = self.leader.metrics()
+            self.assertEqual((status.pending_timers, status.methods["misuse"].exception), (number, exception))
+
+    def test_arguments_of_each_dropped_timer_are_in_the_log_but_in_no_event(self) -> None:
+        self.propose(Methods.later(["refused", "refused again"]))
+        self.cluster.run(3)
+        for text in ("refused", "refused again"):
+            self.assertEqual(sum(f"drops the timer add(text={text!r})" in each for each in self.lines), 1)
+        events = repr(parts(self.leader).counts._node.events.since(0))
+        self.assertEqual(("the timer add was refused" in events, "refused again" in events), (True, False))
 
     def test_refused_timer_is_dropped_and_logged(self) -> None:
         self.propose(Methods.later(["refused"]))

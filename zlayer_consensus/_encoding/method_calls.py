@@ -11,6 +11,8 @@ OWN_PREFIX: Final = "_zconsensus_"
 """Begins the names of the commands and queries that every class has for the toolkit's own use."""
 _NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
 """In CBOR, the length of a longer text follows its first byte."""
+_SHOWN_BYTES: Final = 1024
+"""Longer calls are not decoded, because their text is made on the event loop."""
 
 
 def without_types(data: bytes) -> Any:
@@ -23,6 +25,14 @@ def without_types(data: bytes) -> Any:
         return unwrap(wire)
     except Problem:
         return wire
+
+
+def call_text(call: bytes) -> str:
+    """Return a stored call with plain values for its arguments, or with their size if they are large."""
+    if len(call) > _SHOWN_BYTES:
+        return f"{method_in(call)}(<{len(call):,} bytes>)"
+    [(name, arguments)] = without_types(call).items()
+    return f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})"
 
 
 def method_in(call: bytes) -> str:

@@ -9,6 +9,7 @@ from ._methods import command as command
 from ._methods import query as query
 from ._running import running as running
 from ._running import StoredCalls as StoredCalls
+from ._running import ValueRefused as ValueRefused
 from ._running import Timers as Timers
 from ._records import for_new_cluster as for_new_cluster
 from ._records import MIGRATION as MIGRATION

@@ -12,13 +12,12 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from .._encoding import cbor
-from .._encoding.method_calls import OWN_PREFIX, method_in
+from .._encoding.method_calls import OWN_PREFIX, call_text, method_in
 from .._encoding.shapes import Shape, changes
 from ..errors import last_resort
 from ..node import ChangesDiffer, Evaluated, EvaluatedKind, describe, kept_result, next_checksum, read_sessions
 from ..raft import Entry, EntryKind
 from ..storage import ApplyContext, IWorkingDirectory, SavedState
-from ._listing import call_text
 from ._machine import ClassMachine
 from ._records import CALLS, SCHEDULE, TASK, join_changes
 

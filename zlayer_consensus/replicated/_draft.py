@@ -32,7 +32,7 @@ from ._records import (
     StoredCall,
     join_changes,
 )
-from ._running import Running, StoredCalls
+from ._running import Running, StoredCalls, ValueRefused
 from ._schedules import NEVER_MS, Schedule
 
 Method = Callable[[Any, Any], object]
@@ -163,6 +163,8 @@ class Draft:
             evaluation = self._evaluate(decode, context, max_bytes, stored.after("", context))
         except UnknownCall as error:  # a later release may know it again
             evaluation = Evaluation(error=error)
+        if isinstance(evaluation.error, ValueRefused):
+            evaluation = Evaluation(error=evaluation.error.as_failure())
         if evaluation.error is None:
             return evaluation
         changed = stored.after("" if isinstance(evaluation.error, DomainError) else text_of(evaluation.error), context)

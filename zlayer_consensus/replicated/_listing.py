@@ -7,15 +7,13 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, Final
 
-from .._encoding.method_calls import method_in, without_types
+from .._encoding.method_calls import call_text, method_in
 from ..errors import DomainError
 from ._records import PAUSE, RETURNED, SCHEDULE, TASK, TIMER, Records, StoredCall, task_id
 from ._running import StoredCalls
 from ._schedules import NEVER_MS, Schedule
 
 _KINDS: Final = {SCHEDULE: "schedule", TIMER: "timer", TASK: "task", RETURNED: "returned"}
-_SHOWN_BYTES: Final = 1024
-"""Longer calls are not decoded, because a listing is made on the event loop."""
 
 
 def id_of(key: bytes) -> str:
@@ -23,14 +21,6 @@ def id_of(key: bytes) -> str:
     if key.startswith(SCHEDULE):
         return key[1:].decode()
     return sha256(key).hexdigest()[:16] if key.startswith(TIMER) else task_id(key)
-
-
-def call_text(call: bytes) -> str:
-    """Return a stored call with plain values for its arguments, or with their size if they are large."""
-    if len(call) > _SHOWN_BYTES:
-        return f"{method_in(call)}(<{len(call):,} bytes>)"
-    [(name, arguments)] = without_types(call).items()
-    return f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})"
 
 
 def list_calls(

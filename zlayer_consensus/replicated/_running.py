@@ -26,6 +26,14 @@ _MAX_SECONDS: Final = 10**15
 MAX_CALL_BYTES: Final = 1 << 20
 
 
+class ValueRefused(DomainError):
+    """A refusal that the toolkit has raised, and not the application. No stored call is dropped for it."""
+
+    def as_failure(self) -> BaseException:
+        """Return the exception with which a stored call fails instead."""
+        return self.__cause__ or ValueError(self.message).with_traceback(self.__traceback__)
+
+
 class _CallTypes(Protocol):
     """The methods of ``ClassTypes`` that encode stored calls."""
 
@@ -118,16 +126,16 @@ class StoredCalls:
 
 def _within_limit(what: str, stored: StoredCall) -> StoredCall:
     if (size := len(stored.call)) > MAX_CALL_BYTES:
-        raise DomainError(f"invalid_{what}", f"the call has {size} bytes, and a {what} at most {MAX_CALL_BYTES}")
+        raise ValueRefused(f"invalid_{what}", f"the call has {size} bytes, and a {what} at most {MAX_CALL_BYTES}")
     return stored
 
 
 class Timers(Generic[_Owner]):
     """The timers of a :class:`Replicated`: commands that are stored in the state, and run at a later time.
 
-    They run in the order of their deadlines, take effect once, and are never early. They can be late, as during an
-    election. A timer whose call is refused is dropped. One that fails stays, and is tried again after a pause that
-    doubles from a second to ten minutes.
+    They run in the order of their deadlines, and take effect once. They can be late, as during an election, and are
+    early only with ``at`` and a wrong clock. A timer whose method raises a ``DomainError`` is dropped. One that fails
+    in any other way stays, and is tried again after a pause that doubles from a second to ten minutes.
 
     Two calls are equal if they have the same method, and their arguments are equal in Python, as 10 and 10.0 are. An
     ``__eq__`` of your own is not used: objects are compared field by field.
@@ -160,7 +168,7 @@ class Timers(Generic[_Owner]):
         if at is None:
             if not 0 <= (seconds := seconds_in("after", after)) <= _MAX_SECONDS:
                 rule = "after must be a number of seconds from 0 to 10^15"
-                raise DomainError("invalid_timer", f"{rule}, not {safe_repr(after)}")
+                raise ValueRefused("invalid_timer", f"{rule}, not {safe_repr(after)}")
             timer = self._types.stored(call, now_ms + math.ceil(seconds * 1000), now_ms)
         elif not isinstance(at, datetime):
             raise TypeError(f"at must be a datetime, not {at!r}")
@@ -187,7 +195,7 @@ class TaskInfo:
 
     :param id: is the same in every attempt, and no other task has it, also after a restore. Use it as a key for
         idempotency. It has at most 64 letters, digits and hyphens.
-    :param attempt: 1, plus the number of attempts that have failed. One that ended with its leader is not counted.
+    :param attempt: 1, plus the number of attempts that have failed, or have no outcome because of a change of leader.
     """
 
     id: str
@@ -201,7 +209,7 @@ def current_task() -> TaskInfo:
     """Return the ``id`` and the ``attempt`` of the task that is running.
 
     The ``id`` is text that is the same in every attempt, and that no other task has, also after a restore. The
-    ``attempt`` starts at 1, and rises with each failure.
+    ``attempt`` starts at 1, and rises with each attempt that a leader starts.
 
     :raises RuntimeError: if the caller is not in a task.
     """

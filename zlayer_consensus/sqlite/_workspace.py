@@ -16,9 +16,9 @@ from secrets import token_hex
 from typing import Any, Final, NoReturn, TypeVar
 
 from .._util.threads import Interrupted, application_frames
-from ..errors import DomainError, StorageFull
+from ..errors import StorageFull
 from ..node import MAX_ENTRY_BYTES, ChangesTooLarge, describe
-from ..replicated import StoredCalls
+from ..replicated import StoredCalls, ValueRefused
 from ._changes import Section, StatementEncoder, Values
 from ._connections import Handle, as_sqlite3, single_statement
 from ._contents import checkpoint, file_bytes, size_of
@@ -193,9 +193,9 @@ class DatabaseWorkspace:
                 raise self._writer.obstacle from None
             self._use(self._undo_command)
             if isinstance(error, sqlite3.IntegrityError):
-                raise DomainError("constraint", str(error)) from error
+                raise ValueRefused("constraint", str(error)) from error
             if isinstance(error, sqlite3.DataError):
-                raise DomainError("invalid_value", str(error)) from error
+                raise ValueRefused("invalid_value", str(error)) from error
             raise
         self._use(self._end_command)
 

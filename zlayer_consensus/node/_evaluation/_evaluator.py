@@ -349,8 +349,8 @@ class Evaluator(Part):
         if stack is None:
             self._counts.report_if_slow(done.method, done.seconds, done.progress)
         if isinstance(done.error, DomainError):
-            if is_timer:
-                self._counts.log_dropped_timer(done.method, done.error)
+            if is_timer and isinstance(done.outcome, NewEntry):
+                self._counts.log_dropped_timer(done.method, Evaluated.decode(done.outcome.payload).call, done.error)
         elif done.error is not None:
             self._counts.log_exception(done.method, done.error, stack)
 
