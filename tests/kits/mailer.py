@@ -22,6 +22,8 @@ class Mailer(Bare, name="Mailer"):
     @staticmethod
     def _send(to: str) -> None:
         ATTEMPTS.append(to)
+        if to == "odd":
+            return {"sent": True}  # type: ignore[return-value]
         if to != "fine":
             raise OSError(f"cannot reach {to}")
 

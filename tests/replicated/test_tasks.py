@@ -134,7 +134,7 @@ class FieldsTests(ClassTestCase):
         self.assertIn("only in a command", self.cluster.error(self.leader.query(Methods.enqueue_in_query())).text)
 
     def test_failing_task_is_reported_and_tried_again_with_its_id_after_growing_pauses(self) -> None:
-        OUTSIDE["a"] = [OSError("secret"), SystemExit(), "no call"]
+        OUTSIDE["a"] = [OSError("secret"), SystemExit(), OSError("still down")]
         self.propose(Methods.pay(["a"]))
         self.assertEqual(self.labels(0.8), [])
         for node in self.cluster.nodes.values():
@@ -144,18 +144,83 @@ class FieldsTests(ClassTestCase):
                 problems_of(node, "tasks_fail"), {"_ship": "has a task of _ship that failed, last with OSError"}
             )
         self.assertEqual((self.labels(5), len(ATTEMPTS)), ([], 3))
-        self.assertIn("must return None or the call of a command", self.leader.metrics().tasks["_ship"].text)
+        self.assertIn("still down", self.leader.metrics().tasks["_ship"].text)
         self.assertApproximates(self.leader.metrics().tasks["_ship"].oldest_seconds, 5.8, 0.3)
         self.assertEqual((self.labels(3), ATTEMPTS), (["a"], [("a", ATTEMPTS[0][1], each) for each in (1, 2, 3, 4)]))
         self.assertEqual(sum("has failed with OSError, and is tried again" in each for each in self.lines), 1)
 
-    def test_task_fails_if_the_call_that_it_returns_cannot_be_proposed(self) -> None:
-        self.leader = self.start(self.kind, 1, max_proposal_bytes=1 << 16)
-        OUTSIDE["a"] = [Methods._shipped("x" * (1 << 16))]
+    def test_task_whose_result_cannot_be_used_stays_failed_until_an_operator_runs_it(self) -> None:
+        wrong: Any = 7
+        for result, text in (
+            ({"sent": True}, "must return None or the call of a command, not dict"),
+            (Methods._shipped(wrong), "expected str, got int"),
+            (self.kind.labels(), "is not a command"),
+            (Methods._shipped("x" * (1 << 16)), "the call that it returns has 65,5"),
+        ):
+            self.leader = self.start(self.kind, 1, max_proposal_bytes=1 << 16)
+            ATTEMPTS.clear()
+            OUTSIDE["a"] = [result]
+            self.propose(Methods.pay(["a", "b"]))
+            self.cluster.run(0.1)
+            self.leader = self.restart(1)
+            self.assertEqual((self.labels(5), len(ATTEMPTS)), (["b"], 2))
+            self.assertIn(text, self.leader.metrics().tasks["_ship"].text)
+            self.assertIn("InvalidTaskResult", problems_of(self.leader, "tasks_fail")["_ship"])
+            self.propose(self.kind._zconsensus_change_timer("anna", "run", ATTEMPTS[0][1]))
+            self.assertEqual(self.labels(0.5), ["a", "b"])
+
+    def kill_leader(self) -> None:
+        """Kill the leader, start it again, and wait until the next one has had time to look at the tasks."""
+        self.restart(self.cluster.leader().node_id, kill=True)
+        self.cluster.run(0.1)
+        self.propose(Methods.pay([]))
+        self.cluster.run(0.3)
+
+    def test_attempt_that_ends_with_its_leader_counts_is_named_and_is_followed_by_a_growing_pause(self) -> None:
+        OUTSIDE["a"] = [inf] * 3
         self.propose(Methods.pay(["a"]))
-        self.assertEqual(self.labels(0.5), [])
-        self.assertIn("the call that it returns has 65,5", self.leader.metrics().tasks["_ship"].text)
-        self.assertEqual(self.labels(1), ["a"])
+        self.cluster.run(0.1)
+        for attempt, pause in enumerate((1, 2, 4), 1):
+            self.kill_leader()
+            for node in self.cluster.nodes.values():
+                self.assertIn(f"attempt {attempt} of {ATTEMPTS[0][1]} has no", node.metrics().tasks["_ship"].text)
+                self.assertIn("last with AttemptLost", problems_of(node, "tasks_fail")["_ship"])
+            self.cluster.run(pause - 0.6, step=0.02)
+            self.assertEqual(len(ATTEMPTS), attempt)
+            self.cluster.run(1, step=0.02)
+        self.assertEqual((self.labels(0), [each[2] for each in ATTEMPTS]), (["a"], [1, 2, 3, 4]))
+
+    def test_no_attempt_starts_before_it_is_committed(self) -> None:
+        OUTSIDE["a"] = [OSError()]
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.9)
+        self.cluster.isolate(self.leader)
+        for node_id in self.cluster.nodes.keys() - {self.leader.node_id}:
+            self.kill(node_id)
+        self.cluster.run(3)
+        self.assertEqual(len(ATTEMPTS), 1)
+
+    def test_task_whose_attempt_was_lost_runs_alone(self) -> None:
+        OUTSIDE.update(a=[inf, 2], b=[inf, 2], c=[2])
+        self.propose(Methods.pay(["a", "b"]))
+        self.cluster.run(0.1)
+        self.kill_leader()
+        self.propose(Methods.pay(["c"]))
+        self.cluster.run(1.5)
+        self.propose(Methods.pay([], "mail"))
+        for after, started, ended in ((0.2, "abc", ""), (2, "abca", "c"), (2, "abcab", "ac")):
+            self.assertEqual(("".join(self.labels(after)), "".join(each[0] for each in ATTEMPTS)), (ended, started))
+        self.assertEqual(self.labels(2), ["a", "b", "c", "mail 1"])
+
+    def test_tasks_that_hang_keep_a_lost_one_and_the_others_waiting_only_for_a_while(self) -> None:
+        OUTSIDE.update(a=[inf, inf], b=[inf])
+        self.propose(Methods.pay(["a"]))
+        self.cluster.run(0.1)
+        self.kill_leader()
+        self.propose(Methods.pay(["b"]))
+        self.cluster.run(2)
+        self.propose(Methods.pay([], "mail"))
+        self.assertEqual((self.labels(20), [each[0] for each in ATTEMPTS]), (["mail 1"], ["a", "b", "a"]))
 
     def test_age_of_a_task_outlasts_a_leader_in_an_idle_cluster(self) -> None:
         OUTSIDE["a"] = [inf, inf]
@@ -176,6 +241,7 @@ class FieldsTests(ClassTestCase):
         OUTSIDE["a"] = [zc.DomainError("no_such_address")]
         self.propose(Methods.pay(["a"]))
         self.assertEqual((self.labels(5), len(ATTEMPTS), self.leader.metrics().tasks), ([], 1, {}))
+        self.assertEqual(sum("drops the task _ship(address='a')" in each for each in self.lines), 1)
 
     def test_hanging_tasks_keep_the_slots_of_their_method_are_reported_and_hold_up_nothing_else(self) -> None:
         OUTSIDE.update(a=[inf], b=[70])
@@ -194,21 +260,21 @@ class FieldsTests(ClassTestCase):
         self.cluster.run(0.1)
         self.cluster.result(self.leader.transfer_leadership())
         self.assertEqual(self.labels(2.5), ["a"])  # the former leader has forwarded its outcome
-        self.assertEqual((self.labels(3), ATTEMPTS), (["a"], [ATTEMPTS[0]] * 2))
+        self.assertEqual((self.labels(3), ATTEMPTS), (["a"], [("a", ATTEMPTS[0][1], each) for each in (1, 2)]))
 
-    def test_attempt_that_fails_at_two_leaders_counts_once(self) -> None:
+    def test_attempt_that_is_given_up_and_then_fails_at_its_former_leader_counts_once(self) -> None:
         OUTSIDE["a"] = [(0.8, OSError()), OSError()]
         self.propose(Methods.pay(["a"]))
         self.cluster.run(0.1)
         self.cluster.result(self.leader.transfer_leadership())
-        self.assertEqual((self.labels(5), [each[2] for each in ATTEMPTS]), (["a"], [1, 1, 2]))
+        self.assertEqual((self.labels(5), [each[2] for each in ATTEMPTS]), (["a"], [1, 2, 3]))
 
     def test_success_at_a_former_leader_counts_although_the_attempt_of_its_successor_has_failed(self) -> None:
-        OUTSIDE["a"] = [0.8, OSError()]
+        OUTSIDE["a"] = [2, OSError()]
         self.propose(Methods.pay(["a"]))
         self.cluster.run(0.1)
         self.cluster.result(self.leader.transfer_leadership())
-        self.assertEqual((self.labels(5), [each[2] for each in ATTEMPTS]), (["a"], [1, 1]))
+        self.assertEqual((self.labels(5), [each[2] for each in ATTEMPTS]), (["a"], [1, 2]))
 
     def test_former_leader_proposes_an_outcome_until_it_is_applied(self) -> None:
         OUTSIDE["a"] = [8, inf]
@@ -283,7 +349,7 @@ class FieldsTests(ClassTestCase):
         self.propose(Methods.pay(["a", "b"]))
         self.cluster.run(0.1)
         self.cluster.result(self.cluster.nodes.pop(self.leader.node_id).shutdown(), 4)
-        self.assertEqual((self.labels(1), [each[0] for each in ATTEMPTS]), (["a", "b"], ["a", "b", "b"]))
+        self.assertEqual((self.labels(2), [each[0] for each in ATTEMPTS]), (["a", "b"], ["a", "b", "b"]))
 
     def test_no_task_starts_during_a_shutdown(self) -> None:
         OUTSIDE.update(a=[1], b=[2], c=[inf])

@@ -309,12 +309,15 @@ class Database3(Database2, name="shop"):
 class Model:
     """Follows the logged calls with plain objects, and says what does not fit.
 
-    :param attempts: the id and the parcel of each task that has run.
+    :param runs: the id, the number of the attempt and the parcel of each run of a task.
     """
 
-    def __init__(self, attempts: set[tuple[str, str]]) -> None:
-        self._attempts = attempts
-        self._parcels = dict(attempts)
+    def __init__(self, runs: list[tuple[str, int, str]]) -> None:
+        self._runs = [(task, attempt) for task, attempt, _ in runs]
+        self._attempts = {(task, parcel) for task, _, parcel in runs}
+        self._parcels = dict(self._attempts)
+        self._started: dict[str, int] = {}
+        """By the id of a task, the last attempt whose start is in the log."""
         self._state = Contents({}, {}, set(), [])
         self._timers: dict[int, int] = {}
         """The earliest time at which each may run."""
@@ -353,6 +356,7 @@ class Model:
         [(_, self._last_tick)] = machine.last_runs()
         _expect("the number of ids of tasks", len(self._parcels), len(self._attempts))
         _expect("the number of parcels", len(set(self._parcels.values())), len(self._attempts))
+        _expect("the number of different attempts", len(set(self._runs)), len(self._runs))
 
     def _time_out(self, call: Any, machine: Any) -> None:
         """Allow a call to be tried again at any time of day. The entry does not say at which it has failed."""
@@ -419,8 +423,18 @@ class Model:
         self._has_tick_failed = False
         self._raise_count(0)
 
-    def _zconsensus_end_task(self, entry: Logged, key: bytes, returned: bytes, error: str, **_: object) -> None:
-        _expect("whether the task has run", task_id(key) in self._parcels, True)
+    def _zconsensus_start_task(self, entry: Logged, task: str, key: bytes, failures: int) -> None:
+        if entry.error is None:
+            _expect("the number of earlier attempts", failures, self._started.get(task_id(key), 0))
+            self._started[task_id(key)] = failures + 1
+
+    def _zconsensus_end_task(
+        self, entry: Logged, task: str, key: bytes, failures: int, returned: bytes, error: str
+    ) -> None:
+        _expect("whether the attempt has started", failures < self._started.get(task_id(key), 0), True)
+        if error.startswith("AttemptLost"):
+            return
+        _expect("whether the attempt has run", (task_id(key), failures + 1) in self._runs, True)
         if (parcel := self._parcels[task_id(key)]) in self._tasks and not error:
             self._tasks.remove(parcel)
             if returned:
@@ -476,12 +490,12 @@ class Releases(Scenario):
             read=lambda shop: shop.dump(),
             substitutes={"_ship": self._ship},
         )
-        self._attempts: set[tuple[str, str]] = set()
+        self._runs: list[tuple[str, int, str]] = []
         self.versions[1:1] = [Version(classes[1], self.new), Version(classes[2], self.new, is_broken=True)]
         self.has_bugs = True
 
     def _ship(self, parcel: str) -> zc.Command[None] | None:
-        self._attempts.add((zc.current_task().id, parcel))
+        self._runs.append((zc.current_task().id, zc.current_task().attempt, parcel))
         ending = choice(["call"] * 6 + ["raise", "raise", "refuse", "nothing"])
         if ending == "raise":
             raise ConnectionError("the carrier is down")
@@ -493,7 +507,7 @@ class Releases(Scenario):
         return random.choice(([1, 3], [1, 0, 3], [1, 2, 3], [2, 1, 3], [3, 1, 3], [3, 0], [1, 2, 1], [1, 3, 1]))
 
     def make_model(self) -> Model:
-        return Model(self._attempts)
+        return Model(self._runs)
 
     def for_plan(self, plan: Plan) -> Scenario:
         classes = _FIELDS if plan.seed % 2 else _DATABASES

@@ -48,6 +48,7 @@ from ._evaluation._interfaces import Evaluation as Evaluation
 from ._evaluation._interfaces import IDraft as IDraft
 from ._evaluation._interfaces import IEvaluatingMachine as IEvaluatingMachine
 from ._evaluation._interfaces import IStoredCall as IStoredCall
+from ._evaluation._interfaces import InvalidTaskResult as InvalidTaskResult
 from ._evaluation._interfaces import ITask as ITask
 from ._evaluation._interfaces import PausingQuery as PausingQuery
 from ._evaluation._interfaces import ThreadedQuery as ThreadedQuery

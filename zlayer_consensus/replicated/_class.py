@@ -14,10 +14,11 @@ from .._encoding.method_calls import OWN_PREFIX
 from .._encoding.raft_types import Describable
 from .._util.addresses import name_rule
 from .._util.functions import check_function
+from ..errors import DomainError
 from ._definition import Definition, check_fields, definition_of, mark_constants
 from ._listing import change_call
 from ._methods import Method, command
-from ._records import RETURNED, StoredCall
+from ._records import HELD_MS, INVALID_RESULT, RETURNED, StoredCall
 from ._running import StoredCalls, Timers, running
 
 if TYPE_CHECKING:
@@ -91,6 +92,18 @@ class Replicated(Describable):
         """
 
     @command(frees_space=True)
+    def _zconsensus_start_task(self, task: str, key: bytes, failures: int) -> None:
+        """Record an attempt before it runs, so that it counts even if it ends the process. The rest is as for its end.
+
+        :raises DomainError: if the attempt must not run.
+        """
+        calls: StoredCalls = running(self, "calls")
+        stored = calls.get(key)
+        if stored is None or stored.failures != failures or stored.is_started:
+            raise DomainError("task_changed", "the task has ended, or this attempt has started already")
+        calls.put(key, stored._replace(last_run_ms=failures + 1))
+
+    @command(frees_space=True)
     def _zconsensus_end_task(self, task: str, key: bytes, failures: int, returned: bytes, error: str) -> None:
         """Remove a task, or postpone it after an error. It may have run twice, so only the first outcome counts.
 
@@ -99,6 +112,10 @@ class Replicated(Describable):
         """
         calls: StoredCalls = running(self, "calls")
         stored, now_ms = calls.get(key), self.context.elapsed_ms
+        # An invalid result counts from any attempt, like a valid one: the task has done its work.
+        if stored is not None and stored.due_ms != HELD_MS and error.startswith(f"{INVALID_RESULT}:"):
+            calls.put(key, stored.failed(error, now_ms)._replace(due_ms=HELD_MS))
+            return
         if stored is None or (error and stored.failures != failures):
             return
         calls.put(key, stored.failed(error, now_ms) if error else None)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from .._encoding.method_calls import call_text, method_in
 from ..errors import DomainError
-from ._records import PAUSE, RETURNED, SCHEDULE, TASK, TIMER, Records, StoredCall, task_id
+from ._records import HELD_MS, PAUSE, RETURNED, SCHEDULE, TASK, TIMER, Records, StoredCall, task_id
 from ._running import StoredCalls
 from ._schedules import NEVER_MS, Schedule
 
@@ -49,6 +49,7 @@ def _listed(key: bytes, stored: StoredCall, now_ms: int) -> dict[str, Any]:
         "id": id_of(key),
         "call": call_text(stored.call),
         "due_seconds": (stored.due_ms - now_ms) / 1000,
+        "held": stored.due_ms == HELD_MS,
         "failures": stored.failures,
         "error": stored.error,
     }

@@ -47,6 +47,11 @@ written after :data:`LEADING`, and all others before it."""
 RecordChange: TypeAlias = tuple[bytes, bytes | None]
 """A key, and its new value; None to remove the record."""
 
+HELD_MS: Final = NEVER_MS // 2
+"""When a task is due that only an operator can run again. With ``NEVER_MS``, it would count as removed."""
+INVALID_RESULT, ATTEMPT_LOST = "InvalidTaskResult", "AttemptLost"
+"""The errors of a task that start with these names decide how it runs again. Version 0.3.0 takes them for any other."""
+
 _STORED_CALLS: Final = (TIMER, SCHEDULE, TASK, RETURNED)
 _HEAD: Final = Struct("<qQ?qIHH")
 _LENGTH: Final = Struct("<I")
@@ -62,7 +67,8 @@ class StoredCall(NamedTuple):
     :param due_ms: in cluster time, or else by the wall clock.
     :param set_ms: the cluster time at which it was stored.
     :param is_by_wall_clock: whether ``due_ms`` is in milliseconds since 1970.
-    :param last_run_ms: for a schedule, the time of its last run by the wall clock.
+    :param last_run_ms: for a schedule, the time of its last run by the wall clock. For a task, the number of
+        the last attempt that a leader has started.
     :param failures: how often it has failed.
     :param error: with what it has failed last.
     :param defaulted: the names of the arguments that its caller has left to their defaults, separated by spaces.
@@ -90,6 +96,11 @@ class StoredCall(NamedTuple):
         end = middle + name_bytes
         error, defaulted = value[_HEAD.size : middle].decode(), value[middle:end].decode()
         return cls(value[end:], due_ms, set_ms, is_by_wall_clock, last_run_ms, failures, error, defaulted)
+
+    @property
+    def is_started(self) -> bool:
+        """Whether the last attempt of a task has no outcome."""
+        return self.last_run_ms > self.failures
 
     def failed(self, error: str, now_ms: int) -> StoredCall:
         """Return the call as it is after a failure: due again after a pause."""
@@ -245,7 +256,7 @@ def for_new_cluster(records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     now_ms = max((each.set_ms for each in calls.values()), default=0)
     made = {key: value for key, value in records.items() if not key.startswith(PAUSE)}
     for key, each in calls.items():
-        due_ms = each.due_ms if each.is_by_wall_clock else max(0, each.due_ms - now_ms)
+        due_ms = each.due_ms if each.is_by_wall_clock or each.due_ms == HELD_MS else max(0, each.due_ms - now_ms)
         made[key] = each._replace(due_ms=due_ms, set_ms=0).encode()
     made.setdefault(LEADING, Leading().encode())  # so that ``on_new_cluster`` is pending
     return made
@@ -269,8 +280,10 @@ def _describe_call(key: bytes, value: bytes | None) -> str:
         return f"remove {what}"
     if kind in (TASK, RETURNED):
         what += f" ({method_in(stored.call)})"
+    if kind == TASK and stored.is_started:
+        return f"start {what}"
     if stored.failures:
-        return f"retry {what}, after failure {stored.failures}"
+        return f"{'hold' if stored.due_ms == HELD_MS else 'retry'} {what}, after failure {stored.failures}"
     if kind == TASK:
         return f"enqueue {what}"
     if stored.is_by_wall_clock:

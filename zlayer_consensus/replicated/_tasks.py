@@ -15,11 +15,11 @@ from zope.interface import implementer
 
 from .._encoding.method_calls import method_in
 from ..errors import DomainError
-from ..node import ITask
+from ..node import InvalidTaskResult, ITask, describe
 from ._definition import Definition
 from ._draft import text_of
 from ._methods import Call
-from ._records import StoredCall, task_id
+from ._records import ATTEMPT_LOST, StoredCall, task_id
 from ._running import CURRENT_TASK, MAX_CALL_BYTES, TaskInfo
 
 _OTHER_BYTES: Final = 512
@@ -70,36 +70,56 @@ class DueTask:
         self._stored = stored
         self._function = function
         self.id = task_id(key)
+        self.call = stored.call
         self.method = method_in(stored.call)
+        self.is_started = stored.is_started
+        self.was_lost = stored.error.startswith(f"{ATTEMPT_LOST}:")
 
     def replaced(self, function: Callable[..., Any]) -> DueTask:
         """Return the task with a substitute for its function."""
         return DueTask(self._definition, self._key, self._stored, function)
 
+    def start(self) -> bytes:
+        """See :meth:`ITask.start`."""
+        starting = self._definition.cls._zconsensus_start_task(self.method, self._key, self._stored.failures)
+        return self._definition.types.encode_request(starting)
+
+    def give_up(self) -> bytes:
+        """See :meth:`ITask.give_up`."""
+        attempt = f"attempt {self._stored.failures + 1} of {self.id}"
+        return self._ending(error=f"{ATTEMPT_LOST}: {attempt} has no outcome, because its leader has died or changed")
+
     def run(self, max_bytes: int) -> tuple[bytes, BaseException | None]:
         """See :meth:`ITask.run`."""
-        then, text, raised = b"", "", None
         try:
-            then = self._definition.call(None, partial(self._attempt, min(MAX_CALL_BYTES, max_bytes - _OTHER_BYTES)))
+            result = self._definition.call(None, self._attempt)
         except BaseException as error:  # also SystemExit: it must not end the thread
-            text, raised = "" if isinstance(error, DomainError) else text_of(error), error
-        ending = self._definition.cls._zconsensus_end_task(self.method, self._key, self._stored.failures, then, text)
-        return self._definition.types.encode_request(ending), raised
+            return self._ending(error="" if isinstance(error, DomainError) else text_of(error)), error
+        try:
+            encode = partial(self._encode, result, min(MAX_CALL_BYTES, max_bytes - _OTHER_BYTES))
+            return self._ending(returned=self._definition.call(None, encode)), None
+        except BaseException as error:  # the constructor of an argument may raise anything
+            invalid = InvalidTaskResult(describe(error))
+            return self._ending(error=text_of(invalid)), invalid
 
-    def _attempt(self, max_bytes: int) -> bytes:
-        """Return the encoded call that the task returns, or empty bytes."""
-        types = self._definition.types
-        call: Call = types.decode_task(self._stored)
+    def _ending(self, returned: bytes = b"", error: str = "") -> bytes:
+        ending = self._definition.cls._zconsensus_end_task(
+            self.method, self._key, self._stored.failures, returned, error
+        )
+        return self._definition.types.encode_request(ending)
+
+    def _attempt(self) -> object:
+        call: Call = self._definition.types.decode_task(self._stored)
         CURRENT_TASK.set(TaskInfo(self.id, self._stored.failures + 1))
         result = (self._function or call.method.function)(**call.passed)
-        if inspect.iscoroutine(result):
-            result = _run_in_new_loop(result)
+        return _run_in_new_loop(result) if inspect.iscoroutine(result) else result
+
+    def _encode(self, result: object, max_bytes: int) -> bytes:
+        """Return the encoded call that the task has returned, or empty bytes."""
         if result is None:
             return b""
         if not isinstance(result, Call):
-            raise TypeError(
-                f"{call.method.title} must return None or the call of a command, not {type(result).__name__}"
-            )
-        if len(then := types.encode_request(result)) > max_bytes:
+            raise TypeError(f"{self.method} must return None or the call of a command, not {type(result).__name__}")
+        if len(then := self._definition.types.encode_request(result)) > max_bytes:
             raise ValueError(f"the call that it returns has {len(then):,} of at most {max_bytes:,} bytes")
         return then

@@ -158,6 +158,15 @@ def test_schedule_can_be_run_and_reset_but_not_cancelled(operator: Operator) -> 
     ]
 
 
+def test_task_with_an_invalid_result_is_listed_as_waiting_for_the_operator(operator: Operator) -> None:
+    operator("propose", "mail", json.dumps({"to": "odd"}))
+    wait_until(lambda: operator.calls("--failing"))
+    [task] = operator.calls("--failing")
+    assert (task["held"], "by --run" in operator("timers").stdout) == (True, True)
+    operator("timers", "--cancel", task["id"])
+    assert operator.calls("--failing") == []
+
+
 def test_failing_task_is_shown_everywhere_also_by_a_release_that_lacks_it(tmp_path: Path) -> None:
     peer = f"127.0.0.1:{free_ports(1)[0]}"
     with operating(Mailer, tmp_path, peer) as operator:
@@ -177,6 +186,7 @@ def test_failing_task_is_shown_everywhere_also_by_a_release_that_lacks_it(tmp_pa
     dump = run("log", "dump", tmp_path, "--changes").stdout
     for text in (
         f"enqueue the task {task['id']} (_send)",
+        f"TASK _send ({task['id']}), attempt 1, starts",
         f"TASK _send ({task['id']}), attempt 1, FAILED with OSError",
         "SQL by anybody: DELETE FROM notes",
         f"TIMERS by anybody: cancel {task['id']}",

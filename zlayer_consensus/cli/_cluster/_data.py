@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 import click
 import msgspec
@@ -29,6 +29,7 @@ class _ListedCall(TypedDict):
     id: str
     call: str
     due_seconds: float
+    held: NotRequired[bool]
     failures: int
     error: str
 
@@ -120,6 +121,7 @@ def _show(groups: list[_Group], offset: int, out: Output) -> None:
         out.put("timers", group)
         for each in group["calls"]:
             due = f"in {duration(each['due_seconds'])}" if each["due_seconds"] > 0 else "now"
+            due = "by --run" if each.get("held") else due
             cells = each["id"], group["type"], due, each["failures"], each["call"], each["error"]
             rows.append([printable(str(cell)) for cell in cells])
     if rows:

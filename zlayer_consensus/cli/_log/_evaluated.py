@@ -102,6 +102,8 @@ def _own_text(name: str, arguments: dict[str, Any]) -> str:
     from ...replicated import task_id  # it is slow to import
 
     match name, arguments:
+        case "start_task", {"task": task, "key": key, "failures": failures}:
+            return f"TASK {task} ({task_id(key)}), attempt {failures + 1}, starts"
         case "end_task", {"task": task, "key": key, "failures": failures, "returned": returned, "error": error}:
             end = f"FAILED with {error}" if error else f"returned {method_in(returned)}" if returned else "ended"
             return f"TASK {task} ({task_id(key)}), attempt {failures + 1}, {end}"

@@ -33,6 +33,10 @@ class ChangesDiffer(Exception):
     """Committed changes have another effect at this member than at the leader. None of their batch was applied."""
 
 
+class InvalidTaskResult(Exception):
+    """A task has done its work, but what it has returned cannot be used. Its name is recorded in the state."""
+
+
 class ThreadedQuery(NamedTuple):
     """What a machine returns for a query that runs in a thread, where a large result can be converted as well.
 
@@ -73,11 +77,20 @@ class ITask(Interface):
 
     id: str = Attribute("The same in every attempt.")
     method: str = Attribute("The name of its method.")
+    call: bytes = Attribute("The encoded call.")
+    is_started: bool = Attribute("Whether the state records an attempt that has no outcome.")
+    was_lost: bool = Attribute("Whether its last failure is that of an attempt without an outcome.")
+
+    def start() -> bytes:
+        """Return the encoded command that records an attempt. It is refused if that must not run."""
+
+    def give_up() -> bytes:
+        """Return the encoded command that records the failure of an attempt which has no outcome."""
 
     def run(max_bytes: int) -> tuple[bytes, BaseException | None]:
         """Make one attempt, in any thread; return the encoded command that records its outcome, and its exception.
 
-        :param max_bytes: the limit for that command. If the call that the task returns is too large, it has failed.
+        :param max_bytes: the limit for that command. With a larger call, the error is :class:`InvalidTaskResult`.
         """
 
 

@@ -36,7 +36,7 @@ TASKS_FAIL: Final = ProblemKind(
     "tasks_fail",
     ExitCode.HARMLESS,
     LogLevel.warn,
-    "They are tried again, after ten minutes at most.",
+    "They are tried again within ten minutes; after InvalidTaskResult, only by zconsensus timers --run.",
     "repair what they call, or fix the application; the leader's log has the traceback",
     ended="no longer has tasks of {subject} that fail",
 )

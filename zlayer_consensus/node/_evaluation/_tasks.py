@@ -1,4 +1,4 @@
-"""Runs the tasks in the applied state at the leader, each in a thread, and proposes their outcomes as commands."""
+"""Runs the tasks in the applied state at the leader, each in a thread, and proposes their starts and outcomes."""
 
 from __future__ import annotations
 
@@ -16,27 +16,29 @@ from ...errors import CallFailed, ConsensusError, DomainError
 from ...raft import NewEntry, RaftCore
 from ...status import Status, TaskStatus
 from .._clock import Timer
-from .._commands._method_counts import traceback_of
+from .._commands._method_counts import log_dropped_call, traceback_of
 from .._commands._proposal import MAX_FREEING_BYTES
 from .._context import NodeContext, Part
 from .._problems import Found
 from .._state._applied import AppliedState
 from .._workers import Worker
-from ._interfaces import IEvaluatingMachine, ITask
+from ._interfaces import IEvaluatingMachine, InvalidTaskResult, ITask
 from ._problems import TASK_HANGS
 from ._releases import Releases
 
 _POLL_SECONDS: Final = 0.25
 _HANGS_SECONDS: Final = 60.0
 _SHUTDOWN_SECONDS: Final = 3.0
+_ALONE_SECONDS: Final = 10.0
+"""Tasks have no time limit. So none keeps another one waiting for longer, just because one of them has to run alone."""
 
 
 class _Running(NamedTuple):
     """A task from its start until its outcome is applied."""
 
     task: ITask
-    worker: Worker
     started: float
+    worker: Worker | None = None
 
 
 class Tasks(Part):
@@ -81,15 +83,45 @@ class Tasks(Part):
         if not is_current or not core.takes_proposals or core.full_members:
             return
         running = {name: each.task.method for name, each in self._running.items()}
-        for due in self._machine.due_tasks(core.advance_time(self._clock.seconds()), running):
-            if (task := self.choose(due)) is not None:
-                self._running[task.id] = _Running(
-                    task, self._node.make_worker(f"task {task.method}"), self._clock.seconds()
-                )
-                _ = self._lifecycle.background(partial(self._run, task.id), "running tasks")
+        due = self._machine.due_tasks(core.advance_time(self._clock.seconds()), running)
+        for task in self._to_start([task for task in map(self.choose, due) if task is not None]):
+            self._running[task.id] = _Running(task, self._clock.seconds())
+            _ = self._lifecycle.background(partial(self._run, task), "running tasks")
 
-    async def _run(self, name: str) -> None:
-        task, worker, _ = self._running[name]
+    def _to_start(self, due: list[ITask]) -> list[ITask]:
+        """Choose among due tasks. One that may have killed a leader runs alone, so that no other shares its fate."""
+        if abandoned := [each for each in due if each.is_started]:
+            return abandoned
+        recent = [each.task for each in self._running.values() if self._clock.seconds() < each.started + _ALONE_SECONDS]
+        if lost := [each for each in due if each.was_lost]:
+            return [] if recent else lost[:1]
+        return [] if any(each.was_lost for each in recent) else due
+
+    async def _run(self, task: ITask) -> None:
+        if task.is_started:
+            text = (
+                "node {node} finds an attempt of the task {method} ({id}) without an outcome; the next one runs alone"
+            )
+            self._logs[task.method].log(text, node=self._me.node_id, method=task.method, id=task.id)
+            await self._propose(task.give_up())
+        elif await self._commit_start(task):
+            await self._propose(await self._attempt(task))
+        del self._running[task.id]
+        self.update()
+
+    async def _commit_start(self, task: ITask) -> bool:
+        """Return whether an attempt is recorded, and may run. If that is not known, a later check gives it up."""
+        try:
+            await self._submit(NewEntry(task.start(), frees=True), None)
+        except ConsensusError:
+            await self._lifecycle.sleep(_POLL_SECONDS)
+            return False
+        return True
+
+    async def _attempt(self, task: ITask) -> bytes:
+        """Run a task in a thread of its own; return the command that records its outcome."""
+        worker = self._node.make_worker(f"task {task.method}")
+        self._running[task.id] = _Running(task, self._clock.seconds(), worker)
         outcomes: list[tuple[bytes, BaseException | None]] = []
 
         def steps() -> Iterator[None]:
@@ -103,9 +135,7 @@ class Tasks(Part):
         await ended
         [(ending, error)] = outcomes
         self._log_error(task, error)
-        await self._propose(ending)
-        del self._running[name]
-        self.update()
+        return ending
 
     def _log_error(self, task: ITask, error: BaseException | None) -> None:
         if error is None:
@@ -113,6 +143,9 @@ class Tasks(Part):
         text = "At node {node}, the task {method} ({id}) "
         if isinstance(error, DomainError):
             text += "was refused with {reason}, and is dropped"
+            log_dropped_call(self._me.node_id, "task", task.call, error)
+        elif isinstance(error, InvalidTaskResult):
+            text += "has run, but stays until zconsensus timers runs or cancels it:\n{traceback}"
         else:
             text += "has failed with {reason}, and is tried again:\n{traceback}"
         names = {"node": self._me.node_id, "method": task.method, "id": task.id, "reason": type(error).__name__}
@@ -156,7 +189,8 @@ class Tasks(Part):
                 hanging.setdefault(each.task.method, []).append(each)
         for method, tasks in hanging.items():
             text = f"has run {len(tasks)} of the tasks of {method} for more than {_HANGS_SECONDS:g} s"
-            own = [frame for frame in tasks[0].worker.stack() if frame.name == method]
+            stack = [] if tasks[0].worker is None else tasks[0].worker.stack()
+            own = [frame for frame in stack if frame.name == method]
             yield Found(
                 TASK_HANGS, text + "".join(f", the oldest is at line {each.lineno}" for each in own[-1:]), method
             )
