@@ -27,7 +27,6 @@ async def use(node: ConsensusNode[Add | Clear, int, Basket]) -> None:
     assert_type(await node.propose_with_index(Clear()), Applied[int])
     assert_type(await node.read_state(lambda basket: basket.items), list[str])
     await node.propose("nonsense")  # type: ignore[call-overload]
-    await node.propose_many([Add("tea"), 5])  # type: ignore[list-item]
     (await node.propose(Clear())).upper()  # type: ignore[attr-defined]
     await node.read_state(lambda basket: basket.state)  # type: ignore[attr-defined]
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from random import Random
 from typing import Any, ClassVar, TypeVar
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
@@ -107,6 +107,12 @@ def log_lines(test: SynchronousTestCase) -> list[str]:
     globalLogPublisher.addObserver(observer)
     test.addCleanup(globalLogPublisher.removeObserver, observer)
     return lines
+
+
+def propose_all(node: ConsensusNode[Any, Any, Any], commands: Iterable[Any], **options: Any) -> Deferred[list[Any]]:
+    """Propose commands in one turn; fires with the result or the error of each."""
+    calls = DeferredList([node.propose(each, **options) for each in commands], consumeErrors=True)
+    return calls.addCallback(lambda outcomes: [value if ok else value.value for ok, value in outcomes])
 
 
 class NodeCluster:

@@ -17,7 +17,6 @@ from ..kits.node_cluster import NodeCluster
 OPERATIONS_WITH_TIMEOUT: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]] = {
     "propose": lambda node, timeout: node.propose(["set", "key", 1], timeout=timeout),
     "propose_with_index": lambda node, timeout: node.propose_with_index(["set", "key", 1], timeout=timeout),
-    "propose_many": lambda node, timeout: node.propose_many([["set", "key", 1]] * 3000, timeout=timeout),
     "register_session": lambda node, timeout: node.register_session(timeout=timeout),
     "read_state": lambda node, timeout: node.read_state(lambda machine: 1, timeout=timeout),
     "ensure_linearizable": lambda node, timeout: node.ensure_linearizable(timeout=timeout),

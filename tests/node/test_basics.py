@@ -27,7 +27,7 @@ from zlayer_consensus.network import IRaftService
 from zlayer_consensus.node import Applied, ConsensusNode
 from zlayer_consensus.storage import MemLogStore
 
-from ..kits.node_cluster import START_OF_TIME, NodeCluster, NodeTestCase
+from ..kits.node_cluster import START_OF_TIME, NodeCluster, NodeTestCase, propose_all
 
 DAY = 86_400.0
 
@@ -50,9 +50,9 @@ class ProposeTests(NodeTestCase):
         waiting = [self.leader.propose(["add", "n", 1], retry=False) for _ in range(500)]
         self.assertEqual([self.cluster.result(each) for each in waiting], list(range(1, 501)))
 
-    def test_propose_many_returns_errors_in_place_of_failed_results(self) -> None:
+    def test_refusal_of_one_command_does_not_affect_the_others_of_its_turn(self) -> None:
         requests = [["set", "a", 1], ["fail", "no"], ["add", "a", 1]]
-        first, failed, last = self.cluster.result(self.leader.propose_many(requests))
+        first, failed, last = self.cluster.result(propose_all(self.leader, requests))
         self.assertEqual((first, last), (None, 2))
         assert isinstance(failed, DomainError)
         self.assertEqual(failed.reason, "no")

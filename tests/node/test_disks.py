@@ -13,7 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from tests.kits.kills import chain
-from tests.kits.node_cluster import ChunkedMachine, DiskCluster, NodeCluster, envelope_from
+from tests.kits.node_cluster import ChunkedMachine, DiskCluster, NodeCluster, envelope_from, propose_all
 from zlayer_consensus.errors import (
     ConsensusError,
     NodeStopped,
@@ -117,7 +117,7 @@ class PowerFailureTests(SynchronousTestCase):
         cluster = DiskCluster(self, snapshot_logs_since_last=50, max_in_snapshot_log_to_keep=5)
         cluster.bootstrap(*IDS)
         for _ in range(3):
-            cluster.result(cluster.leader().propose_many([["add", "n", 1]] * 70))
+            cluster.result(propose_all(cluster.leader(), [["add", "n", 1]] * 70))
             terms = {node_id: node.metrics().term for node_id, node in cluster.nodes.items()}
             cluster.power_failure(*IDS)
             for node_id in IDS:
@@ -273,11 +273,11 @@ class SnapshotPositionTests(SynchronousTestCase):
         session = cluster.result(node.register_session())
         for n in range(1, 9):  # The cached results precede the counters in the snapshot.
             cluster.result(node.propose(["set", "big", "x" * 60_000], session=session, sequence=n))
-        cluster.result(node.propose_many([["add", key, 1] for key in keys]))
+        cluster.result(propose_all(node, [["add", key, 1] for key in keys]))
         snapshot_index = node.metrics().last_applied
         taking = node.snapshot()
         for _ in range(5):
-            cluster.result(node.propose_many([["add", key, 1] for key in keys]))
+            cluster.result(propose_all(node, [["add", key, 1] for key in keys]))
         self.assertNoResult(taking)
         cluster.result(taking)
         self.assertEqual(application.closed, 1)
@@ -313,7 +313,7 @@ class RestartTests(SynchronousTestCase):
     def run_and_stop_node(self) -> None:
         """Run node 1 until its policy has triggered a snapshot, and stop it."""
         node = self.cluster.bootstrap(1)
-        self.cluster.result(node.propose_many([["set", str(n), n] for n in range(60)]))
+        self.cluster.result(propose_all(node, [["set", str(n), n] for n in range(60)]))
         self.cluster.stop(1)
 
     def test_restart_restores_state_sessions_and_identity(self) -> None:
@@ -321,7 +321,7 @@ class RestartTests(SynchronousTestCase):
         node = self.cluster.bootstrap(1)
         session = self.cluster.result(node.register_session())
         self.cluster.result(node.propose(["add", "n", 1], session=session, sequence=1))
-        self.cluster.result(node.propose_many([["set", str(n), n] for n in range(130)]))
+        self.cluster.result(propose_all(node, [["set", str(n), n] for n in range(130)]))
         state, before = dict(node.machine.state), node.metrics()
         self.cluster.stop(1)
         node = self.cluster.make(1)
@@ -339,7 +339,7 @@ class RestartTests(SynchronousTestCase):
         leader = self.cluster.bootstrap(*IDS)
         node = self.cluster.followers()[0]
         self.cluster.isolate(node)
-        self.cluster.result(leader.propose_many([["set", str(n), "x" * 50] for n in range(200)]))
+        self.cluster.result(propose_all(leader, [["set", str(n), "x" * 50] for n in range(200)]))
         self.cluster.network.heal()
         self.cluster.until(lambda: node.metrics().last_applied == self.cluster.leader().metrics().last_applied)
         self.cluster.power_failure(node.node_id)
@@ -387,7 +387,7 @@ class RestartTests(SynchronousTestCase):
         the log and adopts the snapshot's term, without a vote (S-17, H-66).
         """
         node = self.cluster.bootstrap(1)
-        self.cluster.result(node.propose_many([["set", str(n), n] for n in range(20)]))
+        self.cluster.result(propose_all(node, [["set", str(n), n] for n in range(20)]))
         membership = node.serving.membership
         self.cluster.result(node.snapshot())
         self.cluster.stop(1)

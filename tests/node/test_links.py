@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.node_cluster import NodeCluster, NodeTestCase, log_lines, parts, problems_of
+from tests.kits.node_cluster import NodeCluster, NodeTestCase, log_lines, parts, problems_of, propose_all
 from zlayer_consensus.errors import OutcomeUnknown
 from zlayer_consensus.node import ConsensusNode
 
@@ -66,7 +66,7 @@ class LargeRequestTests(NodeTestCase):
 
     def test_batches_shrink_until_they_fit_through_the_link(self) -> None:
         drop_large(self.cluster, self.leader, 20_000)
-        results = self.cluster.result(self.leader.propose_many([LARGE] * 10, timeout=60))
+        results = self.cluster.result(propose_all(self.leader, [LARGE] * 10, timeout=60))
         self.assertEqual(results, [None] + [LARGE[2]] * 9)
 
     def test_follower_reports_failing_link_until_a_forwarded_write_succeeds(self) -> None:

@@ -15,6 +15,7 @@ from twisted.trial.unittest import TestCase
 from zope.interface import implementer
 
 from tests.kits.kills import chain, make_node
+from tests.kits.node_cluster import propose_all
 from zlayer_consensus.errors import NodeStopped, OutcomeUnknown, StorageFailed
 from zlayer_consensus.storage import IFile, RealFileSystem
 
@@ -82,7 +83,7 @@ class FailedSyncTests(TestCase):
         files.left = fails
         acknowledged, ended = 0, False
         while not ended:
-            group = node.propose_many([f"command {acknowledged + each}" for each in (1, 2, 3)])
+            group = propose_all(node, [f"command {acknowledged + each}" for each in (1, 2, 3)])
             for outcome in await group:
                 if isinstance(outcome, Exception):
                     self.assertIsInstance(outcome, (NodeStopped, OutcomeUnknown))

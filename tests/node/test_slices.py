@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.storage import MemLogStore, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster
+from ..kits.node_cluster import NodeCluster, propose_all
 from ..kits.turns import turn
 
 
@@ -44,7 +44,7 @@ class TimeSliceTests(SynchronousTestCase):
                 cluster = NodeCluster(self)
                 turns = WorkPerTurn(cluster.clock, seconds, count)
                 cluster.make_machine = lambda turns=turns: MemStateMachine({}, turns.work)  # type: ignore[misc]
-                waiting = cluster.bootstrap(1).propose_many([bytes(size)] * count)
+                waiting = propose_all(cluster.bootstrap(1), [bytes(size)] * count)
                 turns.turn()
                 cluster.result(waiting)
                 self.assertEqual(turns.done.total(), count)
@@ -53,7 +53,7 @@ class TimeSliceTests(SynchronousTestCase):
     def test_log_is_read_once_for_many_time_slices(self) -> None:
         """A node that replays slow commands at startup must not read the uncached entries again for each slice."""
         cluster = NodeCluster(self, _log_cache_bytes=0, digest_interval=0)
-        cluster.result(cluster.bootstrap(1).propose_many([None] * 100))
+        cluster.result(propose_all(cluster.bootstrap(1), [None] * 100))
         cluster.crash(1)
         turns = WorkPerTurn(cluster.clock, 0.01, 100)
         read, reads = MemLogStore.read, []

@@ -25,7 +25,7 @@ from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import LogId, LogWrite
 from zlayer_consensus.storage import MemLogStore, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster, envelope_from, parts
+from ..kits.node_cluster import NodeCluster, envelope_from, parts, propose_all
 from ._helpers import OPERATIONS_WITH_TIMEOUT
 
 BROKEN = StorageFailed("write", "the log", "input/output error")
@@ -355,7 +355,7 @@ class StopTests(SynchronousTestCase):
         appended = node.propose(["set", "a", 1], timeout=600.0, retry=False)
         self.cluster.clock.advance(0)
         waiting = node.wait.applied_index_at_least(1000)
-        many = node.propose_many([["set", "b", 1], ["set", "c", 1]])
+        many = propose_all(node, [["set", "b", 1], ["set", "c", 1]])
         fresh = node.propose(["set", "b", 1], retry=False)
         self.cluster.result(node.shutdown())
         self.failureResultOf(appended, OutcomeUnknown)
@@ -383,10 +383,7 @@ class StopTests(SynchronousTestCase):
         self.failureResultOf(node.read_state(lambda machine: None, stale=True), NodeStopped)
         for name, operation in OPERATIONS.items():
             with self.subTest(name):
-                if name == "propose_many":
-                    self.assertEqual({NodeStopped}, {type(each) for each in self.successResultOf(operation(node))})
-                else:
-                    self.failureResultOf(operation(node), NodeStopped)
+                self.failureResultOf(operation(node), NodeStopped)
 
     def test_unstarted_node_refuses_operations(self) -> None:
         node = self.cluster.bootstrap(1)

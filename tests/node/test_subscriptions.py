@@ -20,7 +20,7 @@ from zlayer_consensus import (
 )
 from zlayer_consensus.storage import IRestoresInPlace
 
-from ..kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, failing_tasks, parts
+from ..kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, failing_tasks, parts, propose_all
 
 
 def changes_at(node: ConsensusNode) -> list[Change]:
@@ -35,7 +35,7 @@ class ReactingTestCase(NodeTestCase):
     def write_and_snapshot_without(self, node: ConsensusNode) -> int:
         """Set ``n`` to 3 while a node is cut off, so that it needs a snapshot; return the snapshot's index."""
         self.cluster.isolate(node)
-        self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 3))
+        self.cluster.result(propose_all(self.leader, [["add", "n", 1]] * 3))
         self.cluster.result(self.leader.snapshot())
         self.cluster.run(1.0)
         self.cluster.network.heal()
@@ -55,8 +55,8 @@ class ReactingTestCase(NodeTestCase):
 class SubscriptionTests(ReactingTestCase):
     def test_subscribers_on_every_node_get_applied_commands_in_log_order(self) -> None:
         seen = [changes_at(node) for node in self.cluster.nodes.values()]
-        first = self.leader.metrics().last.index + 1
-        self.cluster.result(self.follower.propose_many([["add", "n", 2], ["fail", "no"], ["add", "n", 3]]))
+        first = self.leader.metrics().last.index + 2  # after the session
+        self.cluster.result(propose_all(self.follower, [["add", "n", 2], ["fail", "no"], ["add", "n", 3]]))
         self.cluster.settle()
         for changes in seen:
             refused = changes[1]
@@ -132,7 +132,7 @@ class SubscriptionTests(ReactingTestCase):
 
         self.leader.on_state_change(faulty)
         changes = changes_at(self.leader)
-        self.assertEqual(self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 6)), [1, 2, 3, 4, 5, 6])
+        self.assertEqual(self.cluster.result(propose_all(self.leader, [["add", "n", 1]] * 6)), [1, 2, 3, 4, 5, 6])
         self.assertEqual(len(changes), 6)
         self.assertEqual(len(self.flushLoggedErrors(SystemExit)), 1, "once, and not for each entry")
         self.assertEqual(failing_tasks(self.leader), {f"calling {faulty.__qualname__}": "SystemExit: odd"})
@@ -143,7 +143,7 @@ class SubscriptionTests(ReactingTestCase):
         changes: list[Change] = []
         self.leader.on_state_change(lambda _: unsubscribe())
         unsubscribe = self.leader.on_state_change(changes.append)
-        self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 2))
+        self.cluster.result(propose_all(self.leader, [["add", "n", 1]] * 2))
         self.assertEqual(changes, [])
 
     def test_shutdown_from_a_subscriber_stops_node_cleanly_and_ends_notifications(self) -> None:
@@ -151,7 +151,7 @@ class SubscriptionTests(ReactingTestCase):
         node = cluster.bootstrap(1)
         changes = changes_at(node)
         node.on_state_change(lambda _: node.shutdown())
-        cluster.result(node.propose_many([["add", "n", 1]] * 3))
+        cluster.result(propose_all(node, [["add", "n", 1]] * 3))
         self.assertEqual((len(changes), cluster.result(node.when_stopped())), (1, None))
 
     def test_shutdown_from_a_subscriber_during_start_stops_node_cleanly(self) -> None:

@@ -25,7 +25,7 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.storage import ApplyContext, IStateMachine
 
-from ..kits.node_cluster import log_lines, problems_of
+from ..kits.node_cluster import log_lines, problems_of, propose_all
 from ._helpers import UpgradeTestCase
 
 OPERATIONS = {"add": 1, "multiply": 2}
@@ -119,7 +119,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.run(5.0)
         leader = self.cluster.leader()
         self.assertEqual(leader.metrics().held_back_by, (3,))
-        self.assertEqual((leader.metrics().toolkit_level, leader.metrics().application_version), (3, 2))
+        self.assertEqual((leader.metrics().toolkit_level, leader.metrics().application_version), (4, 2))
         self.cluster.result(leader.remove_member(3))
         self.cluster.until(lambda: self.versions() == {2})
         self.assertEqual(leader.metrics().held_back_by, ())
@@ -434,7 +434,7 @@ class GuardTests(UpgradeTestCase):
         self.cluster.until(lambda: self.versions() == {2})
         self.cluster.settle()
         commands = [new["Reset"]("a"), new["Take"]("a", 6), new["Take"]("a", 6)]
-        self.assertEqual(result(nodes[2].propose_many(commands)), [True, True, False])
+        self.assertEqual(result(propose_all(nodes[2], commands)), [True, True, False])
         self.replace(3, new["limiter"])
         self.assertEqual([result(node.read_state(lambda limits: limits.refused)) for node in nodes.values()], [1] * 3)
         self.refusal(1, old["limiter"], VersionTooOld)

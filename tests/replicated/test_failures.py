@@ -17,7 +17,7 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
-from tests.kits.node_cluster import parts, problems_of
+from tests.kits.node_cluster import parts, problems_of, propose_all
 from zlayer_consensus.errors import MemberUnfit, StorageFailed
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
@@ -217,7 +217,7 @@ class FieldsTests(ClassTestCase):
 
     def test_failure_between_other_commands_of_a_batch_affects_only_itself(self) -> None:
         texts = ["a", "KeyError", "b", "refused", "c"]
-        outcomes = self.cluster.result(self.leader.propose_many([Methods.add(each) for each in texts]))
+        outcomes = self.cluster.result(propose_all(self.leader, [Methods.add(each) for each in texts]))
         self.assertEqual(
             [each if type(each) is int else type(each) for each in outcomes], [1, zc.CallFailed, 2, Full, 3]
         )

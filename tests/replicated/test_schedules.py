@@ -13,7 +13,7 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
-from tests.kits.node_cluster import START_OF_TIME, problems_of
+from tests.kits.node_cluster import START_OF_TIME, problems_of, propose_all
 from zlayer_consensus.testing import Cluster
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -235,7 +235,7 @@ def test_timer_is_cancelled_by_exactly_the_calls_that_are_equal_in_python() -> N
     with Cluster(Refunds, 1) as cluster:
         for one in values:
             calls = [Refunds.set_and_cancel(one, other) for other in values]
-            found = cluster.wait(cluster.node().propose_many(calls))
+            found = cluster.wait(propose_all(cluster.node(), calls))
             for other, is_cancelled in zip(values, found, strict=True):
                 assert is_cancelled == (one == other), (one, other)
         assert cluster.propose(Refunds.with_prices(Price(), Price(10.0, "another note")))

@@ -27,7 +27,7 @@ from tests.sqlite._cases import RELEASES
 from zlayer_consensus import blocking
 from zlayer_consensus.cli._demo._local_cluster import wait_for
 from zlayer_consensus.daemon._application import check_application
-from zlayer_consensus.sqlite import ReplicatedDatabase, _contents, _machine
+from zlayer_consensus.sqlite import ReplicatedDatabase, _contents
 from zlayer_consensus.testing import Cluster
 
 SCHEMA = """
@@ -143,8 +143,7 @@ class RestoreTests(FileTestCase):
         self.write(f"{SCHEMA} INSERT INTO users VALUES (1, 'ann'), (2, 'eve')")
         self.restore()
         config: Any = SimpleNamespace(consensus=zc.ConsensusConfig(), data_dir=str(self.root / "new" / "node-1"))
-        for module in (_contents, _machine):
-            self.patch(module, "LIBRARY_ID", 7)
+        self.patch(_contents, "LIBRARY_ID", 7)
         check_application(application, config, b"")
         self.enterContext(mock.patch.object(apsw, "connection_hooks", [with_constant_lower]))
         with self.assertRaisesRegex(zc.ConfigError, "index by_mail"):

@@ -343,6 +343,8 @@ class Model:
                 getattr(self, f"_{entry.call.name.lstrip('_')}")(entry, **entry.call.arguments)
             else:
                 self._time_out(entry.call, machine)
+            if not entry.is_last:
+                return ""
             _expect("the state", machine.read(lambda shop: shop.dump()), self._state)
             timers = len(self._timers) + len(self._alarms) + len(self._returned)
             _expect("the number of timers", machine.measure()[0], timers)

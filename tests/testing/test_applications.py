@@ -394,9 +394,9 @@ class LedgerTests(SynchronousTestCase):
 
     def test_reordering_proposals_of_one_node_is_a_violation(self) -> None:
         """Proposals made at the same node keep their order; those made at different nodes need not (H-88)."""
-        self.ledger.replies += [("one", 1, 10, "a"), ("two", 2, 8, "b"), ("one", 3, 11, "c")]
+        self.ledger.replies += [("one", 1, (10, 0), "a"), ("two", 2, (8, 0), "b"), ("one", 3, (11, 0), "c")]
         self.check(0)
-        self.ledger.replies.append(("one", 4, 9, "d"))
+        self.ledger.replies.append(("one", 4, (9, 0), "d"))
         self.assert_violated("proposal order", self.check, 0)
 
 

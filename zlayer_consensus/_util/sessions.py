@@ -13,10 +13,10 @@ from ..errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpire
 from .waiting import Event, Slots, Timing, wait
 
 _T = TypeVar("_T")
-_WINDOW: Final = 64
+WINDOW: Final = 64
 """Maximum span of sequence numbers from the oldest unfinished write to the newest. The cluster keeps this
 many replies. A write that falls out of the window is refused, and never applied twice."""
-_WRITES: Final = 8 * _WINDOW
+_WRITES: Final = 8 * WINDOW
 """How many writes have a number at a time."""
 _REGISTRATION_SECONDS: Final = 4.0
 """How long writes wait for the registration of another. Its caller may not be running: its event loop may have stopped,
@@ -34,7 +34,7 @@ class _Session:
 
     @property
     def is_full(self) -> bool:
-        return self.last + 1 - _WINDOW in self.unfinished
+        return self.last + 1 - WINDOW in self.unfinished
 
 
 class Sessions:

@@ -54,3 +54,5 @@ from ._evaluation._interfaces import PausingQuery as PausingQuery
 from ._evaluation._interfaces import ThreadedQuery as ThreadedQuery
 from ._evaluation._processor import EvaluatingProcessor as EvaluatingProcessor
 from ._state_machine._processor import StateMachineProcessor as StateMachineProcessor
+from ._evaluation._entry import decode_calls as decode_calls
+from ._evaluation._entry import MIGRATION_KINDS as MIGRATION_KINDS

@@ -30,6 +30,10 @@ class KeptReply(bytes):
     """The encoded outcome of a session's command. :func:`for_caller` decodes it."""
 
 
+class SharedReplies(list[bytes]):
+    """The encoded outcomes of the calls that share an entry, in their order."""
+
+
 def for_caller(index: int, value: Any, codec: Codec | None, wanted: Codec | None) -> Any:
     """Return the outcome of a command as its caller gets it.
 

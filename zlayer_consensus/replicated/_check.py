@@ -15,7 +15,16 @@ from .._encoding import cbor
 from .._encoding.method_calls import OWN_PREFIX, call_text, method_in
 from .._encoding.shapes import Shape, changes
 from ..errors import last_resort
-from ..node import ChangesDiffer, Evaluated, EvaluatedKind, describe, kept_result, next_checksum, read_sessions
+from ..node import (
+    MIGRATION_KINDS,
+    ChangesDiffer,
+    Evaluated,
+    EvaluatedKind,
+    describe,
+    kept_result,
+    next_checksum,
+    read_sessions,
+)
 from ..raft import Entry, EntryKind
 from ..storage import ApplyContext, IWorkingDirectory, SavedState
 from ._machine import ClassMachine
@@ -125,7 +134,7 @@ class StateCopy:
             if kind == EvaluatedKind.REPETITION or builds_on != self._checksum:
                 continue
             self._checksum = next_checksum(payload)
-            if kind >= EvaluatedKind.PART:
+            if kind in MIGRATION_KINDS:
                 parts[int.from_bytes(outcome) :] = [own]
                 own = b"".join(parts) if kind == EvaluatedKind.LAST_PART else b""
             if own:

@@ -31,6 +31,7 @@ from ._records import (
     Records,
     StoredCall,
     join_changes,
+    split_changes,
 )
 from ._running import Running, StoredCalls, ValueRefused
 from ._schedules import NEVER_MS, Schedule
@@ -73,6 +74,9 @@ class Workspace(Protocol):
         This is called whenever another release starts to lead, also without migrations, and at a cluster's start.
         Nothing needs to be kept, since the workspace is closed afterwards. An exception names its migration.
         """
+
+    def join(self, changes: list[bytes]) -> bytes:
+        """See :meth:`IDraft.join`."""
 
     def end_batch(self) -> None:
         """See :meth:`IDraft.end_batch`."""
@@ -214,7 +218,7 @@ class Draft:
             raise failure
         return Evaluation(error=error)
 
-    def migrate(self, context: ApplyContext, cluster_id: bytes) -> Evaluation:
+    def migrate(self, context: ApplyContext, cluster_id: bytes, log_index: int = 0) -> Evaluation:
         """See :meth:`IDraft.migrate`."""
         definition, known = self._definition, self._records.releases
         pending = definition.pending_migrations(known)
@@ -224,7 +228,7 @@ class Draft:
         calls.changed = {
             **{MIGRATION + name.encode(): definition.migration_hashes[name] for name in pending},
             key: number.to_bytes(4),
-            LEADING: Leading(number, context.index, cluster_id).encode(),
+            LEADING: Leading(number, log_index, cluster_id).encode(),
             CALLS: cbor.dumps(self._types.call_shapes),
             KEYS: cbor.dumps(self._types.key_shapes),
             **{FIELD + name.encode(): b"" for name in definition.cls._shape()},
@@ -244,6 +248,12 @@ class Draft:
         except BaseException as error:
             return self._failed(error)
         return Evaluation(changes=join_changes(calls.changed, data))
+
+    def join(self, changes: list[bytes]) -> bytes:
+        """See :meth:`IDraft.join`."""
+        parts = list(map(split_changes, changes))
+        records = {key: value for of_records, _ in parts for key, value in of_records}
+        return join_changes(records, self._workspace.join([data for _, data in parts if data]))
 
     def _renew_keys(self, calls: StoredCalls) -> None:
         """Give timers the keys by which this release finds them, where the parameters or their defaults differ."""

@@ -151,7 +151,7 @@ class Leading(NamedTuple):
     """The release whose code runs commands.
 
     :param number: its number.
-    :param since: the ``context.index`` at which it took over.
+    :param since: the index in the log at which it took over.
     :param cluster_id: the cluster in which it did. A restored cluster has another id.
     """
 

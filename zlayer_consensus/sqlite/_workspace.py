@@ -218,6 +218,10 @@ class DatabaseWorkspace:
             self._writer.control(f"ROLLBACK TO {_COMMAND}")
             self._end_command()
 
+    def join(self, changes: list[bytes]) -> bytes:
+        """See :meth:`Workspace.join`. Each command stays a section of its own."""
+        return b"".join(changes)
+
     def end_batch(self) -> None:
         """See :meth:`Workspace.end_batch`."""
         with suppress(Interrupted):

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any, ClassVar
 
 import attrs
@@ -49,7 +50,9 @@ from zlayer_consensus.node._forwarding._server import DuplicateFilter
 from zlayer_consensus.raft import AppendRequest, HardState, RunId
 from zlayer_consensus.storage import MemStateMachine
 
-from ...kits.node_cluster import NodeCluster, NodeTestCase, envelope_from, parts
+from ...kits.node_cluster import NodeCluster, NodeTestCase, envelope_from, parts, propose_all
+
+propose_once = partial(propose_all, retry=False)
 
 
 @implementer(IRaftService)
@@ -209,10 +212,10 @@ class ForwardingTests(NodeTestCase):
         self.cluster.result(first)
         _ = outcomes(self.cluster, proposed)
 
-    def test_propose_many_is_forwarded_in_order_in_one_batch(self) -> None:
+    def test_commands_of_one_turn_are_forwarded_in_order_in_one_batch(self) -> None:
         """Proposals from one reactor turn share a request (H-88)."""
         spy = self.watch()
-        results = self.cluster.result(self.follower.propose_many([["set", "x", n] for n in range(50)]))
+        results = self.cluster.result(propose_once(self.follower, [["set", "x", n] for n in range(50)]))
         self.assertEqual(results, [None, *range(49)])
         self.assertEqual(spy.sizes, [50])
 
@@ -226,7 +229,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(outcomes(self.cluster, waiting, 60.0), [None, *range(39)])
 
     def test_failed_proposal_does_not_affect_others_in_its_batch(self) -> None:
-        many = self.follower.propose_many([["set", "x", 1], ["fail", "why"], ["set", "x", 2]])
+        many = propose_once(self.follower, [["set", "x", 1], ["fail", "why"], ["set", "x", 2]])
         first, second, third = self.cluster.result(many)
         self.assertEqual((first, third), (None, 1))
         assert isinstance(second, DomainError)
@@ -236,7 +239,7 @@ class ForwardingTests(NodeTestCase):
         spy, node = self.watch(), self.follower
         limit = node._node.config.max_payload_bytes
         text = "x" * (limit // 3 - 100)
-        results = self.cluster.result(node.propose_many([["set", "x", text]] * 9))
+        results = self.cluster.result(propose_once(node, [["set", "x", text]] * 9))
         self.assertEqual(results, [None] + [text] * 8)
         self.assertEqual(spy.sizes, [3, 3, 3])
         self.assertLessEqual(max(spy.bytes), limit)
@@ -478,7 +481,7 @@ class ForwardingTests(NodeTestCase):
 
         self.patch(types, "decode_request", faulty_decode)
         first, second, third = self.cluster.result(
-            self.follower.propose_many([["set", "x", 1], ["set", "x", "bad"], ["set", "x", 2]])
+            propose_once(self.follower, [["set", "x", 1], ["set", "x", "bad"], ["set", "x", 2]])
         )
         self.assertEqual((first, third), (None, 1))
         assert isinstance(second, InvalidMessage)
@@ -497,9 +500,9 @@ class ForwardingTests(NodeTestCase):
         cluster.make_machine = lambda: MemStateMachine({}, big)
         cluster.bootstrap(1, 2, 3)
         follower = cluster.followers()[0]
-        found = cluster.result(follower.propose_many([1, 1, 1, 1]))
+        found = cluster.result(propose_once(follower, [1, 1, 1, 1]))
         resume = parts(follower).pauses.pause()  # as while it encodes its state
-        late = follower.propose_many([1, 1, 1, 1])
+        late = propose_once(follower, [1, 1, 1, 1])
         cluster.run(2)
         resume()
         self.assertTrue(found + cluster.result(late) == [str(n) * size for n in range(1, 9)], "a result is wrong")

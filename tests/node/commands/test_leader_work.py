@@ -18,7 +18,7 @@ from zlayer_consensus import (
 )
 from zlayer_consensus.errors import TransferInProgress
 
-from ...kits.node_cluster import NodeCluster, NodeTestCase, failing_tasks, log_lines, parts
+from ...kits.node_cluster import NodeCluster, NodeTestCase, failing_tasks, log_lines, parts, propose_all
 
 
 class Work:
@@ -68,7 +68,7 @@ class LeaderWorkLifecycleTests(LeaderWorkTestCase):
 
     def test_leader_work_starts_after_all_earlier_entries_are_applied(self) -> None:
         work = self.start_on_all_nodes()
-        self.cluster.result(self.leader.propose_many([["add", "n", 1]] * 3))
+        self.cluster.result(propose_all(self.leader, [["add", "n", 1]] * 3))
         self.assertEqual(self.follower.machine.state, {}, "the followers do not know of the commit yet")
         for node in self.cluster.followers():
             parts(node).applier.pause()

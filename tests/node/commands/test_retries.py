@@ -89,12 +89,12 @@ class RetryTests(ClassTestCase):
         self.restart(self.other.node_id)
         self.assertEqual(self.cluster.result(proposing), 1)
 
-    def test_more_commands_than_a_session_remembers_are_each_applied_once(self) -> None:
+    def test_many_commands_are_each_applied_once_and_in_order_although_the_leader_dies(self) -> None:
         last = self.other.metrics().last.index
         many = [self.follower.propose(Counter.add([1]), timeout=30) for _ in range(600)]
-        self.cluster.until(lambda: self.other.metrics().last.index > last + 10)
+        self.cluster.until(lambda: self.other.metrics().last.index > last + 1)
         self.kill(self.leader.node_id)
-        self.assertEqual(sorted(map(self.cluster.result, many)), list(range(1, 601)))
+        self.assertEqual(list(map(self.cluster.result, many)), list(range(1, 601)))
 
 
 class ExpiredSessionTests(ClassTestCase):

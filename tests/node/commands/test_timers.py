@@ -19,7 +19,7 @@ from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
 from zlayer_consensus.testing import StateMachineContract
 
 from ...kits.alarms import Alarms, next_alarm, ring, set_alarm
-from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts
+from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts, propose_all
 
 
 def function_machine(next_timer: Any = next_alarm, on_timer: Any = ring) -> MemStateMachine:
@@ -88,7 +88,7 @@ class TimerFiringTests(TimersTestCase):
     def test_due_timer_does_not_fire_if_next_command_clears_it(self) -> None:
         """Only a timer entry fires a timer, and the leader writes none for a timer that has been cleared."""
         leader = self.start_cluster()
-        self.cluster.result(leader.propose_many([["a", 0], ["a", None]]))
+        self.cluster.result(propose_all(leader, [["a", 0], ["a", None]]))
         self.cluster.run(1.0)
         self.assertEqual((self.fired[leader.node_id], timer_entries(leader)), ([], []))
 
@@ -104,7 +104,7 @@ class TimerFiringTests(TimersTestCase):
     def test_many_due_timers_fire_in_order_at_limited_rate(self) -> None:
         leader = self.start_cluster()
         self.cluster.network.default.delay = (0.0, 0.0)
-        self.cluster.result(leader.propose_many([[f"{n:02}", 100] for n in range(50)]))
+        self.cluster.result(propose_all(leader, [[f"{n:02}", 100] for n in range(50)]))
         self.until_none_left()
         self.assertEqual([each.result for each in self.fired[leader.node_id]], [f"{n:02}" for n in range(50)])
         times = timer_entries(leader)
@@ -218,7 +218,7 @@ class ApplicationMistakeTests(TimersTestCase):
     def test_backlog_of_due_timers_is_not_reported_as_stuck(self) -> None:
         self.patch(_timers, "_STUCK_AFTER", 10)
         lines, leader = log_lines(self), self.start_cluster()
-        self.cluster.result(leader.propose_many([[str(n), n] for n in range(30)]))
+        self.cluster.result(propose_all(leader, [[str(n), n] for n in range(30)]))
         self.until_none_left()
         self.assertEqual([line for line in lines if "is still due" in line], [])
 

@@ -10,7 +10,7 @@ from twisted.internet.defer import gatherResults
 
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, spend
-from tests.kits.node_cluster import START_OF_TIME, parts, problems_of
+from tests.kits.node_cluster import START_OF_TIME, parts, problems_of, propose_all
 from zlayer_consensus.errors import (
     DeadlineExceeded,
     OutOfSpace,
@@ -188,10 +188,10 @@ class FieldsTests(EvaluatorTestCase):
         self.assertEqual(RUNS, ["add"] * 3)
 
     def test_leader_evaluates_no_further_command_while_too_many_changes_are_pending(self) -> None:
-        self.chunk_sizes = ChunkSizes(batch_bytes=2500)
+        self.chunk_sizes = ChunkSizes(batch_bytes=1500)
         self.leader = self.start(self.kind, 1)
         let_through = self.hold_changes(self.leader.machine)
-        calls = self.leader.propose_many([Methods.add()] * 200)
+        calls = propose_all(self.leader, [Methods.add()] * 200)
         self.cluster.run(0.5)
         self.assertLess(len(RUNS), 100)
         let_through(200)
@@ -207,10 +207,12 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.error(self.leader.propose(Methods.slowly(2), session=session, sequence=1), SessionExpired)
         self.assert_value(101)
 
-    def test_context_has_the_wall_clock_and_an_index_that_rises_and_is_not_above_that_of_the_entry(self) -> None:
+    def test_context_has_the_wall_clock_and_an_index_for_each_call_of_a_shared_entry(self) -> None:
         calls = [self.leader.propose_with_index(Methods.where()) for _ in range(5)]
         applied = self.cluster.result(gatherResults(calls))
-        self.assertEqual([each.result[0] for each in applied], [each.index for each in applied])
+        first = applied[0].index
+        self.assertEqual([(each.result[0], each.index) for each in applied], [(first + n, first) for n in range(5)])
+        self.assertEqual(self.cluster.result(self.leader.propose_with_index(Methods.where())).result[0], first + 5)
         self.assertApproximates(applied[0].result[1], START_OF_TIME + self.cluster.clock.seconds(), 0.1)
 
     def test_slow_command_and_timer_succeed_once_without_an_election_and_do_not_delay_queries(self) -> None:
@@ -235,7 +237,7 @@ class FieldsTests(EvaluatorTestCase):
 
     def test_command_at_the_time_limit_fails_and_the_others_of_its_batch_take_effect_once(self) -> None:
         calls = [Methods.add(), Methods.slowly(inf), Methods.add()]
-        first, error, last = self.cluster.result(self.leader.propose_many(calls))
+        first, error, last = self.cluster.result(propose_all(self.leader, calls))
         assert isinstance(error, zc.CallFailed)
         self.assertEqual((first, error.exception, last), (1, "TimeoutError", 2))
         self.assertIn("method_timeout (5 s)", error.text)
@@ -255,7 +257,7 @@ class FieldsTests(EvaluatorTestCase):
         self.assert_value(101)
 
     def test_timer_whose_method_still_hangs_fails_once_and_runs_only_after_its_pause(self) -> None:
-        self.cluster.error(self.leader.propose(Methods.slowly(6, can_be_interrupted=False)), zc.CallFailed)
+        self.cluster.error(self.leader.propose(Methods.slowly(7, can_be_interrupted=False)), zc.CallFailed)
         self.propose(Methods.later(0))
         self.cluster.run(10, step=0.05)
         self.assertEqual((RUNS, self.leader.metrics().methods["slowly"].calls), (["slowly"], 2))

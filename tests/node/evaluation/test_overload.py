@@ -44,7 +44,8 @@ class OverloadTests(ClassTestCase):
         named: list[Deferred[str]] = [
             each.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__) for each in calls
         ]
-        return Counter(self.cluster.result(gatherResults(named)))
+        names = self.cluster.result(gatherResults(named))
+        return Counter(names)
 
     def overload(self, node: zc.ConsensusNode, **options: Any) -> None:
         """Propose commands of 0.2 s for 20 s, six times as many as the leader can run."""

@@ -10,7 +10,7 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, spend
-from tests.kits.node_cluster import parts, problems_of
+from tests.kits.node_cluster import parts, problems_of, propose_all
 from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, TransferFailed
 from zlayer_consensus.node import ChunkSizes
 from zlayer_consensus.sqlite import ReplicatedDatabase
@@ -251,7 +251,7 @@ class DeployTests(ReleaseTestCase):
         self.cluster.result(self.leader.add_learner(4, new.peer_address))
         self.cluster.settle()
         let_through = self.hold_changes(new.machine)
-        self.cluster.result(self.leader.propose_many([First.hold("A1")] * 1100))
+        self.cluster.result(propose_all(self.leader, [First.hold("A1")] * 1100))
         self.cluster.run(0.5)  # the leader asks for its status again
         self.cluster.result(self.leader.add_voter(4, new.peer_address))
         self.assert_leads_only_when_caught_up(new, let_through)
@@ -309,7 +309,7 @@ class LongMigrationTests(ReleaseTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.leader = self.start(First, 1, 2, 3)
-        self.cluster.result(self.leader.propose_many([First.hold(f"A{number}") for number in range(100)]))
+        self.cluster.result(propose_all(self.leader, [First.hold(f"A{number}") for number in range(100)]))
         self.one, self.other = self.follower_ids()
 
     def test_migration_has_no_time_limit_and_commands_wait_while_cluster_time_stands_still(self) -> None:

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 
 from zlayer_consensus.raft import HeartbeatRequest, ReadIndexRequest
 
-from ...kits.node_cluster import NodeTestCase
+from ...kits.node_cluster import NodeTestCase, propose_all
 
 
 class ReadinessTests(NodeTestCase):
@@ -21,7 +21,7 @@ class ReadinessTests(NodeTestCase):
         self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()))
 
     def fill(self, count: int = 200) -> None:
-        self.cluster.result(self.leader.propose_many([["set", str(n), "x" * 1000] for n in range(count)]))
+        self.cluster.result(propose_all(self.leader, [["set", str(n), "x" * 1000] for n in range(count)]))
 
     def test_node_without_cluster_is_not_ready(self) -> None:
         node = self.cluster.make(4)

@@ -17,7 +17,7 @@ from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.status import MembershipStatus
 from zlayer_consensus.storage import MemLogStore
 
-from ...kits.node_cluster import NodeTestCase, envelope_from, parts
+from ...kits.node_cluster import NodeTestCase, envelope_from, parts, propose_all
 from .._helpers import member_in
 
 
@@ -27,7 +27,7 @@ class MembershipTests(NodeTestCase):
         return self.cluster.make(node_id)
 
     def fill(self, count: int = 50) -> None:
-        self.cluster.result(self.leader.propose_many([["set", str(n), n] for n in range(count)]))
+        self.cluster.result(propose_all(self.leader, [["set", str(n), n] for n in range(count)]))
 
     def test_new_learner_gets_all_data_but_no_vote(self) -> None:
         """The blank node adopts the cluster on first contact, because the leader knows its incarnation."""

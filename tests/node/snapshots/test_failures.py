@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zlayer_consensus.errors import SnapshotFailed, StorageFailed
 from zlayer_consensus.storage import MemStateMachine
 
-from ...kits.node_cluster import ChunkedMachine, NodeCluster, apply, problems_of
+from ...kits.node_cluster import ChunkedMachine, NodeCluster, apply, problems_of, propose_all
 
 EVERY = 50
 
@@ -41,7 +41,7 @@ class UnserializableStateTests(SynchronousTestCase):
         self.cluster.settle()
 
     def write(self, count: int) -> None:
-        self.cluster.result(self.cluster.leader().propose_many([["set", "a", n] for n in range(count)]))
+        self.cluster.result(propose_all(self.cluster.leader(), [["set", "a", n] for n in range(count)]))
         self.cluster.settle()
 
     def test_nodes_keep_running_and_report_why_snapshot_failed(self) -> None:

@@ -28,7 +28,7 @@ from zlayer_consensus.storage import (
 )
 from zlayer_consensus.storage._snapshots.format import frame
 
-from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts
+from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts, propose_all
 
 
 class SnapshotTests(NodeTestCase):
@@ -42,7 +42,7 @@ class SnapshotTests(NodeTestCase):
         leader = self.cluster.leader()
         for first in range(start, start + count, 50):
             requests = [["set", str(n), "x" * 50] for n in range(first, min(first + 50, start + count))]
-            self.cluster.result(leader.propose_many(requests))
+            self.cluster.result(propose_all(leader, requests))
 
     def test_snapshots_are_taken_by_policy_and_the_log_is_purged(self) -> None:
         self.fill()
@@ -56,13 +56,13 @@ class SnapshotTests(NodeTestCase):
     def test_snapshot_is_taken_when_log_reaches_byte_limit(self) -> None:
         cluster = NodeCluster(self, snapshot_bytes_since_last=5000)
         leader = cluster.bootstrap(1)
-        cluster.result(leader.propose_many([["set", str(n), "x" * 500] for n in range(11)]))
+        cluster.result(propose_all(leader, [["set", str(n), "x" * 500] for n in range(11)]))
         cluster.result(leader.wait.metrics(lambda m: m.snapshot is not None and m.snapshot.index >= 10, timeout=1.0))
 
     def test_snapshots_are_taken_only_on_request_if_snapshot_policy_is_never(self) -> None:
         cluster = NodeCluster(self, snapshot_policy="never", snapshot_logs_since_last=1)
         leader = cluster.bootstrap(1)
-        cluster.result(leader.propose_many([["time"]] * 20))
+        cluster.result(propose_all(leader, [["time"]] * 20))
         self.assertIsNone(leader.metrics().snapshot)
         cluster.result(leader.snapshot())
         self.assertEqual(leader.metrics().snapshot, LogPosition(1, leader.metrics().last_applied))
@@ -190,7 +190,7 @@ class SnapshotTests(NodeTestCase):
         self.cluster.clock.advance(0)
         new = self.cluster.leader(others)
         requests = [["set", str(n), "x" * 50] for n in range(300)]
-        self.cluster.result(new.propose_many(requests))
+        self.cluster.result(propose_all(new, requests))
         self.cluster.network.heal()
         error = self.cluster.error(waiting, ConsensusError)
         self.assertEqual(error.code, "outcome_unknown")
@@ -214,7 +214,7 @@ class SnapshotTests(NodeTestCase):
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(Machine())
         leader = cluster.bootstrap(1)
-        cluster.result(leader.propose_many([["set", "a", 1], ["set", "b", 1]]))
+        cluster.result(propose_all(leader, [["set", "a", 1], ["set", "b", 1]]))
         taken = leader.snapshot()
         for number in (1, 2):
             cluster.until(lambda number=number: len(waits) == number)  # type: ignore[misc]

@@ -13,7 +13,7 @@ from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.status import LogPosition
 
-from ...kits.node_cluster import ChunkedMachine, DiskCluster, parts
+from ...kits.node_cluster import ChunkedMachine, DiskCluster, parts, propose_all
 
 IDS = (1, 2, 3)
 PART = 2000
@@ -78,7 +78,7 @@ class TransferCase(SynchronousTestCase):
     def fill(self, count: int = 200) -> None:
         for first in range(0, count, 50):
             requests = [["set", str(number), VALUE] for number in range(first, first + 50)]
-            self.cluster.result(self.cluster.leader([1, 2, 3]).propose_many(requests))
+            self.cluster.result(propose_all(self.cluster.leader([1, 2, 3]), requests))
 
     def snapshot_and_purge(self, node: ConsensusNode) -> None:
         """Take a snapshot, and purge the log before it."""

@@ -16,7 +16,7 @@ from zlayer_consensus.status import DigestStatus
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 from zlayer_consensus.testing import Cluster
 
-from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts
+from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts, propose_all
 from ...kits.slow_states import SlowMachine, run_by_turns
 from .._helpers import UpgradeTestCase
 
@@ -350,7 +350,7 @@ class UpgradeTests(UpgradeTestCase):
         for interval in (10, 0):
             config = ConsensusConfig(digest_interval=interval, snapshot_policy="never")
             with Cluster(FIRST, 1, config=config) as cluster:
-                cluster.wait(cluster.node().propose_many([1] * 1000))
+                cluster.wait(propose_all(cluster.node(), [1] * 1000))
                 with self.assertRaises(KeyError):
                     cluster.restart(1, function_application(Count(), fail_late, version=2))
                     cluster.advance(10)

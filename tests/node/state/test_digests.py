@@ -27,6 +27,7 @@ from ...kits.node_cluster import (
     failing_tasks,
     log_lines,
     parts,
+    propose_all,
 )
 
 
@@ -144,7 +145,7 @@ class DigestCase(NodeTestCase):
         return [line for line in self.lines if line.startswith("critical ")]
 
     def work(self, count: int = 70, node: ConsensusNode | None = None) -> None:
-        self.cluster.result((node or self.leader).propose_many([1] * count))
+        self.cluster.result(propose_all((node or self.leader), [1] * count))
         self.cluster.run(1.0)
 
     def compare(self) -> None:
@@ -343,7 +344,7 @@ class AfterTruncationTests(DigestCase):
         """Let it return after the others have run these triggers, and expect its state to be compared."""
         node_id = self.leader.node_id
         self.cluster.isolate(self.leader)
-        lost = self.leader.propose_many([1] * 100)
+        lost = propose_all(self.leader, [1] * 100, retry=False)
         self.cluster.run(0.1)
         self.cluster.stop(node_id)
         self.cluster.result(lost)
@@ -450,7 +451,7 @@ class DigestSupportTests(DigestCase):
         cluster.network.watch = self.record_request
         cluster.make_machine = lambda: MemStateMachine(ChunkedMachine())
         leader = cluster.bootstrap(1, 2, 3)
-        cluster.result(leader.propose_many([["time"]] * 70))
+        cluster.result(propose_all(leader, [["time"]] * 70))
         cluster.run(25.0)
         self.assertEqual(self.asked, [])
         self.assertIsNone(leader.metrics().digest)
@@ -510,7 +511,7 @@ class DigestSupportTests(DigestCase):
         cluster.make_machine = lambda: MemStateMachine(Sum())
         cluster.network.watch = self.record_request
         leader = cluster.bootstrap(1, 2, 3)
-        cluster.result(leader.propose_many([1] * 70))
+        cluster.result(propose_all(leader, [1] * 70))
         cluster.run(25.0)
         self.assertEqual(self.asked, [])
         self.assertEqual(leader.metrics().digest.index, 0)  # type: ignore[union-attr]

@@ -13,7 +13,7 @@ from zlayer_consensus.node._snapshots import _builder
 from zlayer_consensus.status import LogPosition
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 
-from ...kits.node_cluster import NodeCluster, apply, log_lines, parts
+from ...kits.node_cluster import NodeCluster, apply, log_lines, parts, propose_all
 from ...kits.slow_states import SlowMachine, run_by_turns
 
 
@@ -28,7 +28,7 @@ class PauseTests(SynchronousTestCase):
         return self.leader
 
     def write(self, count: int, value: Any = 0) -> None:
-        self.cluster.result(self.leader.propose_many([["set", "b", value]] * count))
+        self.cluster.result(propose_all(self.leader, [["set", "b", value]] * count))
 
     def test_heartbeats_and_replication_continue_during_slow_snapshot(self) -> None:
         """The snapshot takes longer than an election timeout, and has the state from when it started."""

@@ -13,7 +13,7 @@ from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, StorageCorrup
 from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.storage import IRestoresInPlace, ISnapshotReader, IStopsIfDiverged, MemStateMachine
 
-from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts
+from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts, propose_all
 
 
 @implementer(IStopsIfDiverged, IRestoresInPlace)
@@ -41,7 +41,9 @@ class RestoreInPlaceTests(NodeTestCase):
         self.cluster.result(self.leader.propose(["set", "old", 1]))
         self.cluster.settle()
         self.cluster.isolate(self.node)
-        self.cluster.result(self.leader.propose_many([["set", str(number), "x" * 50] for number in range(300)]))
+        self.cluster.result(
+            propose_all(self.leader, [["set", str(number), "x" * 50] for number in range(300)], retry=False)
+        )
         self.held: list[tuple[Any, Deferred[bytes | None]]] = []
         store = self.node._runtime.store
         self.plain = store.reader

@@ -6,7 +6,7 @@ from typing import Any
 
 from ..._encoding.method_calls import OWN_PREFIX, method_in, without_types
 from ...errors import CallFailed, StorageError, for_python
-from ...node import Evaluated, EvaluatedKind, application_of, open_reply, shapes_in
+from ...node import MIGRATION_KINDS, Evaluated, EvaluatedKind, application_of, decode_calls, open_reply, shapes_in
 from ...storage import any_membership
 from .._output import amount, plain
 from ._directory import DataDirectory
@@ -36,20 +36,30 @@ class EvaluatedEntries:
         self._parts: list[bytes] = []
 
     def show(self, payload: bytes, with_data: bool) -> tuple[dict[str, Any], list[str]]:
-        """Return the JSON fields of a payload, and its text: one line, and then one for each change.
+        """Return the JSON fields of a payload, and its text: one line, then any for shared calls and changes.
 
         :param with_data: whether to show the call and its outcome.
         :raises Exception: if it cannot be decoded.
         """
         kind, _, call, outcome, changes = Evaluated.decode(payload)
         fields: dict[str, Any] = {"evaluated": EvaluatedKind(kind).name.lower(), "change_bytes": len(changes)}
-        if kind >= EvaluatedKind.PART:
+        others: list[str] = []
+        if kind in MIGRATION_KINDS:
             number, names = int.from_bytes(outcome), call.decode()
             fields |= {"part": number + 1, "migrations": names.split(", ") if names else []}
             which = "last part" if kind == EvaluatedKind.LAST_PART else "part"
             line = f"MIGRATION {names}" if names else "RELEASE"
             line += "" if kind == EvaluatedKind.LAST_PART and not number else f", {which} {number + 1}"
             changes = self._join(number, changes, kind == EvaluatedKind.LAST_PART) if self._with_changes else b""
+        elif kind == EvaluatedKind.CALLS:
+            calls = decode_calls(call)
+            line = f"{len(calls)} CALLS"
+            if with_data:
+                shown = [(session, sequence, *_call(each, outcome)) for session, sequence, each, outcome in calls]
+                fields["calls"] = [
+                    {"session": session, "sequence": sequence} | each for session, sequence, each, _ in shown
+                ]
+                others = [text for _, _, _, text in shown]
         else:
             line = "" if kind == EvaluatedKind.CALL else EvaluatedKind(kind).name
             if with_data:
@@ -57,7 +67,7 @@ class EvaluatedEntries:
                 fields, line = fields | of_call, f"{line} {text}".lstrip()
         if self._with_changes:
             fields["changes"] = self._describe(changes) if changes else []
-        return fields, [line, *fields.get("changes", ())]
+        return fields, [line, *others, *fields.get("changes", ())]
 
     def _join(self, number: int, changes: bytes, is_last: bool) -> bytes:
         """Keep a part; return the changes of all if it is the last one, and the others were shown before."""

@@ -91,7 +91,7 @@ class Payloads:
             return {}, ""
         if entry.kind == EntryKind.CONFIG and self._reads_own:
             return _shown(payload, Membership.decode, plain_membership, describe_membership, "config")
-        if entry.kind == EntryKind.SESSION and self._reads_own:
+        if entry.kind == EntryKind.SESSION and self._reads_own and not entry.session:
             return _shown(payload, _session, dict, _describe_session, "session_settings")
         if not payload or (entry.kind == EntryKind.NOOP and not any(payload)):  # `doctor` writes such entries
             return {}, ""
@@ -169,8 +169,8 @@ def _cut(text: str) -> str:
 
 
 def _session(payload: bytes) -> dict[str, int | str]:
-    settings, owner = decode_registration(payload)
-    return settings._asdict() | ({"owner": owner} if owner else {})
+    settings, owner, is_ordered = decode_registration(payload)
+    return settings._asdict() | ({"owner": owner} if owner else {}) | ({"ordered": True} if is_ordered else {})
 
 
 def _describe_session(settings: Mapping[str, int | str]) -> str:

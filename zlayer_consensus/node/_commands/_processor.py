@@ -25,15 +25,16 @@ class Outcome(NamedTuple):
     """What has come of applying an entry.
 
     :param has_changed: whether it may have changed the machine's state.
-    :param change: for the subscribers, if there are any.
+    :param changes: for the subscribers, if there are any.
     :param command: of a ``COMMAND`` entry, as it was proposed.
-    :param value, codec: for the caller of that command; see :func:`~.._replies.for_caller`.
+    :param value, codec: for the caller of that command; see :func:`~.._replies.for_caller`. A :class:`SharedReplies`
+        has a value for each of the calls that share the entry.
     :param seconds: how long it took.
     """
 
     entry: Entry
     has_changed: bool = False
-    change: Change | None = None
+    changes: Sequence[Change] = ()
     command: bytes = b""
     value: Any = None
     codec: Codec | None = None

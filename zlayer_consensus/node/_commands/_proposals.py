@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from ...errors import NodeStopped, Overloaded, ProposalTooLarge
+from ...errors import NodeStopped, OutOfOrder, Overloaded, ProposalTooLarge
 from ...raft import EntryKind, NewEntry, RaftCore, Role
 from .._context import NodeContext, Part
 from .._deadlines import Deadlines
@@ -42,25 +42,42 @@ class Proposals(Part):
         self._newest: Proposal | None = None
         """The last proposal of the latest batch."""
         self.counts = ProposalCounts()
+        self._arrived: dict[int, int] = {}
+        """By ordered session, the highest call that was passed to the processor in the term ``_arrived_in``."""
+        self._arrived_in = 0
 
     def submit(self, entry: NewEntry, timeout: float | None) -> Proposal:
         """Queue a proposal. The caller has checked the timeout and the command, and may still set its attributes.
 
         :raises ConsensusError: if the proposal is refused at once.
         """
-        config, counts, size = self._config, self.counts, len(entry.payload)
+        self.check_limits(len(entry.payload))
+        seconds = timeout or self._config.effective_proposal_timeout
+        proposal = Proposal(entry, seconds, self._clock.seconds(), self.counts)
+        self._deadlines.add(proposal, timeout is None)
+        self.add(proposal)
+        return proposal
+
+    def check_limits(self, size: int, calls: int = 0, call_bytes: int = 0) -> None:
+        """Check that the node has room for another proposal of this size.
+
+        :param calls, call_bytes: the ordered calls that have not ended. Between two attempts they have no proposal.
+        :raises ProposalTooLarge, Overloaded: if it has not.
+        """
+        config, counts = self._config, self.counts
         if size > config.max_proposal_bytes:
             raise ProposalTooLarge(size, config.max_proposal_bytes)
-        if counts.pending >= config.max_pending_proposals:
+        if max(counts.pending, calls) >= config.max_pending_proposals:
             raise Overloaded("proposals", config.max_pending_proposals)
-        if counts.pending_bytes + size > self._space.most_pending:
+        if max(counts.pending_bytes, call_bytes) + size > self._space.most_pending:
             raise Overloaded("proposal bytes", self._space.most_pending)
-        proposal = Proposal(entry, timeout or config.effective_proposal_timeout, self._clock.seconds(), counts)
-        proposal.unchecked = self._core.role is not Role.LEADER and entry.kind == EntryKind.COMMAND
-        self._deadlines.add(proposal, timeout is None)
+
+    def add(self, proposal: Proposal) -> None:
+        """Queue a proposal whose limits and deadline the caller has seen to."""
+        if self._core.role is not Role.LEADER and proposal.entry.kind == EntryKind.COMMAND:
+            proposal.unchecked = True
         self._queue.append(proposal)
-        self._timer.queued(len(self._queue) + self._forwards.queued, counts.pending)
-        return proposal
+        self._timer.queued(len(self._queue) + self._forwards.queued, self.counts.pending)
 
     def flush_soon(self) -> None:
         """Pass the next batch on in the next reactor turn, without waiting for more proposals."""
@@ -74,6 +91,7 @@ class Proposals(Part):
             self._queue.extendleft(reversed(self._forwards.take_back()))
         else:
             self._queue.extendleft(reversed(self._processor.take_back()))
+            self._arrived.clear()  # some of those calls are about to be refused for now
         # Callers may do anything when they see a refusal, so they see it only after the batch has left.
         refusal = self._space.refusal()
         refused = [] if refusal is None else [(proposal, refusal) for proposal in self._take_all_but_freeing()]
@@ -112,10 +130,30 @@ class Proposals(Part):
         self._newest = batch[-1]
         self._newest.on_release = self._timer.batch_ended
         self._timer.batch_started(self.counts.pending)
-        if self._core.takes_proposals:
-            self._processor.append(batch)
-        else:
+        if not self._core.takes_proposals:
             self._forwards.add(batch)
+            return
+        batch, early = self._in_order(batch)
+        self._processor.append(batch)
+        for proposal in early:
+            proposal.fail(OutOfOrder(proposal.entry.session, proposal.entry.sequence))
+
+    def _in_order(self, batch: list[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
+        """Separate the ordered calls whose predecessor has not arrived in this term. They would overtake it."""
+        if self._arrived_in != self._core.term:
+            self._arrived_in, self._arrived = self._core.term, {}
+        arrived, accepted, early = self._arrived, list[Proposal](), list[Proposal]()
+        for proposal in batch:
+            if proposal.previous is not None:
+                _, _, session, sequence, _ = proposal.entry
+                highest = arrived.get(session, 0)
+                if proposal.previous > highest:
+                    early.append(proposal)
+                    continue
+                if sequence > highest:
+                    arrived[session] = sequence
+            accepted.append(proposal)
+        return accepted, early
 
     def stop(self) -> None:
         """Fail the queued proposals, which have done nothing."""

@@ -19,16 +19,16 @@ from .._commands._processor import Outcome
 from .._context import NodeContext, Part
 from .._parts import Parts
 from .._problems import Found
-from .._replies import KeptReply, open_reply
+from .._replies import KeptReply, SharedReplies, open_reply
 from .._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
-from ._entry import Evaluated, EvaluatedKind, next_checksum
+from ._entry import MIGRATION_KINDS, Evaluated, EvaluatedKind, SharedCall, decode_calls, next_checksum
 from ._interfaces import ChangesDiffer, IEvaluatingMachine
 from ._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY
 
 DECODED_PER_TURN: Final = 32 << 10
 """A batch ends when a check or a subscriber needs this many bytes decoded in the event loop."""
 _MAX_BATCH: Final = 256
-"""The most entries whose changes are applied together. Their callers get their results in one turn of the loop."""
+"""A batch ends when it has so many calls. Their callers get their results in one turn of the loop."""
 _CLOCK_SECONDS: Final = 60.0
 """So far may the wall clocks of the members be apart."""
 _VOID_SECONDS: Final = 3600.0
@@ -43,8 +43,7 @@ class _Step(NamedTuple):
 
     entry: Entry
     elapsed_ms: int
-    session: int
-    sequence: int
+    calls: list[SharedCall]
     evaluated: Evaluated
     checksum: int | None
 
@@ -114,17 +113,23 @@ class ChangeApplier(Part):
         checksum, has_subscribers = self._state.sessions.checksum, bool(self._subscribers)
         steps: list[_Step] = []
         changes: list[bytes] = []
-        decoded = 0
+        decoded = count = 0
         for entry in entries:
-            if entry.kind != EntryKind.COMMAND or decoded >= DECODED_PER_TURN:
+            if entry.kind != EntryKind.COMMAND or decoded >= DECODED_PER_TURN or count >= _MAX_BATCH:
                 break
             _, elapsed_ms, session, sequence, payload = entry.command()
             try:
                 evaluated = Evaluated.decode(payload)
+                is_shared = evaluated.kind == EvaluatedKind.CALLS
+                calls = (
+                    decode_calls(evaluated.call)
+                    if is_shared
+                    else [(session, sequence, evaluated.call, evaluated.outcome)]
+                )
             except ValueError as error:
                 text = f"entry {entry.index} cannot be applied: {error}; {last_resort(entry.index)}"
                 raise InvariantBroken(text) from None
-            is_part = evaluated.kind >= EvaluatedKind.PART
+            is_part = evaluated.kind in MIGRATION_KINDS
             if is_part and steps:
                 break
             is_valid = evaluated.kind != EvaluatedKind.REPETITION and evaluated.builds_on == checksum  # rule 7
@@ -132,10 +137,11 @@ class ChangeApplier(Part):
                 checksum = next_checksum(payload)
                 if own := self._join(evaluated) if is_part else evaluated.changes:
                     changes.append(own)
-            steps.append(_Step(entry, elapsed_ms, session, sequence, evaluated, checksum if is_valid else None))
+            steps.append(_Step(entry, elapsed_ms, calls, evaluated, checksum if is_valid else None))
             if is_part:
                 break
             self.parts.clear()
+            count += len(calls)
             decoded += has_subscribers * (len(evaluated.call) + len(evaluated.outcome))
         return steps, changes
 
@@ -155,37 +161,40 @@ class ChangeApplier(Part):
     def _outcomes(self, steps: list[_Step], started: float) -> Iterable[Outcome]:
         seconds = (self._clock.seconds() - started) / len(steps)
         for step in steps:
-            value, change = self._finish(step)
+            value, published = self._finish(step)
             kind, _, call, _, changes = step.evaluated
             has_changed = step.checksum is not None and bool(changes) and kind != EvaluatedKind.PART
-            yield Outcome(step.entry, has_changed, change, call, value, None, seconds)
+            yield Outcome(step.entry, has_changed, published, call, value, None, seconds)
 
-    def _finish(self, step: _Step) -> tuple[object, Change | None]:
-        """Record an entry whose changes are visible; return the outcome for its caller, and what subscribers get."""
-        entry, elapsed_ms, session, sequence, (kind, _, call, outcome, _), checksum = step
-        sessions, elapsed_ms = self._state.sessions, max(elapsed_ms, self._state.elapsed_ms)
+    def _finish(self, step: _Step) -> tuple[object, Sequence[Change]]:
+        """Record an entry whose changes are visible; return the outcome for its callers, and what subscribers get."""
+        entry, elapsed_ms, calls, evaluated, checksum = step
+        kind, sessions, elapsed_ms = evaluated.kind, self._state.sessions, max(elapsed_ms, self._state.elapsed_ms)
         if kind == EvaluatedKind.REPETITION:
+            [(session, sequence, call, _)] = calls
             known = sessions.look_up(session, sequence, elapsed_ms, call)
             # It can still be new to its session, if the call that it repeats has done nothing.
-            return KeptReply(known) if isinstance(known, bytes) else known or self._book.not_leader(), None
+            return KeptReply(known) if isinstance(known, bytes) else known or self._book.not_leader(), ()
         if checksum is None:
             text = f"has skipped entry {entry.index}, which the leader had evaluated on another state"
             self._problems.report(Found(VOID_ENTRY, text), _VOID_SECONDS)
             self._voided()
-            return self._book.not_leader(), None
+            return self._book.not_leader(), ()
         sessions.checksum = checksum
-        if kind >= EvaluatedKind.PART:
-            return None, SnapshotRestored(entry.index) if kind == EvaluatedKind.LAST_PART else None
-        if session:
-            sessions.record(session, sequence, elapsed_ms, call, entry.index, outcome)
-        result, refusal = open_reply(outcome)
-        error = None if refusal is None else _failure_or(refusal)
-        self._counts.applied(method_in(call), error, entry.index)
-        if not self._subscribers:
-            return KeptReply(outcome), None
-        error = self._types.own_refusal(error) if isinstance(error, DomainError) else error
-        applied = CommandApplied(entry.index, *self._machine.decode_logged(call, result), error)
-        return KeptReply(outcome), applied if kind == EvaluatedKind.CALL else TimerFired(entry.index, [applied])
+        if kind in MIGRATION_KINDS:
+            return None, [SnapshotRestored(entry.index)] if kind == EvaluatedKind.LAST_PART else ()
+        sessions.surplus += len(calls) - 1
+        sessions.record(calls, elapsed_ms, entry.index)
+        published: list[Change] = []
+        for _, _, call, outcome in calls:
+            result, refusal = open_reply(outcome)
+            error = None if refusal is None else _failure_or(refusal)
+            self._counts.applied(method_in(call), error, entry.index)
+            if self._subscribers:
+                error = self._types.own_refusal(error) if isinstance(error, DomainError) else error
+                applied = CommandApplied(entry.index, *self._machine.decode_logged(call, result), error)
+                published.append(TimerFired(entry.index, [applied]) if kind == EvaluatedKind.TIMER else applied)
+        return SharedReplies([each[3] for each in calls]) if len(calls) > 1 else KeptReply(evaluated.outcome), published
 
     def _find_problems(self, _status: Status) -> Iterator[Found]:
         for kind, method, count, error in self._machine.failing_calls():

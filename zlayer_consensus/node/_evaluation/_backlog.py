@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
+from itertools import chain
 from statistics import median
 from typing import Final
 
@@ -60,23 +61,31 @@ class Backlog(Part):
     def _refuse_late(self) -> None:
         now, costs, running = self._clock.seconds(), self._costs, list(self._running())
         done_at = now + sum(costs.get(method_in(each.entry.payload), 0) for each in running)
-        known = {(each.entry.session, each.entry.sequence) for each in running}
-        waiting, self.queue, late = self.queue, deque(), list[Proposal]()
-        for proposal in waiting:
-            new = proposal.entry
-            method, key = method_in(new.payload), (new.session, new.sequence)
-            if not proposal.called and not (new.session and key in known) and self._is_new(new):
-                share = _ON_ARRIVAL if proposal.submitted_at > self._examined_at else _LATER
-                end, is_own = done_at + costs.get(method, 0), method.startswith(OWN_PREFIX)
-                if end > proposal.submitted_at + share * proposal.timeout and self.queue and not is_own:
-                    late.append(proposal)
-                    continue
-                done_at = end
-                known.add(key)
-            self.queue.append(proposal)
+        # A repetition costs nothing. It goes right behind its original, or to the front if that has left the queue.
+        front, late = list[Proposal](), list[Proposal]()
+        places: dict[object, list[Proposal]] = dict.fromkeys(map(_key, running), front)
+        kept = [front]
+        for proposal in self.queue:
+            method, key = method_in(proposal.entry.payload), _key(proposal)
+            if proposal.called or key in places or not self._is_new(proposal.entry):
+                places.get(key, front).append(proposal)
+                continue
+            share = _ON_ARRIVAL if proposal.submitted_at > self._examined_at else _LATER
+            end, is_exempt = done_at + costs.get(method, 0), len(kept) == 1 or method.startswith(OWN_PREFIX)
+            if end > proposal.submitted_at + share * proposal.timeout and not is_exempt:
+                late.append(proposal)
+            else:
+                done_at, places[key] = end, [proposal]
+                kept.append(places[key])
+        self.queue = deque(chain.from_iterable(kept))
         self._examined_at = now
         if late:
             text = f"refuses commands, because those that wait take {done_at - now:.1f} s"
             self._problems.report(Found(TOO_MANY_COMMANDS, text), _SHOWN_SECONDS)
         for proposal in late:
             proposal.fail(Overloaded("commands that can run in time", len(self.queue)))
+
+
+def _key(proposal: Proposal) -> object:
+    """Return a value that only a call and its repetitions have."""
+    return (proposal.entry.session, proposal.entry.sequence) if proposal.entry.session else proposal

@@ -15,11 +15,15 @@ from .._commands._method_counts import SLOW_SECONDS
 from .._commands._proposal import MAX_FREEING_BYTES
 from .._commands._runner import Job, still_running_error
 from .._replies import kept_failure, kept_refusal, kept_result
-from .._state._applied import SLICE_SECONDS
-from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, next_checksum
+from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, encode_calls, next_checksum
 from ._interfaces import ChangesTooLarge, Evaluation, IDraft, IStoredCall
 
 _OVERHEAD: Final = len(Evaluated(0, 0, b"", kept_result(b"")).encode())
+_SLICE_SECONDS: Final = 0.025
+_SHARED_CALLS, _SHARED_BYTES = 256, 64 << 10
+"""The limits for an entry that calls share."""
+_SHARED_OUTCOME_BYTES: Final = 1024
+"""A call with a larger outcome gets an entry of its own, because a follower finds such a result by its index."""
 
 
 class Call(NamedTuple):
@@ -35,22 +39,31 @@ class Call(NamedTuple):
     timeout: float
 
 
-class Done(NamedTuple):
+@attrs.define
+class Done:
     """A call that has been dealt with.
 
-    :param outcome: its entry, or the error of a call that has done nothing, and gets no entry.
-    :param checksum: on which the next entry builds.
+    :param outcome: as a session keeps it; empty for a repetition; or the error of a call that is in no entry.
     :param method: empty if it has not run.
     :param error: what it has raised.
     :param progress: what it has spent its time on, if it was slow.
     """
 
-    outcome: NewEntry | ConsensusError
-    checksum: int
+    new: NewEntry
+    outcome: bytes | ConsensusError
+    changes: bytes = b""
     method: str = ""
-    seconds: float = 0.0
     error: BaseException | None = None
+    seconds: float = 0.0
     progress: str = ""
+
+
+class Sealed(NamedTuple):
+    """The entries of a batch, the number of calls in each, and the checksum on which the next entry builds."""
+
+    entries: list[NewEntry]
+    counts: list[int]
+    checksum: int
 
 
 @attrs.define(kw_only=True, eq=False, slots=False)
@@ -64,6 +77,7 @@ class Batch(Job):
     :param context: of the first call.
     :param full: the error for what does not free space, while disks are full.
     :param hanging: methods that are not started.
+    :param may_share: whether all members know entries with several calls.
     """
 
     node_id: int
@@ -73,6 +87,7 @@ class Batch(Job):
     context: ApplyContext
     full: OutOfSpace | None
     hanging: Container[str]
+    may_share: bool
     max_bytes: int
     max_entries: int
     seconds: Callable[[], float]
@@ -81,47 +96,56 @@ class Batch(Job):
     """How many calls the worker has turned to. It compares the deadline of each only after it has counted it here."""
     stored: tuple[int, IStoredCall] | None = None
     """The stored call that was started last, after its position in the batch."""
+    sealed: Sealed | None = None
+    """Its entries, once the worker has ended it."""
     is_exhausted: bool = False
     """Whether no further stored call is due."""
 
     def steps(self) -> Iterator[None]:
-        """Evaluate calls until the batch is complete (rule 3)."""
-        end, room, checksum, context = self.seconds() + SLICE_SECONDS, self.max_bytes, self.checksum, self.context
-        while not self.is_revoked and len(self.done) < (len(self.calls) or self.max_entries):
+        """Evaluate calls until the batch is complete (rule 3), and make its entries."""
+        end, room = self.seconds() + _SLICE_SECONDS, self.max_bytes
+        index, time_ms, elapsed_ms, _ = self.context
+        calls: Sequence[Call | None] = self.calls
+        for call in calls or [None] * self.max_entries:
+            if self.is_revoked:
+                break
             self.started += 1
-            started = self.seconds()
-            done = self._call(checksum, context, started) if self.calls else self._stored_call(checksum, context)
+            started, context = self.seconds(), ApplyContext(index, time_ms, elapsed_ms)
+            done = self._stored_call(context) if call is None else self._call(call, context, started)
             yield
             if done is None:
                 break
-            now, checksum = self.seconds(), done.checksum
-            progress = self.draft.progress() if now - started > SLOW_SECONDS else ""
-            self.done.append(Done(done.outcome, checksum, done.method, now - started, done.error, progress))
-            if isinstance(done.outcome, NewEntry):
-                room -= len(done.outcome.payload)
-                context = ApplyContext(context.index + 1, context.time_ms, context.elapsed_ms)
+            now = self.seconds()
+            done.seconds = now - started
+            if done.seconds > SLOW_SECONDS:
+                done.progress = self.draft.progress()
+            self.done.append(done)
+            if isinstance(done.outcome, bytes):
+                room -= len(done.new.payload) + len(done.outcome) + len(done.changes) + _OVERHEAD
+                index += 1
             if room <= 0 or now >= end or self.draft.is_batch_over:
                 break
+        self.sealed = self.seal(self.done, self.may_share and bool(self.calls) and not self.full)
         self.draft.end_batch()
 
-    def _call(self, checksum: int, context: ApplyContext, now: float) -> Done:
-        new, is_new, deadline, timeout = self.calls[len(self.done)]
+    def _call(self, call: Call, context: ApplyContext, now: float) -> Done:
+        new, is_new, deadline, timeout = call
         if now >= deadline:
-            return Done(DeadlineExceeded("propose", timeout), checksum)
-        if not is_new:
-            return self.repetition(new, checksum)
-        self.method = method_in(new.payload)
-        if self.method in self.hanging:
-            return self.entry_for(new, checksum, Evaluation(error=still_running_error()))
+            return Done(new, DeadlineExceeded("propose", timeout))
+        if not is_new:  # it only gets what its session knows when it is applied (rule 6)
+            return Done(new, b"")
+        method = self.method = method_in(new.payload)
+        if method in self.hanging:
+            return self.done_with(new, method, Evaluation(error=still_running_error()))
         try:
             evaluation = self.draft.evaluate(new.payload, context, self._room_for(new.payload))
         except UnknownCall as error:
-            return Done(error, checksum)
+            return Done(new, error)
         if isinstance(evaluation.error, StorageFull):
-            return Done(OutOfSpace([self.node_id]), checksum, self.method, error=evaluation.error)
-        return self.entry_for(new, checksum, evaluation)
+            return Done(new, OutOfSpace([self.node_id]), b"", method, evaluation.error)
+        return self.done_with(new, method, evaluation)
 
-    def _stored_call(self, checksum: int, context: ApplyContext) -> Done | None:
+    def _stored_call(self, context: ApplyContext) -> Done | None:
         """Return None if none is due, or if the method of the next one hangs. The loop postpones that one."""
         if (stored := self.draft.next_due(context)) is None:
             self.is_exhausted = True
@@ -130,17 +154,13 @@ class Batch(Job):
         if self.method in self.hanging:
             return None
         evaluation = self.draft.evaluate_stored(stored, context, self._room_for(stored.call))
-        return self.entry_for(NewEntry(stored.call), checksum, evaluation)
+        return self.done_with(NewEntry(stored.call), self.method, evaluation)
 
     def _room_for(self, call: bytes) -> int:
         return (MAX_FREEING_BYTES if self.full else MAX_ENTRY_BYTES) - _OVERHEAD - len(call)
 
-    def repetition(self, new: NewEntry, checksum: int) -> Done:
-        """Return the entry of a call that only gets what its session knows when it is applied (rule 6)."""
-        return Done(new._replace(payload=Evaluated(EvaluatedKind.REPETITION, 0, new.payload).encode()), checksum)
-
-    def entry_for(self, new: NewEntry, checksum: int, evaluation: Evaluation) -> Done:
-        """Return the entry of a call that has run. Refusals and failures go through the log, too (rule 5)."""
+    def done_with(self, new: NewEntry, method: str, evaluation: Evaluation) -> Done:
+        """Return what is kept of a call that has run. Refusals and failures go through the log, too (rule 5)."""
         result, error, changes = evaluation
         outcome = kept_result(result)
         if isinstance(error, DomainError):
@@ -149,9 +169,46 @@ class Batch(Job):
                 error = ChangesTooLarge(f"its refusal takes {len(outcome):,} bytes, which is too much for an entry")
         if error is not None and not isinstance(error, DomainError):
             if self.full and isinstance(error, ChangesTooLarge):
-                return Done(self.full, checksum)
+                return Done(new, self.full)
             outcome = kept_failure(error)
-        kind = EvaluatedKind.CALL if self.calls else EvaluatedKind.TIMER
-        payload = Evaluated(kind, checksum, new.payload, outcome, changes).encode()
-        entry = NewEntry(payload, EntryKind.COMMAND, new.session, new.sequence, new.frees)
-        return Done(entry, next_checksum(payload), method_in(new.payload), error=error)
+        return Done(new, outcome, changes, method, error)
+
+    def seal(self, done: Sequence[Done], may_share: bool) -> Sealed:
+        """Return the entries for calls. Only the worker may let them share any, since that needs the draft."""
+        entries, counts, checksum = list[NewEntry](), list[int](), self.checksum
+        for group in _groups(done, may_share):
+            first = group[0][0]
+            if len(group) > 1:
+                calls = encode_calls(
+                    [(each.new.session, each.new.sequence, each.new.payload, outcome) for each, outcome in group]
+                )
+                changes = self.draft.join([each.changes for each, _ in group if each.changes])
+                entry = NewEntry(Evaluated(EvaluatedKind.CALLS, checksum, calls, b"", changes).encode())
+            else:
+                outcome, (call, _, session, sequence, frees) = group[0][1], first.new
+                kind = EvaluatedKind.CALL if self.calls else EvaluatedKind.TIMER
+                evaluated = Evaluated(kind, checksum, call, outcome, first.changes)
+                payload = (evaluated if outcome else Evaluated(EvaluatedKind.REPETITION, 0, call)).encode()
+                entry = NewEntry(payload, EntryKind.COMMAND, session, sequence, frees)
+            if first.outcome:
+                checksum = next_checksum(entry.payload)
+            entries.append(entry)
+            counts.append(len(group))
+        return Sealed(entries, counts, checksum)
+
+
+def _groups(done: Sequence[Done], may_share: bool) -> list[list[tuple[Done, bytes]]]:
+    """Return the calls of each entry, with their outcomes."""
+    groups: list[list[tuple[Done, bytes]]] = []
+    room = 0
+    for each in done:
+        if not isinstance(outcome := each.outcome, bytes):
+            continue
+        size = len(each.new.payload) + len(outcome) + len(each.changes)
+        shares = may_share and 0 < len(outcome) <= _SHARED_OUTCOME_BYTES
+        if not (shares and size <= room and len(groups[-1]) < _SHARED_CALLS):
+            groups.append([])
+            room = _SHARED_BYTES if shares else 0
+        groups[-1].append((each, outcome))
+        room -= size
+    return groups

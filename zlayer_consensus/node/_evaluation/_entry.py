@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
 
 MAX_ENTRY_BYTES: Final = 8 << 20
 """The limit for the call, the result and the changes of one command together."""
 _HEAD: Final = Struct("<BIII")
 """The kind, the checksum, and the lengths of the call and of the outcome."""
+_CALL_HEAD: Final = Struct("<QQII")
+"""The session and the sequence of a call that shares an entry, and the lengths of the call and of its outcome."""
 
 
 class EvaluatedKind(IntEnum):
@@ -23,6 +26,13 @@ class EvaluatedKind(IntEnum):
     PART = 4
     """A part of a migration. Its ``call`` names the migrations, and its ``outcome`` is the number of the part."""
     LAST_PART = 5
+    CALLS = 6
+    """Several calls with the changes of all. Its ``call`` is from :func:`encode_calls`, and it has no ``outcome``."""
+
+
+MIGRATION_KINDS: Final = (EvaluatedKind.PART, EvaluatedKind.LAST_PART)
+SharedCall: TypeAlias = tuple[int, int, bytes, bytes]
+"""The session, the sequence, the call and the outcome of one of the calls that share an entry."""
 
 
 class Evaluated(NamedTuple):
@@ -57,9 +67,38 @@ class Evaluated(NamedTuple):
         kind, builds_on, call_bytes, outcome_bytes = _HEAD.unpack_from(payload)
         call_end = _HEAD.size + call_bytes
         end = call_end + outcome_bytes
-        if end > len(payload) or not EvaluatedKind.CALL <= kind <= EvaluatedKind.LAST_PART:
+        if end > len(payload) or not EvaluatedKind.CALL <= kind <= EvaluatedKind.CALLS:
             raise ValueError("it is not an evaluated command")
         return cls(kind, builds_on, payload[_HEAD.size : call_end], payload[call_end:end], payload[end:])
+
+
+def encode_calls(calls: Iterable[SharedCall]) -> bytes:
+    """Return the ``call`` of an entry of the kind ``CALLS``."""
+    pack = _CALL_HEAD.pack
+    return b"".join(
+        [
+            pack(session, sequence, len(call), len(outcome)) + call + outcome
+            for session, sequence, call, outcome in calls
+        ]
+    )
+
+
+def decode_calls(data: bytes) -> list[SharedCall]:
+    """Split a result of :func:`encode_calls`.
+
+    :raises ValueError: if the data is anything else.
+    """
+    calls: list[SharedCall] = []
+    end, size, head = 0, len(data), _CALL_HEAD.size
+    while end + head <= size:
+        session, sequence, call_bytes, outcome_bytes = _CALL_HEAD.unpack_from(data, end)
+        start = end + head
+        middle = start + call_bytes
+        end = middle + outcome_bytes
+        calls.append((session, sequence, data[start:middle], data[middle:end]))
+    if end != size or not calls:
+        raise ValueError("it is not a list of calls")
+    return calls
 
 
 def next_checksum(payload: bytes) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from traceback import FrameSummary
 from typing import Final, NamedTuple
@@ -11,9 +11,10 @@ from typing import Final, NamedTuple
 from ..._encoding.method_calls import OWN_PREFIX, method_in
 from ..._encoding.raft_types import RaftTypes
 from ...errors import ConsensusError, ConversionError, DomainError, InvalidMessage, UnknownCall
-from ...raft import NO_LOG, LogId, NewEntry
+from ...raft import NO_LOG, ORDERED_LEVEL, LogId, NewEntry
 from ...storage import ApplyContext
 from .._clock import Timer
+from .._commands._method_counts import SLOW_SECONDS
 from .._commands._proposal import Proposal
 from .._commands._runner import Job, Runner, still_running_error, time_limit_error
 from .._context import NodeContext, Part
@@ -72,11 +73,15 @@ class Evaluator(Part):
         """The term of the draft."""
         self._checksum = 0
         """Of the last entry in the draft."""
+        self._surplus = 0
+        """Of the draft; see :attr:`SessionTable.surplus`."""
         self._last = NO_LOG
         """The last entry that was appended here."""
         self._pending: deque[_Pending] = deque()
         self._pending_bytes = 0
         self._pending_calls: set[tuple[int, int]] = set()
+        self._highest: dict[int, int] = {}
+        """By ordered session, the highest call in the draft."""
         self._parts: Iterator[NewEntry] | None = None
         """The parts of a migration that have yet to be appended."""
         self._timers_are_due = False
@@ -128,6 +133,7 @@ class Evaluator(Part):
         self._requeue(0)
         self._pending.clear()
         self._pending_calls.clear()
+        self._highest.clear()
         self._pending_bytes = 0
         self._free_at = 0.0
         self._releases.migrating(False)
@@ -199,13 +205,14 @@ class Evaluator(Part):
     def _open_draft(self) -> IDraft:
         if self._draft is None:
             self._draft, self._term = self._machine.draft(), self._core.term
-            self._checksum = self._state.sessions.checksum
+            self._checksum, self._surplus = self._state.sessions.checksum, self._state.sessions.surplus
         return self._draft
 
     def context(self) -> ApplyContext:
         """Return the context of a call that starts now (rule 8)."""
         elapsed_ms = self._core.advance_time(self._clock.seconds())
-        return ApplyContext(self._core.last.index + 1, int(self._wall_clock() * 1000), elapsed_ms)
+        surplus = self._state.sessions.surplus if self._draft is None else self._surplus
+        return ApplyContext(self._core.last.index + 1 + surplus, int(self._wall_clock() * 1000), elapsed_ms)
 
     def _start_batch(self) -> None:
         full, context, limits = self._space.refusal(), self.context(), self._node.chunk_sizes
@@ -223,6 +230,7 @@ class Evaluator(Part):
                 context=context,
                 full=full,
                 hanging=self._runner.hanging_methods(),
+                may_share=self._core.settled_membership.levels.toolkit >= ORDERED_LEVEL,
                 max_bytes=min(limits.batch_bytes, RESERVE_BATCH_BYTES) if full else limits.batch_bytes,
                 max_entries=limits.batch_entries,
                 seconds=self._clock.seconds,
@@ -239,6 +247,7 @@ class Evaluator(Part):
         """Take commands from the queue, and decide which of them their sessions allow to run (rules 3 and 6)."""
         calls: list[Call] = []
         taken: set[tuple[int, int]] = set()
+        highest, sessions = self._highest.copy(), self._state.sessions
         full, limit = self._space.refusal(), min(self._batch_size, self._node.chunk_sizes.batch_entries)
         decoded, has_check = 0, self._command_check.exists
         while self._backlog.queue and len(calls) < limit and decoded < DECODED_PER_TURN:
@@ -254,6 +263,9 @@ class Evaluator(Part):
             else:
                 key = new.session, new.sequence
                 is_new = not new.session or (key not in taken and self._is_new(new, context.elapsed_ms))
+                if is_new and sessions.is_ordered(new.session):
+                    is_new = new.sequence > highest.get(new.session, 0)
+                    highest[new.session] = max(new.sequence, highest.get(new.session, 0))
                 calls.append(Call(new, is_new, proposal.deadline, proposal.timeout))
                 taken.add(key)
                 proposal.term, proposal.on_expiry = self._core.term, self._expire
@@ -301,14 +313,17 @@ class Evaluator(Part):
             self._timers_rest_until = now + (now - started) * bool(self._backlog.queue)  # clients get half of the time
         else:
             self._measure(batch, done, started)
-        self._checksum = done[-1].checksum if done else self._checksum
+        is_whole = stack is None and given_up is None
+        sealed = batch.sealed if is_whole and batch.sealed else batch.seal(done, may_share=False)
+        self._checksum = sealed.checksum
+        self._surplus += sum(sealed.counts) - len(sealed.counts)
         outcomes = list(zip(self._requeue(len(done)), done, strict=False))
-        accepted = [proposal for proposal, each in outcomes if isinstance(each.outcome, NewEntry)]
-        entries = [each.outcome for each in done if isinstance(each.outcome, NewEntry)]
-        if stack is not None or given_up is not None:  # the draft lacks that call, and its thread may still use it
+        if not is_whole:  # the draft lacks that call, and its thread may still use it
             self.forget()
-        self._append(entries, accepted, [each for each in done if each.method])
-        _fail((proposal, each.outcome) for proposal, each in outcomes if isinstance(each.outcome, ConsensusError))
+        accepted = [proposal for proposal, each in outcomes if isinstance(each.outcome, bytes)]
+        have_run = [each.new for each in done if each.method and isinstance(each.outcome, bytes)]
+        self._append(sealed.entries, accepted, sealed.counts, have_run)
+        _fail([(proposal, each.outcome) for proposal, each in outcomes if not isinstance(each.outcome, bytes)])
         self._backlog.check()
         if self._has_work():
             self._timer.start_by(self._clock.seconds())
@@ -328,45 +343,53 @@ class Evaluator(Part):
 
     def _give_up(self, batch: Batch, done: list[Done], is_late: bool) -> Done | None:
         """Return the failure of the call after those that are done, if it has not ended or could not start."""
-        checksum, limit = done[-1].checksum if done else batch.checksum, self._config.method_timeout
+        limit = self._config.method_timeout
         position, stored = batch.stored or (-1, None)
         is_started = len(done) < len(batch.calls) and batch.calls[len(done)].is_new and is_late
         if not (is_started or position == len(done)):
             return None
         error = time_limit_error(limit, batch.draft.progress()) if is_late else still_running_error()
         if stored is None:
-            failed = batch.entry_for(batch.calls[len(done)].new, checksum, Evaluation(error=error))
+            new, changes = batch.calls[len(done)].new, b""
         else:
+            new = NewEntry(stored.call)
             changes = stored.after_timeout(describe(error), self.context(), int(_PAUSE_FACTOR * limit * 1000))
-            failed = batch.entry_for(NewEntry(stored.call), checksum, Evaluation(error=error, changes=changes))
-        return failed._replace(seconds=limit * is_late)
+        failed = batch.done_with(new, method_in(new.payload), Evaluation(error=error, changes=changes))
+        failed.seconds = limit * is_late
+        return failed
 
     def _count(self, done: Done, *, is_timer: bool, stack: list[FrameSummary] | None = None) -> None:
         """Record what only the leader knows. Every member counts the calls when it applies them."""
         if not done.method:
             return
         self._counts.ran(done.method, done.seconds)
-        if stack is None:
+        if stack is None and done.seconds > SLOW_SECONDS:
             self._counts.report_if_slow(done.method, done.seconds, done.progress)
         if isinstance(done.error, DomainError):
-            if is_timer and isinstance(done.outcome, NewEntry):
-                self._counts.log_dropped_timer(done.method, Evaluated.decode(done.outcome.payload).call, done.error)
+            if is_timer:
+                self._counts.log_dropped_timer(done.method, done.new.payload, done.error)
         elif done.error is not None:
             self._counts.log_exception(done.method, done.error, stack)
 
     def _append(
-        self, entries: list[NewEntry], proposals: Iterable[Proposal] = (), have_run: Iterable[Done] = ()
+        self,
+        entries: list[NewEntry],
+        proposals: Iterable[Proposal] = (),
+        counts: Sequence[int] = (),
+        have_run: Iterable[NewEntry] = (),
     ) -> None:
         if not entries:
             return
         self._last = LogId(self._core.term, self._core.last.index + len(entries))
         if self._draft is not None:
-            outcomes = [each.outcome for each in have_run]
-            calls = [(each.session, each.sequence) for each in outcomes if isinstance(each, NewEntry) and each.session]
+            calls = [(each.session, each.sequence) for each in have_run if each.session]
             self._pending.append(_Pending(self._last.index, sum(len(each.payload) for each in entries), calls))
             self._pending_bytes += self._pending[-1].size
             self._pending_calls.update(calls)
-        self._appended.append(proposals, entries)  # last, because a single node may apply them during the call
+            self._highest |= {
+                session: last for session, last in dict(calls).items() if self._state.sessions.is_ordered(session)
+            }
+        self._appended.append(proposals, entries, counts)  # last, because a single node may apply them during the call
 
     # Migrations
 
@@ -376,9 +399,10 @@ class Evaluator(Part):
             self._timer.start(_FULL_SECONDS)
             return
         draft, context, evaluations = self._open_draft(), self.context(), list[Evaluation]()
+        log_index = self._core.last.index + 1
 
         def steps() -> Iterator[None]:
-            evaluations.append(draft.migrate(context, self._me.identity.cluster_id))
+            evaluations.append(draft.migrate(context, self._me.identity.cluster_id, log_index))
             yield
 
         job = Job()

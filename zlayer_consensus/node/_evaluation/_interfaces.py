@@ -116,8 +116,14 @@ class IDraft(Interface):
     def evaluate_stored(stored: IStoredCall, context: ApplyContext, max_bytes: int) -> Evaluation:
         """Run a stored call like a command. Its changes remove it, or postpone it if it has failed."""
 
-    def migrate(context: ApplyContext, cluster_id: bytes) -> Evaluation:
-        """Run all pending migrations as one, and record that this release leads. The draft is closed afterwards."""
+    def migrate(context: ApplyContext, cluster_id: bytes, log_index: int = 0) -> Evaluation:
+        """Run all pending migrations as one, and record that this release leads. The draft is closed afterwards.
+
+        :param log_index: from which it leads.
+        """
+
+    def join(changes: list[bytes]) -> bytes:
+        """Return the changes of consecutive evaluations in this batch as one. None of them is empty."""
 
     def end_batch() -> None:
         """Release what a batch of evaluations holds, such as a transaction."""

@@ -302,17 +302,17 @@ class ForwardClient(Part):
     def _next_batch(self) -> list[Proposal]:
         """Take as many proposals from the front of the queue as fit into one request."""
         batch: list[Proposal] = []
-        size, limit, latest = 0, self._config.max_payload_bytes, math.inf
+        size, limit, spread = 0, self._config.max_payload_bytes, 0.0
         while self._waiting and len(batch) < MAX_FORWARDED:
             proposal = self._waiting[0]
             if proposal.called:  # expired or cancelled, and never sent
                 self._waiting.popleft().release()
                 continue
             size += len(proposal.entry.payload)
-            if batch and (size > limit or proposal.submitted_at > latest):
+            if batch and (size > limit or abs(proposal.submitted_at - batch[0].submitted_at) > spread):
                 break
             if not batch:  # the reply waits for the last call, and must not come too late for the first
-                latest = proposal.submitted_at + _SPREAD * (proposal.deadline - self._clock.seconds())
+                spread = _SPREAD * (proposal.deadline - self._clock.seconds())
             batch.append(self._waiting.popleft())
         return batch
 
@@ -328,7 +328,11 @@ class ForwardClient(Part):
             longest = max(longest, remaining)
             remaining -= reply_margin(remaining)  # so that the caller learns if its command has timed out in the queue
             proposal.sent, proposal.refusal = True, None
-            forwarded.append(ForwardedProposal(payload, int(kind), session, sequence, _milliseconds(remaining), frees))
+            forwarded.append(
+                ForwardedProposal(
+                    payload, int(kind), session, sequence, _milliseconds(remaining), frees, proposal.previous
+                )
+            )
         request = ProposeRequest(sent.term, *self._numbers.take(sent.term), tuple(forwarded))
 
         def moved(_size: int) -> None:

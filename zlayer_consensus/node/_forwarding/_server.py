@@ -181,19 +181,21 @@ class ForwardServer(Part):
 
         :raises ConsensusError, ValueError: if it is refused at once.
         """
-        payload, kind, session, sequence, timeout_ms, frees = forwarded
+        payload, kind, session, sequence, timeout_ms, frees, previous = forwarded
         if kind not in (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.NOOP):
             raise InvalidMessage(f"an entry of kind {kind} cannot be proposed")
         check_session(session, sequence)
         if not 0 < timeout_ms <= MAX_TIMEOUT_MS:
             raise InvalidMessage(f"timeout_ms is {timeout_ms}")
-        if kind == EntryKind.SESSION:
-            _, owner = decode_registration(payload)
-            payload = SessionSettings.of(self._config).encode(owner)
+        if kind == EntryKind.SESSION and session:
+            payload = b""  # it acknowledges replies
+        elif kind == EntryKind.SESSION:
+            payload = SessionSettings.of(self._config).encode(*decode_registration(payload)[1:])
         elif kind == EntryKind.NOOP:
             payload = bytes(len(payload))  # any other content is the note of a restore
         proposal = self._proposals.submit(NewEntry(payload, kind, session, sequence, frees), timeout_ms / 1000)
         proposal.forward, proposal.indexed, proposal.unchecked = False, True, kind == EntryKind.COMMAND
+        proposal.previous = previous
         return proposal
 
     async def operate(self, envelope: Envelope, request: OperateRequest) -> OperateReply:

@@ -69,11 +69,11 @@ class MachineApplier(Part):
             return self._execute(entry, payload, context)
         known = self._state.sessions.look_up(session, sequence, context.elapsed_ms, payload)
         if known is not None:
-            return Outcome(entry, False, None, payload, KeptReply(known) if isinstance(known, bytes) else known)
-        _, _, change, _, value, codec, seconds = self._execute(entry, payload, context)
+            return Outcome(entry, False, (), payload, KeptReply(known) if isinstance(known, bytes) else known)
+        _, _, changes, _, value, codec, seconds = self._execute(entry, payload, context)
         reply = kept_reply(entry.index, value, codec)
         self._state.sessions.keep(session, sequence, payload, entry.index, reply)
-        return Outcome(entry, True, change, payload, reply, None, seconds)
+        return Outcome(entry, True, changes, payload, reply, None, seconds)
 
     def _execute(self, entry: Entry, payload: bytes, context: ApplyContext) -> Outcome:
         """Call ``apply``.
@@ -95,10 +95,10 @@ class MachineApplier(Part):
             self.is_applying = False
             if (seconds := self._clock.seconds() - started) > self._slow.limit:
                 self._slow.applied("apply", seconds, f"entry {entry.index}, {_named(command)}")
-        change = CommandApplied(entry.index, command, result, refusal) if self._subscribers else None
+        changes = [CommandApplied(entry.index, command, result, refusal)] if self._subscribers else ()
         if refusal is not None:
-            return Outcome(entry, True, change, payload, refusal, None, seconds)
-        return Outcome(entry, True, change, payload, result, self._types.response_codec(command), seconds)
+            return Outcome(entry, True, changes, payload, refusal, None, seconds)
+        return Outcome(entry, True, changes, payload, result, self._types.response_codec(command), seconds)
 
     def other(self, entry: Entry) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
         """Apply an entry that is no command."""
@@ -110,10 +110,10 @@ class MachineApplier(Part):
         if kind == EntryKind.INITIAL and payload != self._node.declaration.initial_state:
             assert isinstance(machine, FunctionStateMachine)  # the node has refused a cluster with another kind
             self._call(entry, "the initial state", machine.start_from, payload)
-            return [Outcome(entry, False, SnapshotRestored(entry.index))]
+            return [Outcome(entry, False, [SnapshotRestored(entry.index)])]
         if kind == EntryKind.NOOP and payload.startswith(NEW_CLUSTER) and INewCluster.providedBy(machine):
             self._call(entry, "the start of a new cluster", INewCluster(machine).on_new_cluster, self._context(entry))
-            return [Outcome(entry, True, SnapshotRestored(entry.index))]
+            return [Outcome(entry, True, [SnapshotRestored(entry.index)])]
         is_record = kind == EntryKind.NOOP and payload.startswith(_FAILURE)
         if is_record and (index := int.from_bytes(payload[len(_FAILURE) :][:8])) > self._restored_at:
             raise ClusterTooOld(f"entry {index} of its log needs exceptions_are_results, which was removed")
@@ -138,7 +138,7 @@ class MachineApplier(Part):
         def run() -> Outcome:
             due_ms = machine.next_timer()
             if due_ms is not None and due_ms <= context.elapsed_ms:
-                return Outcome(entry, True, TimerFired(entry.index, machine.on_timer(context)))
+                return Outcome(entry, True, [TimerFired(entry.index, machine.on_timer(context))])
             return Outcome(entry)
 
         outcome: Outcome = self._call(entry, "a timer", run)
@@ -156,7 +156,7 @@ class MachineApplier(Part):
             if not is_first and version > self.version:
                 self._version_rose(entry.index)
             self._work_at(recorded)
-            return [Outcome(entry) if machine is None else Outcome(entry, True, SnapshotRestored(entry.index))]
+            return [Outcome(entry) if machine is None else Outcome(entry, True, [SnapshotRestored(entry.index)])]
 
         def prepared(_result: object) -> Iterable[Outcome]:
             self._log.info("node {node} has prepared its state, and applies commands again", node=self._me.node_id)

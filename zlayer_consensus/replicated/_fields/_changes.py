@@ -25,6 +25,7 @@ from ._store import (
     decode_changes,
     from_key,
     loads,
+    to_key,
 )
 
 T = TypeVar("T")
@@ -71,6 +72,24 @@ def puts(name: str, pairs: Iterable[tuple[Any, bytes]]) -> Iterator[Change]:
             keys, items, size = [], [], 0
     if keys:
         yield [PUT, name, keys, items]
+
+
+def merged(changes: Iterable[Change]) -> Iterator[Change]:
+    """Yield fewer changes with the same effect. Of values, and of consecutive puts of an item, the last is left."""
+    by_field: dict[str, list[Change | Table]] = {}
+    for change in changes:
+        own = by_field.setdefault(change[1], [])
+        if change[0] == VALUE:
+            own[:] = [change]
+        elif change[0] != PUT:
+            own.append(change)
+        else:
+            if not (own and isinstance(items := own[-1], dict)):
+                own.append(items := {})
+            items.update(zip(map(to_key, change[2]), change[3], strict=True))
+    for name, own in by_field.items():
+        for each in own:
+            yield from puts(name, each.items()) if isinstance(each, dict) else [each]
 
 
 def deletes(name: str, keys: Iterable[Any]) -> Iterator[Change]:

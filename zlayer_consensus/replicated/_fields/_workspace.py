@@ -13,7 +13,7 @@ from ...node import MAX_ENTRY_BYTES
 from .._definition import Definition
 from .._draft import Method
 from .._running import StoredCalls
-from ._changes import replacement
+from ._changes import merged, replacement
 from ._migration import MigrationFailed, migrate
 from ._shapes import Fit
 from ._store import SHAPE, Change, Store, decode_changes, encode_changes
@@ -44,12 +44,19 @@ class FieldsWorkspace:
         self._store = store
         self._access = Access(definition.cls, fit)
         self._is_new = is_new
+        self._batch: dict[bytes, list[Change]] = {}
+        """The changes of the present batch, by their encoding."""
 
     def run(self, method: Method, calls: StoredCalls, accept: Callable[[bytes], object]) -> None:
         """See :meth:`Workspace.run`."""
         changes, encoded = self._access.run(self._store, partial(self._evaluate, method, MAX_ENTRY_BYTES))
         accept(encoded)
         self._store.apply(changes)
+        self._batch[encoded] = changes
+
+    def join(self, changes: list[bytes]) -> bytes:
+        """See :meth:`Workspace.join`."""
+        return encode_changes(merged(change for each in changes for change in self._batch[each]))
 
     def watch(self, arguments: object) -> AbstractContextManager[Callable[[], bool]]:
         """See :meth:`Workspace.watch`."""
@@ -77,7 +84,8 @@ class FieldsWorkspace:
         return data + access.run(store, partial(self._evaluate, then, inf), only_once=True)[1]
 
     def end_batch(self) -> None:
-        """See :meth:`Workspace.end_batch`. A batch holds nothing."""
+        """See :meth:`Workspace.end_batch`."""
+        self._batch = {}
 
     def progress(self) -> str:
         """See :meth:`Workspace.progress`."""

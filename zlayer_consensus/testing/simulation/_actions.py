@@ -71,11 +71,13 @@ Action = Propose | Read
 
 
 class Logged(NamedTuple):
-    """What a committed entry of a class says.
+    """What a committed entry of a class says about one call.
 
+    :param index: the highest ``context.index`` that the call can have had.
     :param call: in the classes of the clients; None if another release starts to lead.
     :param error: the refusal, or ``CallFailed``.
     :param migrations: the names of those that the release has run, separated by commas.
+    :param is_last: False if another call follows in the same entry. The machine has the changes of all of them.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -85,6 +87,7 @@ class Logged(NamedTuple):
     result: Any = None
     error: ConsensusError | None = None
     migrations: str = ""
+    is_last: bool = True
 
 
 def ask(read: Callable[[Any], Any], state: Any) -> Any:

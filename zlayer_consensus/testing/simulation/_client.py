@@ -111,13 +111,11 @@ class Task:
 class Attempt:
     """One call to one node, for one task or for several at once."""
 
-    __slots__ = ("ask", "deadline", "many", "moment", "open", "order", "process", "since_ms", "tasks", "timer")
+    __slots__ = ("ask", "deadline", "moment", "open", "order", "process", "since_ms", "tasks", "timer")
 
     def __init__(self, tasks: list[Task], process: Process) -> None:
         self.tasks = tasks
         self.process = process
-        self.many = False
-        """Whether ``propose_many`` is used."""
         self.ask: tuple[float | None, bool | None, float] = (None, None, 0.0)
         """Timeout, forward and style: see :meth:`Task.send`."""
         self.deadline = 0.0
@@ -180,8 +178,8 @@ class Client:
         self._encode = encode
         self.random = random = Random(f"{context.plan.seed} client {number}")
         choice = random.choice
-        self.bound = choice((1, 1, 2, 4, 8))
-        self.uses_session = random.random() < 0.45
+        self.bound = choice((1, 2, 4, 8, 8))
+        self.uses_session = random.random() < 0.3
         self.response_timeout = choice((0.3, 1.2, 1.2, 3.0))
         """How long it waits for a response, as a multiple of the node's default timeout."""
         self.timeout = choice((None, None, 0.4, 2.0))
@@ -189,14 +187,14 @@ class Client:
         self.forward = choice((None, None, None, True, False))
         self.sticky = random.random() < 0.8
         """Whether it prefers the node that served it last, and follows leader hints."""
-        self.batch = choice((0.0, 0.0, 0.1, 0.5))
+        self.batch = choice((0.0, 0.1, 0.5, 0.5))
         """The probability that it sends several requests at once."""
         self.ignores_window = random.random() < 0.1
         """Whether it exceeds the window of its session."""
         self.response_loss = choice((0.0, 0.0, 0.05))
         """The probability that it loses a response."""
-        self.lets_node_retry = Random(f"{context.plan.seed} retries {number}").random() < 0.3
-        """Whether it passes ``retry=True``, if it has no session."""
+        self.lets_node_retry = Random(f"{context.plan.seed} retries {number}").random() < 0.85
+        """Whether it keeps the default ``retry=True``, if it has no session."""
         self.home: Host | None = None
         self.focus: Focus | None = None
         self.session = 0
@@ -310,7 +308,6 @@ class Client:
         forward = self.forward if random.random() < 0.9 else None
         timeout = None if self.timeout is None else self.timeout * usual
         attempt.ask = (timeout, forward, random.random())
-        attempt.many = len(tasks) > 1 and all(task.effect and not (task.session or task.is_retried) for task in tasks)
         attempt.timer = self._context.timeline.later(self.response_timeout * usual, self._timed_out, attempt)
         for task in tasks:
             task.sent += 1

@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 
 from ..._encoding.plain import PlainCodec
 from ...errors import ConversionError, DomainError
-from ...raft import Entry
+from ...raft import Entry, EntryKind
 from ...storage import (
     ApplyContext,
     FunctionStateMachine,
@@ -93,14 +93,18 @@ class Ledger:
         """The highest index that was returned to any client."""
         self.reads: list[tuple[int, Any, Any]] = []
         """The reads of all clients: the index of the state, the function that read it, and the result."""
-        self.replies: list[tuple[Any, int, int, str]] = []
-        """For each proposal that was sent once: its process, its order at that process, its index, and its name."""
+        self.replies: list[tuple[Any, int, tuple[int, int], str]] = []
+        """For each proposal that was sent once: its process, its order at that process, its rank, and its name."""
+        self.without_session: set[bytes] = set()
+        """The commands that were written to a log without a session."""
         self.without_effect = False
         """Whether no command has changed the state of a function-based application. Set by :meth:`check`."""
         self.on_entry: Callable[[bytes | None, ApplyContext, Any, Any], object] = lambda *_: None
         """Called once for each command or timer: with it, its context and result, and the first machine to apply it."""
         self._indexes = [0]
         """The keys of :attr:`entries` in order, after a 0."""
+        self._commands: dict[int, list[tuple[bytes | None, bytes]]] = {}
+        """For each of :attr:`entries`, the command and the outcome of each of its calls."""
         self._versions: set[int] = set()
         """The indexes at which ``on_version`` was called."""
         self._scenario = scenario
@@ -116,7 +120,9 @@ class Ledger:
     # The replicas
 
     def written(self, entry: Entry) -> None:
-        """Note an entry that a node writes to its log. Only the ledger of a class needs it."""
+        """Note an entry that a node writes to its log."""
+        if entry.kind == EntryKind.COMMAND and not entry.session:
+            self.without_session.add(entry.payload)
 
     def understood(self, source: Source, command: Any, index: int) -> bytes:
         """Check that a replica may apply a command at the cluster's version; return the encoded command."""
@@ -170,16 +176,23 @@ class Ledger:
         self._add(Executed(raw, context, previous, outcome, summary, state, source))
         self.on_entry(raw, context, result, machine)
 
-    def _add(self, entry: Executed) -> None:
-        raw, index = entry.raw, entry.context.index
+    def _add(self, entry: Executed, others: Sequence[tuple[bytes | None, bytes]] = ()) -> None:
+        """Record an entry. ``others`` are the commands and outcomes of the further calls that share it."""
+        index = entry.context.index
         self.entries[index] = entry
         self._indexes.append(index)
-        self.digest = zlib.crc32(b"".join((raw or b"", entry.outcome, entry.summary.digest)), self.digest)
-        if raw is not None:
-            done = self._done.setdefault(raw, [])
-            done.append(index)
-            if len(done) > self._allowed.get(raw, 0):
-                raise self._too_often(raw, done)
+        self._commands[index] = [(entry.raw, entry.outcome), *others]
+        for raw, outcome in self._commands[index]:
+            self.digest = zlib.crc32(b"".join((raw or b"", outcome, entry.summary.digest)), self.digest)
+            if raw is not None:
+                done = self._done.setdefault(raw, [])
+                done.append(index)
+                if len(done) > self._allowed.get(raw, 0):
+                    raise self._too_often(raw, done)
+
+    def rank(self, raw: bytes, index: int) -> tuple[int, int]:
+        """Return a value that orders a command among all others, also among those in its entry."""
+        return index, [each for each, _ in self._commands[index]].index(raw)
 
     def counts(self) -> Counter[str]:
         """Return how often each kind of entry without a command was applied."""
@@ -316,8 +329,7 @@ class Ledger:
         """
         outcome = self.outcome(raw, result)
         asked = [index] if index is not None else self._done.get(raw, [])
-        found = [(at, self.entries.get(at)) for at in asked]
-        places = [at for at, entry in found if entry is not None and (entry.raw, entry.outcome) == (raw, outcome)]
+        places = [at for at in dict.fromkeys(asked) if (raw, outcome) in self._commands.get(at, ())]
         if not places:
             text = f"a client was told that {self.show(raw)} had the result {self.show_outcome(outcome)}"
             text += "" if index is None else f" at {index}, where {self._show_entry(index)} was applied"
@@ -327,12 +339,11 @@ class Ledger:
             text = f"{self.show(raw)} was applied at {places[-1]}, though {floor} was known when it was proposed"
             raise self._checker.violated("real time", text)
         self.highest = max(self.highest, min(later))
-        return later[0] if len(later) == 1 else 0
+        return later[0] if len(later) == 1 and self._done[raw].count(later[0]) == 1 else 0
 
     def forgotten(self, raw: bytes, index: int, attempts: int) -> None:
         """Check a response that says that a command was applied at ``index``, but that its result is gone."""
-        entry = self.entries.get(index)
-        if entry is None or entry.raw != raw or attempts < 2:
+        if index not in self._done.get(raw, ()) or attempts < 2:
             text = f"a client was told that the result of {self.show(raw)} at {index} is no longer kept, where"
             raise self._checker.violated("responses", f"{text} {self._show_entry(index)} was applied")
 
@@ -381,11 +392,13 @@ class Ledger:
 
     def _check_order(self) -> None:
         """Check that commands are applied in the order in which they were proposed at a node (H-88)."""
-        last: dict[Any, tuple[int, str]] = {}
+        last: dict[Any, tuple[tuple[int, int], str]] = {}
         for process, _, index, name in sorted(self.replies, key=lambda reply: reply[1]):
             before = last.get(process)
             if before is not None and before[0] >= index:
-                text = f"{name} was applied at {index}, but {before[1]}, which was proposed before, at {before[0]}"
+                text = (
+                    f"{name} was applied at {index[0]}, but {before[1]}, which was proposed before, at {before[0][0]}"
+                )
                 raise self._checker.violated("proposal order", text)
             last[process] = index, name
 

@@ -12,7 +12,6 @@ from twisted.python.failure import Failure
 
 from ...errors import (
     CallFailed,
-    CommandTooNew,
     ConsensusError,
     ConversionError,
     DomainError,
@@ -93,6 +92,8 @@ class Workload:
         """The simulated time before which the clients start no operation."""
         self._waiting: dict[Attempt, None] = {}
         self._order = 0
+        self._ordered: list[tuple[Process, Task]] = []
+        """The first attempts of commands with the default options, in the order of their calls."""
 
     def _version(self) -> int:
         return self._checker.levels().application
@@ -175,25 +176,17 @@ class Workload:
         if any(task.is_retried for task in attempt.tasks):
             self._working.registrations = inf  # the node registers as many sessions as it needs
         self._waiting[attempt] = None
-        node, tasks = process.node, attempt.tasks
-        if attempt.many:
-            with suppress(CommandTooNew, UnknownCall):  # then they are sent one by one
-                requests = [process.own_command(task.action.request) for task in tasks]  # type: ignore[union-attr]
-                attempt.open = 1
-                _ = node.propose_many(requests, timeout=timeout, forward=forward).addBoth(self._answered_many, attempt)
-                return
+        tasks = attempt.tasks
         attempt.open = len(tasks)
         for task in tasks:
             self._context.trace("client", task.client.number, "asks", process.host.node_id, task.name)
+            if (
+                task.is_retried
+                and task.sent == 1
+                and (self._context.config.forward_proposals if forward is None else forward)
+            ):
+                self._ordered.append((process, task))
             _ = task.send(process, timeout, forward, style).addBoth(self._answered, task, attempt)
-
-    def _answered_many(self, results: Any, attempt: Attempt) -> None:
-        if isinstance(results, Failure):
-            self._context.crashed(results)
-            return
-        attempt.open += len(results) - 1
-        for task, result in zip(attempt.tasks, results, strict=True):
-            self._answered(Failure(result) if isinstance(result, Exception) else result, task, attempt)
 
     def _answered(self, result: Any, task: Task, attempt: Attempt) -> None:
         attempt.open -= 1
@@ -271,7 +264,9 @@ class Workload:
         if task.first is None:
             task.first = outcome
             if task.sent == 1 and place and not task.is_retried:
-                self._ledger.replies.append((attempt.process, self._place(task, attempt), place, task.name))
+                self._ledger.replies.append(
+                    (attempt.process, self._place(task, attempt), self._ledger.rank(task.raw, place), task.name)
+                )
         elif task.session and (task.first[1] != outcome[1] or (place and task.first[0] not in (0, place))):
             what = f"{task.name} {task.sequence} of session {task.session}"
             text = f"{what} had {self._show(task.first)}, and has {self._show(outcome)} when it is asked again"
@@ -386,10 +381,30 @@ class Workload:
         # Without a quorum, the nodes that are still alive need not have the latest entries.
         reached = max(reached, self._ledger.highest) if self._context.counts["unrecoverable"] else reached
         self._ledger.check(reached, self._scenario.actions(self._context.plan, lambda: self._scenario.new.number))
+        self._check_order()
         wrong = self.history.check(self._ledger.place)
         self._context.count(f"history {self.history.verdict}", bool(self.history.verdict))
         if wrong:
             raise self._checker.violated("linearizability", wrong)
+
+    def _check_order(self) -> None:
+        """Check that the calls that a node has made with the default options have taken effect in their order.
+
+        That includes those whose outcome was unknown. Only while disks are full does a call go without a session.
+        """
+        last: dict[Process, tuple[tuple[int, int], str]] = {}
+        for process, task in self._ordered:
+            place = self._ledger.place(task.raw) if task.sent == 1 else None
+            if place is None or task.raw in self._ledger.without_session:
+                continue
+            before, name = last.get(process, ((0, 0), ""))
+            if before >= (rank := self._ledger.rank(task.raw, place)):
+                text = (
+                    f"{task.name} was applied at {place}, but {name}, which its node has called before, at {before[0]}"
+                )
+                raise self._checker.violated("proposal order", text)
+            last[process] = rank, task.name
+            self._context.count("calls in order")
 
     @property
     def enough(self) -> bool:

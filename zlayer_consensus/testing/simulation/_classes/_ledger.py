@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple
@@ -13,7 +13,17 @@ from twisted.internet.defer import maybeDeferred
 from ...._encoding.method_calls import OWN_PREFIX, method_in
 from ...._encoding.raft_types import Query
 from ....errors import CallFailed, ConversionError, DomainError, for_python
-from ....node import ChangesDiffer, Evaluated, EvaluatedKind, PausingQuery, call_failed, next_checksum, open_reply
+from ....node import (
+    MIGRATION_KINDS,
+    ChangesDiffer,
+    Evaluated,
+    EvaluatedKind,
+    PausingQuery,
+    call_failed,
+    decode_calls,
+    next_checksum,
+    open_reply,
+)
 from ....raft import Entry, EntryKind, LogId
 from ....replicated import PAUSE, TASK, split_changes, task_id
 from ....storage import ApplyContext
@@ -27,6 +37,7 @@ from .._states import Summary
 
 _NAMES: dict[int, str] = {
     EvaluatedKind.CALL: "call evaluated",
+    EvaluatedKind.CALLS: "calls that share an entry",
     EvaluatedKind.TIMER: "timer fired",
     EvaluatedKind.REPETITION: "call not evaluated again",
     EvaluatedKind.PART: "part of a migration",
@@ -66,9 +77,9 @@ class ClassLedger(Ledger):
         self._written: dict[LogId, Entry] = {}
         self._counts: Counter[str] = Counter()
         self._read_upto = 0
-        self._checksum = 0
+        self._checksum = self._surplus = 0
         self._parts: list[bytes] = []
-        self._logged: dict[int, tuple[Logged, bytes]] = {}
+        self._logged: dict[int, tuple[list[Logged], bytes]] = {}
         """For each of :attr:`entries`, what it says, and its changes."""
         self._digests: dict[int, tuple[bytes, str]] = {}
         """The digest of the state after an entry, and the first node that has had it."""
@@ -106,24 +117,20 @@ class ClassLedger(Ledger):
             text = f"entry {entry.id} was evaluated on another state than that after entry {self._indexes[-1]}"
             raise self._checker.violated("void entry", text)
         self._checksum = next_checksum(payload)
-        raw, logged = None, Logged(entry.index, elapsed_ms)
-        if kind >= EvaluatedKind.PART:
+        if kind in MIGRATION_KINDS:
             self._parts = [*self._parts, changes] if int.from_bytes(outcome) else [changes]
             if kind == EvaluatedKind.PART:
                 return
-            logged, changes = logged._replace(migrations=call.decode()), b"".join(self._parts)
+            logged, changes = [Logged(entry.index, elapsed_ms, migrations=call.decode())], b"".join(self._parts)
             self._counts["migration"] += bool(call)
+            commands: list[tuple[bytes | None, bytes]] = [(None, outcome)]
         else:
-            result, refusal = open_reply(outcome)
-            known, value = self._types.decode_logged(call, result)  # type: ignore[attr-defined]
-            error = refusal and for_python(refusal)
-            logged = logged._replace(call=known, is_timer=kind == EvaluatedKind.TIMER, result=value, error=error)
-            self._check_failure(f"{method_in(call)} at entry {entry.index}", error)
-            is_from_client = not logged.is_timer and not method_in(call).startswith(OWN_PREFIX)
-            raw = self._types.encode_request(known) if is_from_client else None
-            outcome = outcome if raw is None else self.outcome(raw, refusal or value)
+            calls = decode_calls(call) if kind == EvaluatedKind.CALLS else [(entry.session, 0, call, outcome)]
+            both = [self._read_call(entry, kind == EvaluatedKind.TIMER, calls, at) for at in range(len(calls))]
+            logged, commands = [each for each, _ in both], [each for _, each in both]
+            self._surplus += len(calls) - 1
         self._logged[entry.index] = logged, changes
-        if logged.is_timer and elapsed_ms < (until := self._pauses.get(method_in(call), 0)):
+        if kind == EvaluatedKind.TIMER and elapsed_ms < (until := self._pauses.get(method_in(call), 0)):
             text = f"entry {entry.id} has a timer of {method_in(call)} at {elapsed_ms} ms, which pauses until {until}"
             raise self._checker.violated("validity", text)
         for key, record in split_changes(changes)[0] if changes else ():
@@ -132,7 +139,25 @@ class ClassLedger(Ledger):
             elif record and key.startswith(PAUSE):
                 self._pauses[key.removeprefix(PAUSE).decode()] = int.from_bytes(record)
         context, source = ApplyContext(entry.index, time_ms, elapsed_ms), Source("the leader", self._scenario.new)
-        self._add(Executed(raw, context, self._indexes[-1], outcome, Summary("", b"", ()), b"", source))
+        (raw, outcome), summary = commands[0], Summary("", b"", ())
+        self._add(Executed(raw, context, self._indexes[-1], outcome, summary, b"", source), commands[1:])
+
+    def _read_call(
+        self, entry: Entry, is_timer: bool, calls: Sequence[tuple[int, int, bytes, bytes]], position: int
+    ) -> tuple[Logged, tuple[bytes | None, bytes]]:
+        """Return one call of an entry for the model, and its command and outcome as the clients know them."""
+        session, _, call, outcome = calls[position]
+        result, refusal = open_reply(outcome)
+        known, value = self._types.decode_logged(call, result)  # type: ignore[attr-defined]
+        error, index = refusal and for_python(refusal), entry.index + self._surplus + position
+        logged = Logged(index, entry.elapsed_ms, known, is_timer, value, error, is_last=position == len(calls) - 1)
+        self._check_failure(f"{method_in(call)} at entry {entry.index}", error)
+        if is_timer or method_in(call).startswith(OWN_PREFIX):
+            return logged, (None, outcome)
+        raw = self._types.encode_request(known)
+        if not session:
+            self.without_session.add(raw)
+        return logged, (raw, self.outcome(raw, refusal or value))
 
     def _check_failure(self, what: str, error: object) -> None:
         """Fail the run for an exception in a method, although the cluster survives it."""
@@ -155,14 +180,15 @@ class ClassLedger(Ledger):
 
     def migrates(self, previous: int, index: int) -> bool:
         """Return whether the entry that follows a change is that of a migration, and has this index."""
-        return index in self._logged and self._logged[index][0].call is None and self._previous(index) == previous
+        return index in self._logged and self._logged[index][0][0].call is None and self._previous(index) == previous
 
     def _previous(self, index: int) -> int | None:
         return self.entries[index].previous if index in self.entries else None
 
     def follows(self, name: str, previous: int, index: int) -> None:
         """Check that a node has neither skipped nor repeated a change."""
-        if self._previous(index) != previous:
+        is_same_entry = previous == index and len(self._logged[index][0]) > 1
+        if self._previous(index) != previous and not is_same_entry:
             text = f"{name} applies entry {index} after {previous}, but it follows {self._previous(index)}"
             raise self._checker.violated("state machine safety", text)
 
@@ -201,8 +227,9 @@ class ClassLedger(Ledger):
             if index:
                 self._apply_to(machines, index)
                 leading = next(machine for machine in machines.values() if _leads(machine))
-                if model is not None and (wrong := model(self._logged[index][0], leading)):
-                    raise self._checker.violated("model", f"{short(self._logged[index][0])}: {wrong}")
+                for logged in self._logged[index][0]:
+                    if model is not None and (wrong := model(logged, leading)):
+                        raise self._checker.violated("model", f"{short(logged)}: {wrong}")
             for (reading, result), found in zip(self.readings, matches, strict=True):
                 if reading.first <= index <= reading.last and _shows(machines.get(reading.version), reading, result):
                     found.append(index)

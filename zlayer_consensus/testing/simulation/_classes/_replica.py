@@ -54,6 +54,7 @@ class ClassReplica:
         self._threads = threads
         self._substitutes = substitutes
         self._changed = changed
+        self._reported = 0
         self._name = f"node {threads.clock.node_id}"
         machine.use_threads(threads.make_executor)
         replaced = {
@@ -147,7 +148,9 @@ class ClassReplica:
         else:
             self._ledger.follows(self._name, self.index, change.index)
         self.index = self._ledger.last_change(change.index)
-        self._changed(change.index, is_restored)
+        if is_restored or change.index != self._reported:  # calls can share an entry
+            self._reported = change.index
+            self._changed(change.index, is_restored)
 
     def read(self, read: Any, timeout: float | None, forward: bool | None, stale: bool) -> Deferred[Any]:
         """Send a query of the clients, or a function for ``read_state``; fires with a ``Reading`` and the result."""
