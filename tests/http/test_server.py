@@ -1080,6 +1080,15 @@ class UnbufferedWriteTests(SiteTestCase):
         self.post(b"Content-Length: 1", body=b"a")
         self.assertTrue(self.client.recv(1000).endswith(b"<a>"))
 
+    def test_complete_response_bypasses_the_buffer_again_once_that_is_sent(self) -> None:
+        self.direct = False
+        self.post(b"Content-Length: 1", body=b"a")
+        self.receive_all()
+        self.direct = True
+        self.post(b"Content-Length: 1", body=b"b")
+        self.assertEqual(self.transport.reactor.getWriters(), [])
+        self.assertTrue(self.client.recv(1000).endswith(b"<b>"))
+
     def test_response_does_not_overtake_a_buffered_response(self) -> None:
         for direct, body in ((False, b"a"), (True, b"b")):
             self.direct = direct

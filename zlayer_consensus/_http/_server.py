@@ -137,8 +137,10 @@ class Connection(Protocol):
         """The timer that aborts the connection after the client has closed its side."""
         self._unsent = 0
         """Bytes that were written while the connection was blocked."""
-        self._never_buffered = False
-        """Whether the transport is a plain socket whose buffer is unused, so that direct writes stay in order."""
+        self._is_plain = False
+        """Whether the transport is a socket without TLS."""
+        self._has_buffered = False
+        """Whether the transport's buffer may have data, which a direct write would overtake."""
         self._counted = 0
         self._discarded = 0
         self._upgraded: IProtocol | None = None
@@ -159,7 +161,7 @@ class Connection(Protocol):
     def connectionMade(self) -> None:
         """Wait for the first request."""
         self._parser = RequestParser(self.transport, self.transport.getPeer())
-        self._never_buffered = isinstance(self.transport, tcp.Connection) and not self.transport.TLS
+        self._is_plain = isinstance(self.transport, tcp.Connection) and not self.transport.TLS
         if ITCPTransport.providedBy(self.transport):
             self.transport.setTcpNoDelay(True)
             if self.site.bbr:
@@ -365,11 +367,18 @@ class Connection(Protocol):
         common = _server_lines(int(time()))
         data = b"%b%bContent-Length: %d\r\n%b\r\n%b" % (start, common, len(body), headers, content)
         # transport.write would leave the work to the next turn, which costs a small request 10 to 20 % more.
-        if self._never_buffered and isinstance(sent := self.transport.writeSomeData(data), int):
+        if self._is_plain and self._is_flushed() and isinstance(sent := self.transport.writeSomeData(data), int):
             self.site.sent += sent
             data = data[sent:]
         if data:
             self.write(data)
+
+    def _is_flushed(self) -> bool:
+        """Return whether the socket has taken all that was written."""
+        # The reactor waits for a socket as long as its buffer has data, unless the connection is aborted.
+        if self._has_buffered and self.state not in _ENDING:
+            self._has_buffered = self.transport in self.transport.reactor.getWriters()
+        return not self._has_buffered
 
     def _status_line(self, status: int, reason: bytes) -> bytes:
         """Return the status line, plus ``Connection: close`` if this is the connection's last response."""
@@ -395,7 +404,7 @@ class Connection(Protocol):
         """Write a part of a response."""
         if self.state in _ENDING:
             return
-        self._never_buffered = False
+        self._has_buffered = True
         self.site.sent += len(data)
         self.transport.write(data)
         if self.blocked:
