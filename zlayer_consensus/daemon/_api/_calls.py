@@ -6,7 +6,7 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -28,8 +28,20 @@ from ..._encoding.calls import (
     encode_error,
     encode_frame,
 )
-from ..._http import BATCH_LABEL, ApiError, HttpRequest, LimitedSite, Options, Policy, Response, Stream, text_of
-from ..._util.admission import Admission, RequestKind, in_turns
+from ..._http import (
+    BATCH_LABEL,
+    ApiError,
+    HttpRequest,
+    HttpResponse,
+    LimitedSite,
+    Options,
+    Policy,
+    Response,
+    Stream,
+    header_lines,
+    text_of,
+)
+from ..._util.admission import Admission, RequestKind, TimeBudget, in_turns
 from ..._util.rights import Principal, Right
 from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused, ResultUnavailable
 from ...node import Applied, ConsensusNode
@@ -44,6 +56,7 @@ _FRAME_SECONDS: Final = 0.01
 _ALIVE_SECONDS: Final = 1.0
 """Seconds between the empty frames that tell a client that its queries are still running."""
 _WAIT_HEADER: Final = WAIT_HEADER.lower().encode()
+_HEADERS: Final = header_lines({b"Content-Type": CONTENT_TYPE.encode()})
 _LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WAIT: "wait"}
 
 CALLS: Final = Policy(
@@ -51,7 +64,6 @@ CALLS: Final = Policy(
 )
 """The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write."""
 
-_T = TypeVar("_T")
 OnPart = Callable[[bytes], Awaitable[object]]
 
 
@@ -71,6 +83,23 @@ class CallHandler(Protocol):
 
         :param on_part: sends a part of a large result in advance.
         """
+
+
+class _Group(NamedTuple):
+    """The calls of a request that are of one kind, and start together.
+
+    :param calls: those that have not started yet, with their positions in the request.
+    :param holder: who takes their slots.
+    :param started: when the request was executed, from which their timeouts count.
+    """
+
+    handler: CallHandler
+    request: HttpRequest
+    replies: _Replies
+    kind: CallKind
+    calls: deque[tuple[int, Call]]
+    holder: str
+    started: float
 
 
 class CallsApi:
@@ -117,85 +146,94 @@ class CallsApi:
             longest_wait_ms = _longest_wait_ms(head.header(_WAIT_HEADER))
         except ValueError as error:
             raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
-        stream = self._streams.create(request, content_type=CONTENT_TYPE.encode())
-        replies = _Replies(len(calls), self._clock, self._site)
+        create_stream = partial(self._streams.create, request, content_type=CONTENT_TYPE.encode())
+        replies = _Replies(len(calls), request.principal, create_stream, self._clock, self._budget, self._site)
         groups: dict[tuple[CallKind, int], deque[tuple[int, Call]]] = defaultdict(deque)
         for position, call in enumerate(calls):
             wait_ms = 0 if call.kind is CallKind.COMMAND else min(call.timeout_ms, longest_wait_ms)
             groups[call.kind, wait_ms].append((position, call))
-        for (_, wait_ms), group in groups.items():
-            replies.calls.append(Deferred.fromCoroutine(self._start(handler, request, replies, group, wait_ms / 1000)))
+        holder, started = request.client, self._clock.seconds()
+        for (kind, wait_ms), group in groups.items():
+            self._admit(_Group(handler, request, replies, kind, group, holder, started), wait_ms / 1000)
+        return replies.response
 
-        def cancel_unfinished(result: _T) -> _T:
-            if replies.unfinished:
-                _ = in_turns(self._budget, replies.calls, Deferred.cancel, request.principal.name)
-            return result
-
-        return stream.respond(replies.send(stream).addBoth(cancel_unfinished))
-
-    async def _start(
-        self, handler: CallHandler, request: HttpRequest, replies: _Replies, calls: deque[tuple[int, Call]], wait: float
-    ) -> None:
-        """Start calls of one kind, one after the other. That is much cheaper than a coroutine for each.
+    def _admit(self, group: _Group, wait: float) -> None:
+        """Take slots for the calls, and start them when the node can serve them.
 
         :param wait: the seconds for which queries wait, together, for the leader or for a state that can be read.
         """
-        seconds, site, client, kind = self._clock.seconds, self._site, request.principal, calls[0][1].kind
-        started, label, holder = seconds(), _LABELS.get(kind, "query"), request.client
-
-        def ended(outcome: Any, position: int, has_slot: bool = True) -> None:
-            if position and has_slot:
-                self._admission.leave(RequestKind.DATA, holder)
-            if not isinstance(outcome, Failure):
-                log_index, data = outcome if kind is CallKind.COMMAND else (0, outcome)
-                reply = Reply(position, NOT_YET, b"", 0) if data is None else Reply(position, RESULT, data, log_index)
-                if len(reply.data) > MAX_REPLY_BYTES:
-                    reply = Reply(position, *self._encode_error(request, _too_large(reply)), 0)
-            elif replies.has_ended and outcome.check(CancelledError):
-                return
-            else:  # a defect, too, fails only this call
-                reply = Reply(position, *self._encode_error(request, outcome.value), 0)
-            if site is not None:
-                site.count_request(label, reply.status, seconds() - started)
-            replies.add(reply)
-
-        for position, call in list(calls):  # the first has the request's slot
+        for position, call in list(group.calls):
             try:
-                if position:
-                    self._admission.enter(RequestKind.DATA, holder)
+                if position:  # the first has the request's slot
+                    self._admission.enter(RequestKind.DATA, group.holder)
             except Overloaded as error:
-                calls.remove((position, call))
-                ended(Failure(error), position, has_slot=False)
-        try:
-            if calls and kind in (CallKind.QUERY, CallKind.WAIT):
-                await self._node.ensure_linearizable(timeout=wait)
-            elif calls and kind is CallKind.STALE_QUERY:
-                await self._node.read_state(lambda _: None, timeout=wait, stale=True)
-            while calls:
-                # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
-                if (calls[0][0] or kind is not CallKind.COMMAND) and (replies.is_full or self._budget.over):
-                    await self._wait(client, replies)
-                position, call = calls.popleft()
-                timeout = max(0.001, started + call.timeout_ms / 1000 - seconds())
-                running = maybeDeferred(self._execute, handler, request, replies, position, call, timeout)
-                replies.calls.append(running.addBoth(ended, position))
-            if kind in (CallKind.QUERY, CallKind.STALE_QUERY):
-                replies.keep_alive(seconds() - started)
-        except Exception:  # of a wait
-            failure = Failure()
-            for position, _ in calls:
-                ended(failure, position)
+                group.calls.remove((position, call))
+                self._ended(Failure(error), group, position, has_slot=False)
+        if group.kind is CallKind.COMMAND or not group.calls:
+            self._start(group)
+        elif group.kind is CallKind.STALE_QUERY:
+            self._start_after(maybeDeferred(self._node.read_state, lambda _: None, timeout=wait, stale=True), group)
+        else:
+            self._start_after(maybeDeferred(self._node.ensure_linearizable, timeout=wait), group)
 
-    def _execute(
-        self, handler: CallHandler, request: HttpRequest, replies: _Replies, position: int, call: Call, timeout: float
-    ) -> Any:
-        client = request.principal
+    def _start_after(self, waiting: Deferred[Any], group: _Group, has_turn: bool = False) -> None:
+        """Start the remaining calls when a Deferred fires. If it fails, so do they."""
+
+        def waited(outcome: object) -> None:
+            if isinstance(outcome, Failure):
+                for position, _ in group.calls:
+                    self._ended(outcome, group, position)
+            else:
+                self._start(group, has_turn)
+
+        group.replies.calls.append(waiting.addBoth(waited))
+
+    def _start(self, group: _Group, has_turn: bool = False) -> None:
+        """Start the calls one after the other, as far as this turn of the event loop and the response allow.
+
+        :param has_turn: whether the next call has already waited for both.
+        """
+        _, request, replies, kind, calls, _, started = group
+        while calls:
+            # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
+            may_wait = not has_turn and (calls[0][0] or kind is not CallKind.COMMAND)
+            if may_wait and (replies.is_full or self._budget.over):
+                self._start_after(Deferred.fromCoroutine(self._wait(request.principal, replies)), group, has_turn=True)
+                return
+            has_turn = False
+            position, call = calls.popleft()
+            timeout = max(0.001, started + call.timeout_ms / 1000 - self._clock.seconds())
+            running = maybeDeferred(self._execute, group, position, call, timeout)
+            replies.calls.append(running.addBoth(self._ended, group, position))
+        if replies.unfinished and kind in (CallKind.QUERY, CallKind.STALE_QUERY):
+            replies.keep_alive(self._clock.seconds() - started)
+
+    def _execute(self, group: _Group, position: int, call: Call, timeout: float) -> Any:
+        handler, client = group.handler, group.request.principal
         if call.kind is CallKind.WAIT:
-            return self._wait_until_true(handler, request, call.data, min(timeout, WAIT_SECONDS))
+            return self._wait_until_true(handler, group.request, call.data, min(timeout, WAIT_SECONDS))
         if call.kind is CallKind.COMMAND:
             return handler.propose(client, call.data, session=call.session, sequence=call.sequence, timeout=timeout)
-        on_part = partial(self._send_part, client, replies, position)
+        on_part = partial(self._send_part, client, group.replies, position)
         return handler.query(client, call.data, timeout=timeout, on_part=on_part)
+
+    def _ended(self, outcome: Any, group: _Group, position: int, has_slot: bool = True) -> None:
+        """Return the slot of a call, count it, and add its reply."""
+        _, request, replies, kind, _, holder, started = group
+        if position and has_slot:
+            self._admission.leave(RequestKind.DATA, holder)
+        if not isinstance(outcome, Failure):
+            log_index, data = outcome if kind is CallKind.COMMAND else (0, outcome)
+            reply = Reply(position, NOT_YET, b"", 0) if data is None else Reply(position, RESULT, data, log_index)
+            if len(reply.data) > MAX_REPLY_BYTES:
+                reply = Reply(position, *self._encode_error(request, _too_large(reply)), 0)
+        elif replies.has_ended and outcome.check(CancelledError):
+            return
+        else:  # a defect, too, fails only this call
+            reply = Reply(position, *self._encode_error(request, outcome.value), 0)
+        if self._site is not None:
+            self._site.count_request(_LABELS.get(kind, "query"), reply.status, self._clock.seconds() - started)
+        replies.add(reply)
 
     async def _wait_until_true(
         self, handler: CallHandler, request: HttpRequest, data: bytes, seconds: float
@@ -254,14 +292,28 @@ class _Replies:
     """The replies to one batch that have not been written yet.
 
     :param count: the number of calls.
+    :param create_stream: is called if a frame has to be written before all calls have ended.
     """
 
-    def __init__(self, count: int, clock: IReactorTime, site: LimitedSite | None) -> None:
+    def __init__(
+        self,
+        count: int,
+        client: Principal,
+        create_stream: Callable[[], Stream],
+        clock: IReactorTime,
+        budget: TimeBudget,
+        site: LimitedSite | None,
+    ) -> None:
+        self.response: Deferred[Response] = Deferred(self._cancelled)
+        """The route's result. It fires when the first frame is due."""
         self.has_ended = False
         self.unfinished = count
         self.calls: list[Deferred[Any]] = []
         """What has been started for the batch, and has to be cancelled if the response ends early."""
+        self._client = client
+        self._create_stream = create_stream
         self._clock = clock
+        self._budget = budget
         self._site = site
         self._replies: list[Reply] = []
         self._size = 0
@@ -308,29 +360,42 @@ class _Replies:
         if self._sending is not None:
             self._sending.cancel()
 
-    def send(self, stream: Stream) -> Deferred[bytes]:
-        """Write frames, and fire with the last one. Usually that is the only one."""
-
-        async def run() -> bytes:
-            try:
-                while self.unfinished:
-                    if self.is_full or (self._timer is not None and not self._timer.active()):
-                        await stream.write(self._take_frame())
-                    else:
-                        self._due = Deferred()
-                        await self._due
-            finally:
-                self.has_ended, self._due, self._sending = True, None, None
-                last = self._take_frame()
-            return last
-
-        sending = self._sending = Deferred.fromCoroutine(run())
-        return sending
-
     def _wake(self) -> None:
-        due, self._due = self._due, None
-        if due is not None:
-            due.callback(None)
+        """Write the frame that is due. Usually the first one is the whole response."""
+        if self.response.called:
+            due, self._due = self._due, None
+            if due is not None:
+                due.callback(None)
+        elif not self.unfinished:
+            self.response.callback(HttpResponse(200, _HEADERS, self._end()))
+        else:
+            stream = self._create_stream()
+            sending = self._sending = Deferred.fromCoroutine(self._send(stream))
+            _ = stream.respond(sending).chainDeferred(self.response)
+
+    async def _send(self, stream: Stream) -> bytes:
+        """Write frames, and return the last one."""
+        try:
+            while self.unfinished:
+                if self.is_full or (self._timer is not None and not self._timer.active()):
+                    await stream.write(self._take_frame())
+                else:
+                    self._due = Deferred()
+                    await self._due
+        finally:
+            last = self._end()
+        return last
+
+    def _cancelled(self, _response: object) -> None:
+        self._end()
+
+    def _end(self) -> bytes:
+        """Cancel the calls that have not ended, and return the last frame."""
+        self.has_ended, self._due, self._sending = True, None, None
+        last = self._take_frame()
+        if self.unfinished:
+            _ = in_turns(self._budget, self.calls, Deferred.cancel, self._client.name)
+        return last
 
     def _take_frame(self) -> bytes:
         if self._timer is not None and self._timer.active():
