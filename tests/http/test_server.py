@@ -17,11 +17,12 @@ from twisted.internet.testing import MemoryReactor, StringTransport
 from twisted.logger import capturedLogs
 from twisted.protocols.basic import FileSender
 from twisted.python.failure import Failure
-from twisted.trial.unittest import TestCase
+from twisted.trial.unittest import SynchronousTestCase, TestCase
 from twisted.web.server import Request
 
 from tests.kits.site import ClosingTransport, Echo, SiteTestCase
 from zlayer_consensus._http import Head, HttpRefusal, HttpResponse, Route, SiteLimits, _server, limited_site
+from zlayer_consensus._http._parser import RequestParser
 from zlayer_consensus._http._server import State
 
 _TRICKY = st.sampled_from([b"x", b"\n", b"\r\n", b"\r\n\r\n", b"0\r\n\r\n", b"\r\n0\r\n\r\nGET / HTTP/1.1\r\n\r\n"])
@@ -699,6 +700,29 @@ class TargetTests(SiteTestCase):
         self.setUp()
         self.send(b"GET / HTTP/1.0")
         self.assertEqual(self.echo.seen, [b""])
+
+
+class RepeatedHeadTests(SynchronousTestCase):
+    """A small head is parsed only once, for all connections."""
+
+    def read(self, parser: RequestParser, text: bytes) -> Head:
+        parser.buffer += text
+        head = parser.read_head()
+        assert head is not None
+        return head
+
+    def test_repeated_head_has_the_transport_and_the_address_of_its_own_connection(self) -> None:
+        for name in ("first", "second"):
+            head = self.read(RequestParser(name, name), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            self.assertEqual((head.transport, head.address), (name, name))
+
+    def test_repeated_head_replaces_what_the_head_before_it_has_said(self) -> None:
+        parser = RequestParser(None, None)
+        for _ in range(2):
+            self.read(parser, b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\n")
+            self.assertEqual((parser.version, parser.keep_alive, parser.length), (b"HTTP/1.1", True, 5))
+            self.read(parser, b"GET / HTTP/1.0\r\n\r\n")
+            self.assertEqual((parser.version, parser.keep_alive, parser.length), (b"HTTP/1.0", False, 0))
 
 
 class ConnectionHeaderTests(SiteTestCase):

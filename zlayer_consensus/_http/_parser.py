@@ -8,7 +8,9 @@ body gets a parser of its own, which is fed nothing else.
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
@@ -27,6 +29,9 @@ _PART_MEMORY: Final = 384
 """Bytes for the Python objects of a header, a path segment, a query option or a cookie, besides its text."""
 _SLICE_BYTES: Final = 8 << 10
 """Bytes of a chunked body that are decoded at a time. In the worst case that takes about 4 ms."""
+
+_SMALL_HEAD_BYTES: Final = 512
+"""The last heads up to this size are kept, and not parsed again."""
 
 _TLS_HELLO: Final = b"\x16\x03"
 _HOST: Final = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._~!$&'()*+,;=%-]*)(?::[0-9]*)?")
@@ -78,7 +83,9 @@ class RequestParser:
             self.buffer = self.buffer.lstrip(b"\r\n")
         size = self.buffer.find(b"\r\n\r\n", 0, MAX_HEAD_BYTES) + 4
         if size >= 4:
-            return self._parse_head(self._take(size))
+            parse = _parse_small_head if size <= _SMALL_HEAD_BYTES else _parse_head
+            fields, self.version, self.keep_alive, self.length, self.head_memory = parse(self._take(size))
+            return Head(*fields, self._transport, self._address)
         if self.buffer.startswith(_TLS_HELLO):  # each side would wait for the other until the timeout
             raise HttpRefusal(400, "the client speaks TLS, and this port does not")
         if len(self.buffer) >= MAX_HEAD_BYTES:
@@ -108,60 +115,80 @@ class RequestParser:
         del self.buffer[:size]
         return taken
 
-    def _parse_head(self, text: bytes) -> Head:
-        count = text.count(b"\n") - 2
-        if count > _MAX_HEADERS:
-            raise HttpRefusal(400, f"the request has more than {_MAX_HEADERS} headers")
-        fields = _HeadFields()
-        parser = HttpRequestParser(fields)
-        _feed(parser, text)
-        method, target, headers = parser.get_method(), fields.target, fields.headers
-        if len(text) > _MAX_NAME_BYTES and any(len(name) > _MAX_NAME_BYTES for name in headers):
-            raise HttpRefusal(431, f"the name of a header has more than {_MAX_NAME_BYTES} bytes")
-        # llhttp also accepts HTTP/0.9, HTTP/2.0 and RTSP, and does not distinguish RTSP from HTTP.
-        version = text[: text.index(b"\n")].rpartition(b" ")[2]
-        if version not in (b"HTTP/1.1\r", b"HTTP/1.0\r"):
-            raise HttpRefusal(400, "the request is neither HTTP/1.1 nor HTTP/1.0")
-        self.version = version[:-1]
-        self.keep_alive = self.version == b"HTTP/1.1" and not _asks_to_close(headers)
-        self.length = self._body_length(headers)
-        self._check_host(headers)
-        if not target.startswith(b"/"):
-            target = _origin_form(method, target, headers)
 
-        path, _, query = target.partition(b"?")
-        segments = path[1:].split(b"/")
-        if b"%" in path:
-            segments = [unquote_to_bytes(segment) for segment in segments]
-        parts = query.count(b"&") + query.count(b";") if query else 0
-        if b"cookie" in headers:
-            parts += b"".join(headers[b"cookie"]).count(b";")
-        if parts > _MAX_PARTS:
-            raise HttpRefusal(400, f"the query and the cookies have more than {_MAX_PARTS} parts")
-        # The text may be kept three times: as the target, as segments, and in twisted.web's request.
-        self.head_memory = 3 * len(text) + _PART_MEMORY * (count + len(segments) + parts)
-        return Head(method, target, tuple(segments), headers, self._transport, self._address)
+class _ParsedHead(NamedTuple):
+    """What the text of a head says. Requests with the same text may share it, so nothing may change the headers.
 
-    def _body_length(self, headers: dict[bytes, list[bytes]]) -> int | None:
-        """llhttp has checked that there is at most one length, that it is a number, and that it excludes chunks."""
-        if b"transfer-encoding" in headers:
-            # A proxy might interpret any other combination differently (RFC 9112, section 6.1).
-            if b",".join(headers[b"transfer-encoding"]).lower() != b"chunked" or self.version != b"HTTP/1.1":
-                raise HttpRefusal(400, "the only transfer encoding is chunked, in HTTP/1.1")
-            return None
-        if b"content-length" not in headers:
-            return 0
-        [digits] = headers[b"content-length"]
-        if len(digits) > _MAX_LENGTH_DIGITS:
-            raise HttpRefusal(400, f"the header Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
-        return int(digits)
+    :param fields: the first fields of :class:`Head`. The others are attributes of :class:`RequestParser`.
+    """
 
-    def _check_host(self, headers: dict[bytes, list[bytes]]) -> None:
-        hosts = headers.get(b"host", ())
-        if len(hosts) != 1 and (hosts or self.version != b"HTTP/1.0"):
-            raise HttpRefusal(400, "the request must have one header Host")
-        if hosts and not _HOST.fullmatch(hosts[0]):
-            raise HttpRefusal(400, "the header Host is not a host name")
+    fields: tuple[bytes, bytes, tuple[bytes, ...], Mapping[bytes, Sequence[bytes]]]
+    version: bytes
+    keep_alive: bool
+    length: int | None
+    memory: int
+
+
+def _parse_head(text: bytes) -> _ParsedHead:
+    count = text.count(b"\n") - 2
+    if count > _MAX_HEADERS:
+        raise HttpRefusal(400, f"the request has more than {_MAX_HEADERS} headers")
+    fields = _HeadFields()
+    parser = HttpRequestParser(fields)
+    _feed(parser, text)
+    method, target, headers = parser.get_method(), fields.target, fields.headers
+    if len(text) > _MAX_NAME_BYTES and any(len(name) > _MAX_NAME_BYTES for name in headers):
+        raise HttpRefusal(431, f"the name of a header has more than {_MAX_NAME_BYTES} bytes")
+    # llhttp also accepts HTTP/0.9, HTTP/2.0 and RTSP, and does not distinguish RTSP from HTTP.
+    version = text[: text.index(b"\n")].rpartition(b" ")[2]
+    if version not in (b"HTTP/1.1\r", b"HTTP/1.0\r"):
+        raise HttpRefusal(400, "the request is neither HTTP/1.1 nor HTTP/1.0")
+    version = version[:-1]
+    keep_alive = version == b"HTTP/1.1" and not _asks_to_close(headers)
+    length = _body_length(version, headers)
+    _check_host(version, headers)
+    if not target.startswith(b"/"):
+        target = _origin_form(method, target, headers)
+
+    path, _, query = target.partition(b"?")
+    segments = path[1:].split(b"/")
+    if b"%" in path:
+        segments = [unquote_to_bytes(segment) for segment in segments]
+    parts = query.count(b"&") + query.count(b";") if query else 0
+    if b"cookie" in headers:
+        parts += b"".join(headers[b"cookie"]).count(b";")
+    if parts > _MAX_PARTS:
+        raise HttpRefusal(400, f"the query and the cookies have more than {_MAX_PARTS} parts")
+    # The text may be kept three times: as the target, as segments, and in twisted.web's request.
+    memory = 3 * len(text) + _PART_MEMORY * (count + len(segments) + parts)
+    return _ParsedHead((method, target, tuple(segments), headers), version, keep_alive, length, memory)
+
+
+_parse_small_head: Final = lru_cache(256)(_parse_head)
+"""The heads of one client's calls differ at most in the length of the body."""
+
+
+def _body_length(version: bytes, headers: dict[bytes, list[bytes]]) -> int | None:
+    """llhttp has checked that there is at most one length, that it is a number, and that it excludes chunks."""
+    if b"transfer-encoding" in headers:
+        # A proxy might interpret any other combination differently (RFC 9112, section 6.1).
+        if b",".join(headers[b"transfer-encoding"]).lower() != b"chunked" or version != b"HTTP/1.1":
+            raise HttpRefusal(400, "the only transfer encoding is chunked, in HTTP/1.1")
+        return None
+    if b"content-length" not in headers:
+        return 0
+    [digits] = headers[b"content-length"]
+    if len(digits) > _MAX_LENGTH_DIGITS:
+        raise HttpRefusal(400, f"the header Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
+    return int(digits)
+
+
+def _check_host(version: bytes, headers: dict[bytes, list[bytes]]) -> None:
+    hosts = headers.get(b"host", ())
+    if len(hosts) != 1 and (hosts or version != b"HTTP/1.0"):
+        raise HttpRefusal(400, "the request must have one header Host")
+    if hosts and not _HOST.fullmatch(hosts[0]):
+        raise HttpRefusal(400, "the header Host is not a host name")
 
 
 def _asks_to_close(headers: dict[bytes, list[bytes]]) -> bool:
