@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated, Any, Final, NamedTuple
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from . import cbor
 from .plain import PlainCodec
@@ -68,7 +68,15 @@ class Reply(NamedTuple):
     log_index: _Number
 
 
-_Batch = Annotated[list[Call], Meta(min_length=1, max_length=MAX_CALLS)]
+# msgspec analyses the type of a list anew for each value, unless it is a field of a Struct.
+
+
+class _Batch(Struct):
+    calls: Annotated[list[Call], Meta(min_length=1, max_length=MAX_CALLS)]
+
+
+class _Frame(Struct):
+    replies: list[Reply]
 
 
 def encode_calls(calls: Sequence[Call]) -> bytes:
@@ -82,7 +90,7 @@ def decode_calls(body: bytes) -> list[Call]:
     :raises ValueError: if it is not a batch.
     """
     plain = cbor.loads(body, max_items=1 + MAX_CALLS * (1 + len(Call._fields)), schema=True)
-    calls: list[Call] = validate(plain, _Batch, "calls")
+    calls = validate({"calls": plain}, _Batch).calls
     if any(bool(call.session) != bool(call.sequence) for call in calls):
         raise ValueError("a session needs a sequence from 1 on, and a sequence needs a session")
     return calls
@@ -108,7 +116,7 @@ def take_frames(buffer: bytearray) -> list[Reply]:
         if len(buffer) < (end := _LENGTH.size + length):
             break
         plain = cbor.loads(bytes(buffer[_LENGTH.size : end]), max_items=cbor.MANY_ITEMS, schema=True)
-        replies += validate(plain, list[Reply], "replies")
+        replies += validate({"replies": plain}, _Frame).replies
         del buffer[:end]
     return replies
 

@@ -60,7 +60,8 @@ class Batches:
         if request.silence or request.is_wait or (loop is None and is_large):
             await _Batch(caller, url, silence).send([attempt])
         elif loop is None:
-            shared = self._thread_queues.setdefault((url, round(silence)), _ThreadQueue(caller, url))
+            queues, member = self._thread_queues, (url, round(silence))
+            shared = queues.get(member) or queues.setdefault(member, _ThreadQueue(caller, url))
             await shared.send(attempt, silence, timeout)
         elif is_large:
             await caller.request_slots.run(lambda _: _Batch(caller, url, silence).send([attempt]), timeout)
@@ -287,7 +288,7 @@ class _Batch:
         silence: float,
         on_end: Callable[[_Batch, PeerUnreachable | None], object] = lambda *_: None,
     ) -> None:
-        self.due = Event[None]()
+        self.due: Event[None] = Event()
         """Set when it should wait for no further calls."""
         self._caller = caller
         self._url = url

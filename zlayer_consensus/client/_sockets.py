@@ -237,8 +237,9 @@ class SocketDriver(ABC):
                 await self._shake_hands(connection, self._tls, exchange)
             self._time_left(exchange)
             connection.write(_encode(exchange))
-            is_written, parser, response = True, _Parser(exchange), None
+            is_written = True
             connection.flush()
+            parser, response = _Parser(exchange), None  # only now, while the node works
             while response is None:
                 if data := await self._read(connection, exchange):
                     exchange.progressed()
