@@ -2,7 +2,11 @@
 
 from typing import Any
 
-from tests.kits.node_cluster import NodeTestCase
+from twisted.internet.defer import succeed
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.executor import HeldExecutor
+from tests.kits.node_cluster import DiskCluster, NodeTestCase, parts
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import AppendRequest
 
@@ -45,3 +49,64 @@ class WritePathTests(NodeTestCase):
             self.cluster.result(waiting)
         self.assertEqual(2, self.done.count((self.leader.node_id, "AppendRequest")))
         self.assertEqual(3, len([what for _, what in self.done if what == "write"]))
+
+
+class FollowerTests(SynchronousTestCase):
+    """An append carries a new entry, and commits the one before it. The follower's disk is slow."""
+
+    def setUp(self) -> None:
+        self.cluster = DiskCluster(self)
+        self.leader = self.cluster.bootstrap(1, 2, 3)
+        self.follower = self.cluster.followers()[0]
+        self.cluster.settle()
+        self.cluster.run(30)  # the deadlines of the first calls pass
+        self.cluster.step = 0.001
+        self.disk = HeldExecutor()
+        self.addCleanup(self.disk.release_all)
+
+    def append_twice(self) -> int:
+        """Return how many committed entries the follower has not applied while it writes the second one."""
+        follower, store = parts(self.follower), self.cluster.logs[self.follower.node_id]
+        first = self.cluster.result(self.leader.propose_with_index(["add", "a", 1])).index
+        self.cluster.until(lambda: follower.core.durable == first)
+        holding = self.patch(store, "_executor", self.disk)
+        _ = self.leader.propose(["add", "a", 1])
+        self.cluster.until(lambda: not self.disk.idle)
+        holding.restore()
+        self.assertEqual(follower.core.commit_index, first)
+        return follower.core.commit_index - follower.applied.index
+
+    def test_follower_applies_after_its_write_if_nobody_waits(self) -> None:
+        self.assertEqual(self.append_twice(), 1)
+        self.disk.release_all()
+        self.assertEqual(self.follower.metrics().last_applied, parts(self.follower).core.commit_index)
+
+    def test_follower_applies_with_the_next_heartbeat_if_its_write_hangs(self) -> None:
+        self.append_twice()
+        self.cluster.run(1)
+        self.assertEqual(self.follower.metrics().last_applied, parts(self.follower).core.commit_index)
+
+    def test_follower_applies_at_once_for_a_subscriber(self) -> None:
+        self.follower.on_state_change(lambda _change: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_for_a_wait_for_its_status(self) -> None:
+        _ = self.follower.wait.metrics(lambda _status: False).addErrback(lambda _stopped: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_for_a_wait_for_its_state(self) -> None:
+        _ = parts(self.follower).observers.until_state(lambda: False).addErrback(lambda _stopped: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_for_a_waiting_query(self) -> None:
+        _ = parts(self.follower).waiting.wait("query", lambda: succeed(None)).addErrback(lambda _stopped: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_for_a_wait_for_an_index(self) -> None:
+        _ = parts(self.follower).applier.when_applied(1000).addErrback(lambda _stopped: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_while_commands_are_made_at_it(self) -> None:
+        self.cluster.result(self.follower.propose(["add", "b", 1]))
+        self.cluster.settle()
+        self.assertEqual(self.append_twice(), 0)

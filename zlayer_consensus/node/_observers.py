@@ -55,6 +55,11 @@ class Observers(Part):
         """The number of terms in which this node was a candidate."""
         self._candidate_in = 0
 
+    @property
+    def is_watched(self) -> bool:
+        """Whether anybody has subscribed to the state, or waits for a condition."""
+        return bool(self.subscribers or self._waits or self._state_waits)
+
     def start(self, role: Role) -> None:
         """Record the role in which the node starts, without announcing it."""
         self.role = role.value
