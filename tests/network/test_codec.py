@@ -240,7 +240,8 @@ class RoundTripTests(SynchronousTestCase):
                       SnapshotChunk(*huge, b"", MAX_INDEX, MAX_INDEX, b"x" * (1 << 20), True)):  # fmt: skip
             self.assertLess(len(encode_request(ENVELOPE, chunk, MAX_U64)[1]), limits["snapshot"])
         payload = b"x" * (config.max_payload_bytes // MAX_FORWARDED)
-        many = (ForwardedProposal(payload, 3, (1 << 63) - 1, (1 << 63) - 1, MAX_TIMEOUT_MS, False),) * MAX_FORWARDED
+        last = (1 << 63) - 1
+        many = (ForwardedProposal(payload, 3, last, last, MAX_TIMEOUT_MS, False, last),) * MAX_FORWARDED
         one = (ForwardedProposal(b"x" * config.max_proposal_bytes, 3, 0, 0, 1, False),)
         for proposals in (many, one):
             body = encode_request(ENVELOPE, ProposeRequest(MAX_TERM, MAX_U64, MAX_U64, proposals), MAX_U64)[1]
