@@ -97,8 +97,10 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             yield from measure_coordination(home, watchers, leases, options.rounds, seconds)
         case "messages":
             yield from measure_messages()
-        case "proposals":
-            yield from measure_proposals(home, options.rounds, seconds, options.against)
+        case "proposals" | "forwarded":
+            yield from measure_proposals(
+                home, options.rounds, seconds, options.against, at_follower=part == "forwarded"
+            )
         case "classes":
             yield from measure_classes(
                 home, [1000] if quick else [1000, 10**6], options.rounds, seconds, options.against

@@ -43,8 +43,8 @@ class Embedded(ZLayer):
             if not request_json(address, "/app", [1000]):
                 raise ConnectionError("the leader has refused a command")
 
-    def propose(self, leader: int, outstanding: int, seconds: float) -> Any:
-        return request_json(self.address(leader), "/app", [outstanding, seconds], timeout=seconds + 60)
+    def propose(self, node: int, outstanding: int, seconds: float) -> Any:
+        return request_json(self.address(node), "/app", [outstanding, seconds], timeout=seconds + 60)
 
 
 class _PySyncObj(MeasuredCluster):
@@ -73,8 +73,8 @@ class _PySyncObj(MeasuredCluster):
     def leader(self) -> int:
         return wait_for(lambda: [node for node in range(self.nodes) if self._call(node, [])])[0]
 
-    def propose(self, leader: int, outstanding: int, seconds: float) -> Any:
-        return self._call(leader, [outstanding, seconds])
+    def propose(self, node: int, outstanding: int, seconds: float) -> Any:
+        return self._call(node, [outstanding, seconds])
 
     def _call(self, node: int, request: list[Any]) -> Any:
         process = self._processes[node]
@@ -94,7 +94,9 @@ def missing_pysyncobj() -> str:
     return "" if find_spec("pysyncobj") else "PySyncObj is not installed; `make venv` does it"
 
 
-def measure_proposals(directory: str, rounds: int, seconds: float, against: str | None = None) -> Iterator[Row]:
+def measure_proposals(
+    directory: str, rounds: int, seconds: float, against: str | None = None, *, at_follower: bool = False
+) -> Iterator[Row]:
     """Measure each number of outstanding proposals several times, alternating between the clusters; yield the medians.
 
     :param directory: for the data of all clusters.
@@ -105,28 +107,28 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
         clusters[OURS] = stack.enter_context(Embedded(f"{directory}/here"))
         clusters[OURS].leader()  # wait, or the next cluster may pick the same ports
         if against:
-            clusters["against"] = stack.enter_context(Embedded(f"{directory}/against", against))
-            clusters["against"].leader()
+            other = stack.enter_context(Embedded(f"{directory}/against", against))
+            clusters[f"version {other.status(other.leader())['version']}"] = other
         if not missing_pysyncobj():
             clusters["PySyncObj"] = stack.enter_context(_PySyncObj(f"{directory}/pysyncobj"))
-        for count in OUTSTANDING:
-            for row in measure_in_rounds(
-                clusters, rounds, partial(measure_outstanding, outstanding=count, seconds=seconds)
-            ):
+        for count in (1, 1000) if at_follower else OUTSTANDING:
+            measure = partial(measure_outstanding, outstanding=count, seconds=seconds, at_follower=at_follower)
+            for row in measure_in_rounds(clusters, rounds, measure):
                 yield {"outstanding": count, **row}
 
 
 def measure_outstanding(
-    cluster: Embedded | _PySyncObj, outstanding: int, seconds: float, may_fail: bool = False
+    cluster: Embedded | _PySyncObj, outstanding: int, seconds: float, may_fail: bool = False, at_follower: bool = False
 ) -> dict[str, float]:
     """Measure one round, after a warm-up.
 
     :param may_fail: whether the caller reports failed commands. Otherwise they end the benchmark.
     """
     leader = cluster.leader()
-    cluster.propose(leader, outstanding, seconds / 5)
+    caller = (leader + at_follower) % cluster.nodes
+    cluster.propose(caller, outstanding, seconds / 5)
     meter = Meter(cluster)
-    found = cluster.propose(leader, outstanding, seconds)
+    found = cluster.propose(caller, outstanding, seconds)
     if not isinstance(found, dict) or (found.get("failed") and not may_fail):
         raise RuntimeError(f"{type(cluster).__name__} has not proposed: {found}")
     return {**found, **meter.per_request(leader, found["count"])}

@@ -102,6 +102,7 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("saved (%)", "saved_percent"),
     ),
     "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
+    "forwarded": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
     "classes": (
         Column("state", "state"),
         Column("items", "items", 9),

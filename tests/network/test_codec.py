@@ -733,6 +733,8 @@ class ForwardedErrorTests(SynchronousTestCase):
 
 def form(hint: Any) -> str:
     """Describe the valid values of a field, in the words of the documentation."""
+    if type(None) in get_args(hint):
+        return f"{form(get_args(hint)[0])}, or null"
     kind, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
     meta = next((each for each in marks if isinstance(each, Meta)), Meta())
     for rule in marks:
