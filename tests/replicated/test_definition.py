@@ -132,7 +132,6 @@ def define(source: str, monkeypatch: pytest.MonkeyPatch) -> Any:
         ("count = 0", "App.count needs an annotation"),
         ("count: int = field(default=0, init=False)", "App.count would not be saved"),
         ("@functools.cached_property\ndef f(self): ...", "not replicated"),
-        ("class M(pydantic.BaseModel): ...\nm: M | None = None", "use pydantic.dataclasses.dataclass"),
     ],
 )
 def test_mistake_in_the_body_of_a_class_is_named(body: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,6 +144,7 @@ def test_mistake_in_the_body_of_a_class_is_named(body: str, text: str, monkeypat
     [
         ("class App(zc.Replicated): a: int = 0", "App needs the decorator @dataclass"),
         ("@dataclass\nclass A(zc.Replicated): ...\nclass App(A): a: int = 0", "App.a would not be saved"),
+        ("class App(zc.Replicated, pydantic.BaseModel): ...", "App cannot be a BaseModel"),
         ("class App(zc.Replicated, nmae='a'): ...", "unknown keyword nmae"),
         ("class App(zc.Replicated, name='a b'): ...", "the name of App"),
         ("@dataclass\nclass A(zc.Replicated): ...\nApp = A()", "pass the class A, not an instance"),

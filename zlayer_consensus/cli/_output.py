@@ -20,6 +20,8 @@ from uuid import UUID
 import attrs
 import click
 
+from .._encoding.models import is_model
+
 _LAST_MS = 253_402_300_799_999
 """The last millisecond of the year 9999, which is as far as datetime goes."""
 _UNITS = ("bytes", "kB", "MB", "GB", "TB", "PB")
@@ -94,6 +96,8 @@ def plain(value: Any) -> Any:
     kind = type(value)
     if attrs.has(kind):
         names = [field.name for field in attrs.fields(kind)]
+    elif is_model(kind):
+        names = list(kind.model_fields)
     elif dataclasses.is_dataclass(kind):
         names = [field.name for field in dataclasses.fields(kind)]
     else:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 from .._encoding.annotations import annotations_of
 from .._encoding.method_calls import OWN_PREFIX
+from .._encoding.models import is_model
 from .._encoding.raft_types import Describable
 from .._util.addresses import name_rule
 from .._util.functions import check_function
@@ -55,6 +56,8 @@ class Replicated(Describable):
     def __init_subclass__(cls, *, name: str | None = None, **others: Any) -> None:
         if others and cls.__mro__[cls.__mro__.index(Describable) + 1] is object:
             raise TypeError(f"{cls.__name__} has the unknown keyword {', '.join(others)}; there is only name")
+        if is_model(cls):
+            raise TypeError(f"{cls.__name__} cannot be a BaseModel: use @dataclass, and models as its fields")
         super().__init_subclass__(**others)
         if "_application_name" in vars(cls):  # for slots, the class is made a second time, without its keywords
             return

@@ -21,7 +21,9 @@ import msgspec
 from typing_extensions import TypeVar
 
 from .._encoding.annotations import hints_of_fields
+from .._encoding.models import constructor_of, fields_of_model, is_model
 from .._encoding.times import TIMES, standard_time
+from .._encoding.typed import without_aliases
 from .._util.functions import check_function
 
 if TYPE_CHECKING:
@@ -219,9 +221,9 @@ class Rows(Iterator[_Row], Generic[_Row]):
     def into(self, kind: type[_T]) -> Rows[_T]:
         """Return the remaining rows by the names of their columns, as a ``dict`` or as instances of a class.
 
-        A dataclass, an attrs class or a named tuple gets each column that has the name of a field, converted to the
-        field's type. That turns text back into a ``Decimal``, ``UUID``, date, time or enum, seconds into a
-        ``timedelta``, and 0 and 1 into ``bool``.
+        A dataclass, an attrs class, a named tuple or a model of pydantic gets each column that has the name of a field,
+        converted to the field's type. That turns text back into a ``Decimal``, ``UUID``, date, time or enum, seconds
+        into a ``timedelta``, and 0 and 1 into ``bool``. The validators of a model do not run.
 
         :raises sqlite3.ProgrammingError: if two columns have the same name, or when a row that does not fit is fetched.
         """
@@ -239,6 +241,8 @@ class Rows(Iterator[_Row], Generic[_Row]):
 
 
 def _converted(row: dict[str, Any], kind: type[_T]) -> _T:
+    if is_model(kind):
+        return _as_model(row, kind)  # type: ignore[no-any-return]
     if not hasattr(kind, "_fields"):
         return msgspec.convert(row, kind, strict=False)
     # msgspec would fill a named tuple by position.
@@ -251,6 +255,27 @@ def _struct_like(named_tuple: Any) -> Any:
     hints, defaults = hints_of_fields(named_tuple, named_tuple._fields), named_tuple._field_defaults
     fields = [(name, hints.get(name, Any), defaults.get(name, msgspec.NODEFAULT)) for name in named_tuple._fields]
     return msgspec.defstruct(named_tuple.__name__, fields)
+
+
+def _as_model(row: dict[str, Any], kind: Any) -> Any:
+    fields = msgspec.structs.asdict(msgspec.convert(row, _struct_like_model(kind), strict=False))
+    for name, field in kind.model_fields.items():
+        if name not in row:
+            fields[name] = field.get_default(call_default_factory=True, validated_data=fields)
+    return constructor_of(kind)(**fields)
+
+
+@cache
+def _struct_like_model(kind: Any) -> Any:
+    try:
+        declared = fields_of_model(kind)
+    except TypeError as error:
+        raise TypeError(f"a row cannot become a {kind.__name__}: {error}") from None
+    fields = [
+        (name, without_aliases(each.annotation), msgspec.NODEFAULT if each.is_required() else None)
+        for name, each in declared.items()
+    ]
+    return msgspec.defstruct(kind.__name__, fields, kw_only=True)
 
 
 class Database:

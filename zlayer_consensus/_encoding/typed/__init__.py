@@ -15,7 +15,7 @@ from ...errors import ConversionError
 from .. import cbor
 from ..plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
 from ..shapes import Shape
-from ._declared import Configure, declared_name, field_names, form_of, is_class_type, members_of
+from ._declared import Configure, declared_name, field_names, form_of, is_class_type, members_of, without_aliases
 from ._equality import equality_key
 from ._forms import (
     ANY,
@@ -34,7 +34,7 @@ from ._forms import (
     shape_of,
     type_name,
 )
-from ._json import from_json, plain_to_json, to_json
+from ._json import from_json, key_from_json, plain_to_json, to_json
 from ._state import StateCodec
 from .compare import compare
 
@@ -56,13 +56,16 @@ __all__ = [
     "TypedCodec",
     "Union",
     "codec_for",
+    "declared_name",
     "equality_key",
     "field_names",
     "form_of",
     "is_class_type",
+    "key_from_json",
     "members_of",
     "plain_to_json",
     "shape_of",
+    "without_aliases",
 ]
 
 _RAW: Shape = [["raw"]]

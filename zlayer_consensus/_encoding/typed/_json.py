@@ -14,7 +14,8 @@ from uuid import UUID
 import msgspec
 
 from ..json import EXACT_NUMBERS, WrittenFloat
-from ..plain import CONTAINERS, MAPPINGS, Problem, Walk, check_number, make_container, shown
+from ..models import is_model, validated
+from ..plain import CONTAINERS, MAPPINGS, Problem, StandIn, Walk, check_number, make_container, real, shown
 from ._forms import ANY, OMITTED, Choice, Container, FixedTuple, Flags, Form, Optional, Record, Union
 
 _AS_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, UUID, Decimal, bytes)
@@ -50,11 +51,14 @@ def from_json(form: Form, value: Any) -> Any:
             return form.read(_with_floats(value))
         case Record(), dict():
             fields = [form.field(name) for name in value]
-            return form.build({each.argument: _inside(f".{each.name}", each.form, value[each.name]) for each in fields})
+            given = {each.argument: _inside(f".{each.name}", each.form, value[each.name]) for each in fields}
+            return validated(form.kind, given) if is_model(form.kind) else form.build(given)
         case FixedTuple(), list() if len(value) == len(form.items):
             return tuple(map(from_json, form.items, value))
         case Container(), dict() if form.kind in MAPPINGS:
-            items = {_key(form.key, key): _inside(f"[{shown(key)}]", form.item, item) for key, item in value.items()}
+            items = {
+                key_from_json(form.key, key): _inside(f"[{shown(key)}]", form.item, item) for key, item in value.items()
+            }
             return make_container(form.kind, items)
         case Container(), list() if form.kind not in MAPPINGS:
             return make_container(form.kind, [_inside(f"[{n}]", form.item, item) for n, item in enumerate(value)])
@@ -94,7 +98,7 @@ def _inside(step: str, form: Form, value: Any) -> Any:
         raise problem.inside(step) from problem.__cause__
 
 
-def _key(form: Form, text: str) -> Any:
+def key_from_json(form: Form, text: str) -> Any:
     """Return a key, which is JSON in a string unless its own JSON is a string."""
     try:
         with suppress(Problem):
@@ -122,7 +126,7 @@ def to_json(form: Form, value: Any) -> Any:
     if isinstance(form, FixedTuple):
         return list(map(to_json, form.items, value))
     if type(value) not in CONTAINERS:
-        return _scalar(value)
+        return to_json(form, real(value)) if isinstance(value, StandIn) else _scalar(value)
     key, item = (form.key, form.item) if isinstance(form, Container) else (ANY, ANY)
     if type(value) not in MAPPINGS:
         return [to_json(item, each) for each in value]

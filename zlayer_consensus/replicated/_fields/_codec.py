@@ -12,10 +12,23 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 from ..._encoding.cbor import CborError
+from ..._encoding.models import compares_fields, is_model
 from ..._encoding.plain import MAPPINGS, Problem, Walk, dumps, safe_repr, shown
 from ..._encoding.shapes import Shape
 from ..._encoding.times import TIMES
-from ..._encoding.typed import ANY, Choice, Container, Default, FixedTuple, Flags, Form, Optional, Record, Union
+from ..._encoding.typed import (
+    ANY,
+    Choice,
+    Container,
+    Default,
+    FixedTuple,
+    Flags,
+    Form,
+    Optional,
+    Record,
+    Union,
+    key_from_json,
+)
 from ..._encoding.typed.compare import compare
 from ...errors import ConversionError
 from ...node import MAX_ENTRY_BYTES, ChangesTooLarge
@@ -187,7 +200,7 @@ def _record_copier(form: Record, records: dict[Form, Copier]) -> Copier:
         arguments = {}
         for name, argument, copy in parts:
             arguments[argument] = getattr(value, name) if copy is _same else copy(getattr(value, name))
-        return form.kind(**arguments)
+        return form.construct(**arguments)
 
     records[form] = copy_record
     parts += [(name, argument, _copier(each, records)) for name, argument, each, _ in form.fields.values()]
@@ -198,6 +211,8 @@ def _compares_attributes(kind: Any) -> bool:
     """Return whether instances of a class are certain to be equal exactly if all their attributes are."""
     if issubclass(kind, tuple):
         return bool(kind.__eq__ is tuple.__eq__)
+    if is_model(kind):
+        return compares_fields(kind)
     # Neither library tells whether it generated __eq__. If this heuristic breaks, keys are only found more slowly.
     code = getattr(vars(kind).get("__eq__"), "__code__", None)
     if code is None or not (code.co_qualname.startswith("__create_fn__") or code.co_filename.startswith("<attrs gen")):
@@ -301,6 +316,13 @@ class FieldCodec:
         except Problem as problem:
             raise self.error(problem.inside(", in a key"), WHOLE) from problem.__cause__
         return to_key(wire)
+
+    def key_from_json(self, text: str) -> Any:
+        """Return the key of a table for its text in an object of JSON."""
+        try:
+            return self.encode_key(key_from_json(self._key, text))
+        except Problem as problem:
+            raise self.error(problem, WHOLE) from problem.__cause__
 
     def encode_whole(self, value: Any, old: Stored | None = None) -> Stored:
         """Return what is stored for a value of the field. A set keeps the order of ``old``."""

@@ -1,0 +1,269 @@
+"""Models of pydantic as arguments, results, fields, items, keys and rows."""
+
+from __future__ import annotations
+
+import sqlite3
+import subprocess
+import sys
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Generic, TypeVar
+from uuid import UUID, uuid4
+
+import pytest
+from pydantic import (
+    AwareDatetime,
+    BaseModel,
+    ConfigDict,
+    Field,
+    HttpUrl,
+    PositiveInt,
+    RootModel,
+    create_model,
+    field_validator,
+)
+
+import zlayer_consensus as zc
+from zlayer_consensus._encoding.typed import codec_for
+from zlayer_consensus.errors import CallFailed, ConversionError
+from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.testing import Cluster
+
+T = TypeVar("T")
+
+
+class Order(BaseModel):
+    item: str = Field(min_length=1, alias="itemName")
+    lines: list[Line] = []
+    note: str | None = None
+
+    @field_validator("item")
+    @classmethod
+    def mark(cls, value: str) -> str:
+        return f"{value}!"
+
+
+class Line(BaseModel):
+    count: PositiveInt = 1
+    price: Decimal = Decimal(0)
+
+
+class Seat(BaseModel, frozen=True):
+    row: int
+
+
+@dataclass
+class Shop(zc.Replicated):
+    orders: dict[int, Order] = field(default_factory=dict)
+    last: Order | None = None
+    seats: dict[Seat, str] = field(default_factory=dict)
+
+    @zc.command
+    def put(self, order: Order) -> Order:
+        self.orders[1] = self.last = order
+        return order
+
+    @zc.command
+    def put_later(self, order: Order) -> None:
+        self.timers.set(Shop.put(order), after=60)
+
+    @zc.command
+    def change(self, name: str) -> None:
+        self.orders[1].lines.append(Line())
+        self.orders[1].lines[0].count += 1
+        setattr(self.orders[1], name, "changed")
+
+    @zc.command
+    def sit(self, seat: Seat, name: str) -> str:
+        return self.seats.setdefault(seat, name)
+
+    @zc.query
+    def get(self) -> Order:
+        return self.orders[1]
+
+
+def tea() -> Order:
+    return Order(itemName="tea", lines=[Line(price=Decimal("1.10"))])
+
+
+def test_validator_changes_a_value_once_on_its_way_through_a_timer_a_field_and_a_result() -> None:
+    with Cluster(Shop) as cluster:
+        assert cluster.propose(Shop.put(tea())) == tea()
+        cluster.propose(Shop.put_later(Order(itemName="milk")))
+        cluster.skip(61)
+        cluster.restart(2)
+        for _ in range(2):  # the second time from the cache
+            assert cluster.at(2).query(Shop.get()).item == "milk!"
+        assert cluster.read_state(lambda shop: shop.last) == Order(itemName="milk")
+
+
+def test_changes_in_place_are_kept_and_an_attribute_that_is_no_field_fails_the_command() -> None:
+    with Cluster(Shop, 1) as cluster:
+        cluster.propose(Shop.put(tea()))
+        cluster.propose(Shop.change("note"))
+        with pytest.raises((CallFailed, ConversionError), match="_hidden"):
+            cluster.propose(Shop.change("_hidden"))
+        order = cluster.query(Shop.get())
+        assert (order.note, [each.count for each in order.lines]) == ("changed", [2, 1])
+
+
+def test_frozen_model_is_a_key() -> None:
+    with Cluster(Shop, 1) as cluster:
+        assert [cluster.propose(Shop.sit(Seat(row=row), name)) for row, name in ((1, "a"), (2, "b"), (1, "c"))] == [
+            *"aba"
+        ]
+
+
+def release(model: type, migrations: dict[str, Any] | None = None) -> Any:
+    """Return a class that stores the model, at once and again after a minute."""
+
+    def put(self: Any, item: Any, again: bool) -> None:
+        self.items.append(item)
+        if again:
+            self.timers.set(self.__class__.put(item, False), after=60)
+
+    put.__annotations__["item"] = model
+    fields: Any = [("items", list[model], field(default_factory=list))]  # type: ignore[valid-type]
+    namespace = {"put": zc.command(put), "migrations": migrations or {}}
+    return make_dataclass("App", fields, bases=(zc.Replicated,), namespace=namespace)
+
+
+@pytest.mark.parametrize("old", [create_model("Item", name=(str, ...)), make_dataclass("Item", [("name", str)])])
+def test_stricter_release_with_new_attributes_reads_old_items_and_timers(old: Any) -> None:
+    new = create_model("Item", name=(str, Field(min_length=9)), tags=(list[str], ["new"]), count=(int, 1))
+    with Cluster(before := release(old), 1) as cluster:
+        cluster.propose(before.put(old(name="tea"), True))
+        cluster.restart(1, release(new))
+        cluster.wait_for_leader()
+        cluster.skip(61)
+        items = cluster.read_state(lambda app: list(app.items))
+        assert [(type(each), dict(each)) for each in items] == [(new, {"name": "tea", "tags": ["new"], "count": 1})] * 2
+
+
+def test_migration_gets_a_model_as_a_dict_and_runs_no_validator() -> None:
+    def rename(data: dict[str, Any]) -> None:
+        data["items"] = [{"item": each["name"]} for each in data["items"]]
+
+    old = create_model("Item", name=(str, ...))
+    with Cluster(before := release(old), 1) as cluster:
+        cluster.propose(before.put(old(name="tea"), False))
+        cluster.restart(1, release(Order, {"rename": rename}))
+        assert cluster.read_state(lambda app: app.items[0].item) == "tea"
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Odd(BaseModel):
+    one: int = Field(alias="other")
+    other: int = Field(alias="one")
+    at: AwareDatetime | None = None
+    id: UUID = Field(default_factory=uuid4)
+    seen: list[int] = Field(default_factory=lambda data: [data["one"]])
+    page: Page[Line] | Seat = Page[Line](items=[])
+
+    def model_post_init(self, context: object) -> None:
+        self.one += 10
+
+
+def test_aliases_factories_generics_and_post_init_leave_a_value_as_it_is() -> None:
+    codec = codec_for(Odd, "request")
+    odd = Odd(one=1, other=2, at=datetime(2027, 1, 1, tzinfo=UTC))
+    first, second = (codec.decode(codec.encode(odd)) for _ in range(2))
+    assert (first, first.model_dump_json()) == (odd, odd.model_dump_json())
+    assert first.page is not second.page
+
+
+def test_decoded_model_counts_the_fields_that_differ_from_their_defaults_as_set() -> None:
+    with Cluster(Shop, 1) as cluster:
+        order = cluster.propose(Shop.put(Order(itemName="tea", note="hot")))
+    assert order.model_dump(exclude_unset=True) == {"item": "tea!", "note": "hot"}
+
+
+def test_json_is_validated_once_and_a_refusal_names_the_field() -> None:
+    codec = codec_for(list[Order], "request")
+    [order] = codec.decode(codec.encode(codec.from_json([{"item": "tea", "lines": [{"price": "1.10"}]}])))
+    assert order == tea()
+    assert codec.to_json([order]) == [{"item": "tea!", "lines": [{"count": 1, "price": "1.10"}], "note": None}]
+    for wrong, text in (
+        ({"item": "tea", "lines": [{"count": 0}]}, r"request\[0\].lines\[0\].count: Input should be greater than 0$"),
+        ({}, r"request\[0\].item: Field required$"),
+        ({"item": "tea", "other": 1}, "unknown field 'other'"),
+    ):
+        with pytest.raises(ConversionError, match=text):
+            codec.from_json([wrong])
+
+
+class Private(BaseModel):
+    _secret: int = 0
+
+
+class Colour(Enum):
+    RED = 1
+
+
+@pytest.mark.parametrize(
+    ("model", "text"),
+    [
+        (Private, "App.items: Private .* private attribute _secret"),
+        (create_model("Open", __config__=ConfigDict(extra="allow")), 'Open .* extra="allow"'),
+        (create_model("Raw", __config__=ConfigDict(use_enum_values=True), colour=(Colour, ...)), "use_enum_values"),
+        (RootModel[int], "RootModel; use the type of its root"),
+        (create_model("Link", url=(HttpUrl, ...)), "App.items.url: HttpUrl has no conversion"),
+        (type("Open", (BaseModel,), {"__annotations__": {"other": "Missing"}, "__module__": __name__}), "Missing"),
+    ],
+)
+def test_model_that_cannot_be_kept_exactly_is_refused_by_name(model: type, text: str) -> None:
+    with pytest.raises(TypeError, match=text):
+        Cluster(make_dataclass("App", [("items", list[model], field(default_factory=list))], bases=(zc.Replicated,)))  # type: ignore[valid-type]
+
+
+def test_model_with_hooks_of_the_application_is_encoded_without_a_tag() -> None:
+    def configure(converter: Any) -> None:
+        converter.register_unstructure_hook(Private, lambda value: value._secret)
+        converter.register_structure_hook(Private, lambda _value, _kind: Private())
+
+    for kind in (Private, Private | None):
+        assert codec_for(kind, "request", configure=configure).encode(Private()) == b"\x00"
+
+
+class Row(Order):
+    at: AwareDatetime | None
+    paid: bool = False
+
+
+class Orders(ReplicatedDatabase):
+    @zc.query
+    def rows(self, sql: str) -> list[Row]:
+        try:
+            return self.db.execute(sql).into(Row).fetchall()
+        except sqlite3.ProgrammingError as error:
+            raise zc.DomainError("unfit", str(error)) from None
+
+
+def test_row_becomes_a_model_with_converted_columns_and_defaults_but_without_validators() -> None:
+    with Cluster(Orders, 1) as cluster:
+        [row] = cluster.query(Orders.rows("SELECT '' AS item, '2027-01-01T00:00:00Z' AS at, 1 AS paid, 2 AS other"))
+        assert dict(row) == {
+            "item": "",
+            "lines": [],
+            "note": None,
+            "at": datetime(2027, 1, 1, tzinfo=UTC),
+            "paid": True,
+        }
+        with pytest.raises(zc.DomainError, match=r"does not fit Row.*item"):
+            cluster.query(Orders.rows("SELECT NULL AS at"))
+
+
+@pytest.mark.slow
+def test_application_without_models_does_not_import_pydantic() -> None:
+    program = (
+        "import sys; from tests.kits.classes import Ledger; from zlayer_consensus.testing import Cluster\n"
+        "import zlayer_consensus.sqlite._database, zlayer_consensus.cli._output\n"
+        "with Cluster(Ledger, 1) as cluster: cluster.propose(Ledger.add(1))\n"
+        "sys.exit('pydantic' in sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -1,0 +1,104 @@
+"""The models of pydantic. It is no dependency, and is never imported: where there is a model, that has happened."""
+
+from __future__ import annotations
+
+import datetime as dt
+import sys
+from collections.abc import Callable
+from functools import cache
+from typing import Any, Final
+
+from .plain import CONTAINERS, Problem
+
+_CHECKED_TYPES: Final[dict[str, type]] = {
+    "EmailStr": str,
+    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), dt.datetime),
+    **dict.fromkeys(("PastDate", "FutureDate"), dt.date),
+}
+"""Classes that only name a check, and the types that their values have."""
+_NO_DEFAULT: Final = object()
+
+
+def _base_model() -> Any:
+    return getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+
+
+def is_model(kind: Any) -> bool:
+    """Return whether ``kind`` is a subclass of ``BaseModel``."""
+    return isinstance(kind, type) and _base_model() in kind.__mro__[1:]
+
+
+def type_of_values(kind: Any) -> Any:
+    """Return ``str`` for ``EmailStr``, and so on. Other annotations are returned unchanged."""
+    is_of_pydantic = isinstance(kind, type) and kind.__module__.startswith("pydantic.")
+    return _CHECKED_TYPES.get(kind.__name__, kind) if is_of_pydantic else kind
+
+
+def fields_of_model(kind: Any) -> dict[str, Any]:
+    """Return the ``FieldInfo`` of each field.
+
+    :raises TypeError: if instances can have more than their fields, or other values than these declare.
+    :raises NameError: if an annotation names something that is not defined.
+    """
+    if private := ", ".join(kind.__private_attributes__):
+        raise TypeError(f"its private attribute {private} would not be saved; make it a field, or a property")
+    if kind.model_config.get("extra") == "allow":
+        raise TypeError('with extra="allow", it has attributes that would not be saved; declare a dict for them')
+    if kind.model_config.get("use_enum_values"):
+        raise TypeError("with use_enum_values, its fields do not have their declared types; remove that setting")
+    if kind.__pydantic_root_model__:
+        raise TypeError("it is a RootModel; use the type of its root instead")
+    kind.model_rebuild()  # for annotations that name a later class
+    return dict(kind.model_fields)
+
+
+def compares_fields(kind: Any) -> bool:
+    """Return whether a model has no ``__eq__`` of its own."""
+    return kind.__eq__ is _base_model().__eq__
+
+
+@cache
+def constructor_of(kind: Any) -> Callable[..., Any]:
+    """Return a function that makes a model from all its fields, by name, and runs no code of the application.
+
+    It works like unpickling. ``model_construct`` would call ``model_post_init``, and take a name for another's alias.
+    """
+    set_state = _base_model().__setstate__
+    defaults = {name: _usual_value(field) for name, field in fields_of_model(kind).items()}
+
+    def construct(**fields: Any) -> Any:
+        made = object.__new__(kind)
+        # If all fields counted as set, an update with exclude_unset would overwrite stored values with defaults.
+        given = {name for name, default in defaults.items() if _differs(fields[name], default)}
+        state = {"__dict__": {name: fields[name] for name in defaults}, "__pydantic_fields_set__": given}
+        set_state(made, state | {"__pydantic_extra__": None, "__pydantic_private__": None})
+        return made
+
+    return construct
+
+
+def _usual_value(field: Any) -> Any:
+    if field.default_factory in CONTAINERS:
+        return field.default_factory()
+    return _NO_DEFAULT if field.is_required() or field.default_factory else field.default
+
+
+def _differs(value: object, default: object) -> bool:
+    try:
+        return default is _NO_DEFAULT or bool(value != default)
+    except Exception:  # such as for a signalling NaN; what was encoded must be decoded
+        return True
+
+
+def validated(kind: Any, fields: dict[str, Any]) -> Any:
+    """Return a new model, for which its validators have run.
+
+    :raises Problem: if they refuse it.
+    """
+    try:
+        return kind.model_validate(fields, by_name=True, by_alias=False)
+    except sys.modules["pydantic_core"].ValidationError as error:
+        first = error.errors()[0]
+        raise Problem(first["msg"]).inside("".join(f".{step}" for step in first["loc"])) from error
+    except Exception as error:  # a validator may raise anything
+        raise Problem(str(error) or type(error).__name__) from error
