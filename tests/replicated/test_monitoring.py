@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tempfile
 from unittest.mock import Mock
 
@@ -12,6 +13,7 @@ from twisted.python.failure import Failure
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, Ledger
 from tests.kits.config_files import BOOTSTRAP, parse
+from tests.kits.depot import Depot, Parcel
 from tests.kits.examples import example
 from tests.kits.hosts import client_resource
 from tests.kits.mailer import Mailer
@@ -57,6 +59,22 @@ class ServedTestCase(ClassTestCase):
         self.cluster.run(1.1)
         channel.connectionLost(Failure(ConnectionDone()))
         return bytes(wire.value())
+
+
+class FieldTests(ServedTestCase):
+    def test_fields_need_the_right_to_administer_and_that_to_read(self) -> None:
+        self.serve(Ledger)
+        for path in ("/v1/fields", "/v1/fields?name=numbers"):
+            allowed = [name for name in RIGHTS if b" 200 OK" in self.get(path, name)]
+            self.assertEqual(allowed, ["auditor", "operator"])
+
+    def test_page_is_limited_in_bytes_and_is_decoded_later_without_the_state(self) -> None:
+        self.serve(Depot)
+        self.propose(Depot.take(Parcel(address="x" * 100_000), 5))
+        queue, parcels = (self.node.machine.pages().page(name, 1, 1000) for name in ("queue", "parcels"))
+        self.propose(Depot.take(Parcel(address="y")))
+        self.assertEqual([each["value"] for each in json.loads(queue.as_json())["items"]], [-1, -2, -3, -4])
+        self.assertEqual([each["key"] for each in json.loads(parcels.as_json())["items"]], ["1", "2", "3"])
 
 
 class TaskTests(ServedTestCase):

@@ -30,6 +30,7 @@ _COMMANDS: Final = {
     "lock": ("_cluster._lock", "Run a command while holding a lock."),
     "propose": ("_cluster._calls", "Propose a command of your application."),
     "query": ("_cluster._calls", "Send a query to your application."),
+    "fields": ("_cluster._data", "List the fields of your application, or print one."),
     "sql": ("_cluster._data", "Run SQL on the database of your application."),
     "timers": ("_cluster._data", "List, cancel and run timers, schedules and tasks."),
     "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),

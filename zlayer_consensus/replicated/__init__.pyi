@@ -18,6 +18,7 @@ from ._records import Records as Records
 from ._check import ReleaseCheck as ReleaseCheck
 from ._check import StateCopy as StateCopy
 from ._fields import describe_changes as describe_changes
+from ._fields import FieldsMachine as FieldsMachine
 from ._records import describe_records as describe_records
 from ._records import split_changes as split_changes
 from ._methods import task as task

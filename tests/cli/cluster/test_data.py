@@ -1,4 +1,4 @@
-"""``zconsensus sql`` and ``timers``, and what other commands show of tasks, against a real node."""
+"""``zconsensus fields``, ``sql`` and ``timers``, and what other commands show of tasks, against a real node."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from click.testing import CliRunner, Result
 
 import zlayer_consensus as zc
 from tests.cli._releases import Seats
+from tests.kits.depot import HOSTILE, Depot
 from tests.kits.mailer import ATTEMPTS, Bare, Mailer
 from tests.kits.served_node import served
 from zlayer_consensus import kv
@@ -68,6 +69,50 @@ def wait_until(condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < end
         time.sleep(0.05)
+
+
+@pytest.fixture
+def depot() -> Iterator[Operator]:
+    with operating(Depot) as made:
+        yield made
+
+
+def test_fields_are_listed_with_their_types_and_sizes(depot: Operator) -> None:
+    depot("propose", "take", '{"parcel": {"address": "here"}, "count": 3}')
+    listed = {each.pop("name"): each for each in depot.objects("fields")}
+    assert listed["parcels"] == {"kind": "field", "type": "dict[int, Parcel]", "items": 3, "bytes": 3 * (14 + 8)}
+    assert re.search(r"^last +Parcel \| None +14 bytes$", depot("fields").stdout, re.MULTILINE)
+
+
+def test_field_or_item_is_printed_in_json_and_found_by_the_key_that_is_printed(depot: Operator) -> None:
+    depot("propose", "take", '{"parcel": {"address": "Köln"}, "count": 2}')
+    parcel = '{"address": "Köln", "price": "1.10", "size": "s"}'
+    assert depot("fields", "last").stdout == depot("fields", "parcels", 1).stdout == f"{parcel}\n"
+    assert depot("fields", "parcels").stdout == f"0\t{parcel}\n1\t{parcel}\n"
+    assert "\x1b" not in depot("fields", "addresses").stdout
+    for name, expected in {
+        "addresses": {HOSTILE: 2**70 + 1, "Köln": 1, "": 0},
+        "days": {"2027-01-02": "/w=="},
+        "queue": {"0": 0, "1": -1},
+        "shelves": {'{"load": "Infinity", "row": 1}': {"load": "Infinity", "row": 1}},
+    }.items():
+        assert {each["key"]: each["value"] for each in depot.objects("fields", name)} == expected
+        assert {key: json.loads(depot("fields", name, key).stdout) for key in expected} == expected
+
+
+def test_unknown_field_or_key_is_named(depot: Operator) -> None:
+    assert "the fields are: addresses, days" in depot("fields", "nothing", code=19).stderr
+    for name, key in (("parcels", 7), ("queue", 0), ("queue", "x"), ("queue", "9" * 5000)):
+        assert f"{name} has no item" in depot("fields", name, key, code=19).stderr
+    assert "has no keys" in depot("fields", "last", 1, code=19).stderr
+    assert "parcels: 'x' is not a valid key" in depot("fields", "parcels", "x", code=2).stderr
+
+
+def test_collection_of_several_pages_is_printed_completely(depot: Operator) -> None:
+    depot("propose", "take", json.dumps({"parcel": {"address": "x" * 100_000}, "count": 4}))
+    depot("propose", "take", json.dumps({"parcel": {"address": "y"}, "count": 1100}))
+    for name in ("parcels", "queue"):
+        assert [each["key"] for each in depot.objects("fields", name)] == [str(each) for each in range(1104)]
 
 
 def test_rows_are_printed_as_json_or_as_a_table_that_cannot_control_the_terminal(operator: Operator) -> None:
@@ -128,7 +173,10 @@ def test_application_of_another_kind_is_named_in_the_error() -> None:
     with operating(Seats) as operator:
         assert "Seats has no SQL database" in operator("sql", "SELECT 1", code=2).stderr
         assert operator("timers").stdout == "none found\n"
+    with operating(Mailer) as operator:
+        assert "Mailer has no fields: use zconsensus sql" in operator("fields", code=2).stderr
     with operating(kv.APPLICATION) as operator:
+        assert "not a subclass of Replicated" in operator("fields", code=2).stderr
         assert "not a subclass of Replicated" in operator("timers", code=2).stderr
 
 

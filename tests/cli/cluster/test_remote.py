@@ -556,7 +556,14 @@ class BrokenServerTests(RemoteTestCase):
         self.patch(_remote.Remote, "_connect", connect)
         ragged = b'{"columns": ["a"], "rows": [[]], "more": false, "changed": 0, "groups": [{}]}'
         self.cluster.replace_responses(200, ragged)
-        for arguments in (["sql", "SELECT 1"], ["timers"], ["timers", "--run", "a"], ["backup", "-"]):
+        for arguments in (
+            ["fields"],
+            ["fields", "a"],
+            ["sql", "SELECT 1"],
+            ["timers"],
+            ["timers", "--run", "a"],
+            ["backup", "-"],
+        ):
             self.assertEqual(self.run_program(*arguments, exit_code=ExitCode.UNAVAILABLE).stdout, "")
         self.cluster.replace_responses(200, encode_frame([Reply(0, RESULT, b"<html>", 0)]))
         self.run_program("query", "name", exit_code=ExitCode.UNAVAILABLE)

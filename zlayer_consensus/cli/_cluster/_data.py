@@ -1,17 +1,40 @@
-"""``zconsensus sql`` and ``timers``: a look at the data of a class, and corrections of it."""
+"""``zconsensus fields``, ``sql`` and ``timers``: a look at the data of a class, and corrections of it."""
 
 from __future__ import annotations
 
+import json
 import sys
 from typing import Any, Literal, NotRequired, TypedDict
 
 import click
 import msgspec
 
-from .._output import Output, amount, duration, printable
+from ...client import JsonClient
+from .._output import Output, amount, duration, printable, size
 from ._remote import Remote, cluster_command
 
 _DONE = {"cancel": "is cancelled", "run": "is due now", "reset": "counts as having run just now"}
+
+
+class _Field(TypedDict):
+    name: str
+    type: str
+    items: int | None
+    bytes: int
+
+
+class _Fields(TypedDict):
+    fields: list[_Field]
+
+
+class _Item(TypedDict):
+    key: str | None
+    value: Any
+
+
+class _Page(TypedDict):
+    total: int | None
+    items: list[_Item]
 
 
 class _SqlResult(msgspec.Struct):
@@ -47,6 +70,52 @@ class _Listing(TypedDict):
 
 class _Changed(TypedDict):
     method: str
+
+
+@click.command("fields")
+@click.argument("name", required=False)
+@click.argument("key", required=False)
+@cluster_command
+def fields_command(remote: Remote, out: Output, name: str | None, key: str | None) -> None:
+    """List the fields of a class, or print a field or one of its items in JSON.
+
+    A collection is printed with a line for each item: its key, a tab, and its value. For a list, KEY is a position.
+
+    \b
+      zconsensus fields orders 7
+
+    Exit codes: 0 done, 14 the cluster does not respond, 19 there is no such field or item.
+    """
+    if name is None:
+        rows = []
+        for each in remote.ask(lambda client: client.get("/v1/fields", {}, _Fields))["fields"]:
+            out.put("field", each)
+            items = "" if each["items"] is None else f"{each['items']:,}"
+            rows.append([printable(each["name"]), printable(each["type"]), items, size(each["bytes"])])
+        out.table(("NAME", "TYPE", "ITEMS", "SIZE"), rows)
+    else:
+        remote.ask(lambda client: _print_items(client, out, name, key))
+
+
+async def _print_items(client: JsonClient, out: Output, name: str, key: str | None) -> None:
+    offset, totals = 0, set()
+    while True:
+        page = await client.get("/v1/fields", {"name": name, "key": key, "offset": offset}, _Page)
+        for each in page["items"]:
+            label = "" if key is not None or each["key"] is None else f"{printable(each['key'])}\t"
+            out.put("item", each, label + _readable_json(each["value"]))
+        offset += len(page["items"])
+        totals.add(page["total"])
+        if key is not None or not page["items"] or offset >= (page["total"] or 0):
+            break
+    if len(totals) > 1:
+        out.note(f"{name} has changed its size meanwhile, so items may be missing or repeated")
+
+
+def _readable_json(value: object) -> str:
+    """Return JSON with letters of any script as they are, unless it has characters that could control the terminal."""
+    text = json.dumps(value, ensure_ascii=False)
+    return text if text.isprintable() else json.dumps(value)
 
 
 def _statements(ctx: click.Context, _param: click.Parameter, value: str) -> str:

@@ -207,6 +207,7 @@ class Remote(Settings):
 _EXIT_CODES = {
     **dict.fromkeys(("unknown_method", "wrong_kind"), ExitCode.CONFIGURATION),
     **dict.fromkeys(("invalid_sql", "constraint", "timer_not_found", "invalid_action"), ExitCode.REFUSED),
+    **dict.fromkeys(("field_not_found", "item_not_found"), ExitCode.REFUSED),
 }
 """By the reason of a refusal that has nothing to do with the cluster's health."""
 

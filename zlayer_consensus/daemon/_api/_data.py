@@ -1,4 +1,4 @@
-"""An operator's access to the data of a class: its database, and its timers, schedules and tasks."""
+"""An operator's access to the data of a class: its fields or its database, and its timers, schedules and tasks."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from twisted.web.iweb import IRequest
 from ..._http import ADMINISTER, ApiError, Options, bad, read_json, reply, reply_json
 from ..._util.rights import Right
 from ...node import ConsensusNode
-from ...replicated import ClassMachine, list_calls
+from ...replicated import ClassMachine, FieldsMachine, list_calls
 from ._access import principal_of
 from ._application import need
 from ._routes import route
 
 _DEFAULT_LIMIT, _MAX_LIMIT = 20, 200
+_MAX_ITEMS: Final = 1000
+_CONVERSION_TIMEOUT: Final = 10.0
 _MAX_OFFSET: Final = 1 << 32
 
 
@@ -39,6 +41,27 @@ class DataApi:
 
     def __init__(self, node: ConsensusNode) -> None:
         self._node = node
+
+    @route("GET", "/v1/fields", evolve(ADMINISTER, body=0))
+    async def fields(self, request: IRequest) -> bytes:
+        """Serve ``GET /v1/fields``. Unlike a query, it lets entries be applied while a thread decodes its items."""
+        options = Options(request.uri, ("name", "key", "offset", "limit", "forward", "timeout"))
+        name, key = ((each or b"").decode(errors="replace") for each in map(options.raw, ("name", "key")))
+        offset, limit = min(options.number("offset"), _MAX_OFFSET), options.number("limit") or _MAX_ITEMS
+        if limit > _MAX_ITEMS:
+            raise bad("limit", f"limit is at most {_MAX_ITEMS}; use offset for further items")
+        need(principal_of(request), Right.READ, "read fields")
+        machine = self._node.machine
+        if not isinstance(machine, FieldsMachine):
+            reason = "use zconsensus sql" if isinstance(machine, ClassMachine) else "it is not a subclass of Replicated"
+            raise self._wrong_kind(f"fields: {reason}")
+        await self._node.ensure_linearizable(**options.keywords)
+        pages = machine.pages()
+        if options.raw("name") is None:
+            return reply_json(request, {"fields": pages.fields()})
+        page = pages.page(name, offset, limit) if options.raw("key") is None else pages.item(name, key)
+        body = await self._node.serving.convert(page.as_json, page.size, options.timeout or _CONVERSION_TIMEOUT)
+        return reply(request, 200, body, b"application/json")
 
     @route("POST", "/v1/sql", ADMINISTER)
     async def sql(self, request: IRequest) -> bytes:
@@ -84,7 +107,10 @@ class DataApi:
         machine = self._node.machine
         if isinstance(machine, ClassMachine) and (method := getattr(machine.definition.cls, name, None)):
             return method
-        application = self._node.metrics().application
         base = "ReplicatedDatabase" if name.endswith("sql") else "Replicated"
-        message = f"the application {application} has no {what}: it is not a subclass of {base}"
-        raise ApiError(409, "wrong_kind", message, application=application)
+        raise self._wrong_kind(f"{what}: it is not a subclass of {base}")
+
+    def _wrong_kind(self, lacking: str) -> ApiError:
+        application = self._node.metrics().application
+        message = f"the application {application} has no {lacking}"
+        return ApiError(409, "wrong_kind", message, application=application)

@@ -35,8 +35,8 @@ _PATH: Final = re.compile(r"(/(?!\.+(/|$))[\w.~-]+)+(/\.\.\.)?", re.ASCII)
 _METHODS: Final = re.compile(r"[A-Z]+( [A-Z]+)*")
 RESERVED: Final = re.compile(
     r"/(app|health|metrics|ready|ui"
-    r"|v1/(\.\.\.|backup|bootstrap|calls|check|cluster|events|members|sessions|snapshot|sql|status|timers|transfer))"
-    r"(/|$)"
+    r"|v1/(\.\.\.|backup|bootstrap|calls|check|cluster|events|fields|members|sessions|snapshot|sql|status|timers"
+    r"|transfer))(/|$)"
 )
 """Matches the start of the paths that the daemon serves itself."""
 _MOUNTED_SLOTS: Final = {RequestKind.WATCH: 20_000}

@@ -21,6 +21,7 @@ from .._draft import Workspace
 from .._machine import ClassMachine
 from .._records import FIELD, LEADING, MIGRATION, RELEASE, RecordChange, Records
 from ._changes import batches, pair_size, replacement
+from ._pages import Pages
 from ._shapes import Fit
 from ._stand_in import Cache
 from ._store import RECORDS, SHAPE, Change, Store, count_items, decode_changes, encode_change, is_one_change
@@ -142,6 +143,10 @@ class FieldsMachine(ClassMachine):
 
         reading = _Reading(self._idle, self.definition.cls, self._fit)
         return reading.run(self._store, lambda instance: self._read(copied, instance, None))
+
+    def pages(self) -> Pages:
+        """Return the fields for an operator."""
+        return Pages(self.definition.cls, self._store, self._fit(self._store))
 
     def verify(self) -> None:
         """Decode every key and item of the fields that the class has.

@@ -49,7 +49,7 @@ class _Hashable(dict[str, Any], StandIn):
         return dict(self)
 
 
-def _plain(shape: Shape, at: int, wire: Any, make_object: Callable[[Any], Any] = dict) -> Any:
+def without_class(shape: Shape, at: int, wire: Any, make_object: Callable[[Any], Any] = dict) -> Any:
     """Read without the class: an object is a dict with all its attributes, and a member of an enum is its value."""
     if type(wire) not in (dict, list):
         return wire
@@ -57,24 +57,28 @@ def _plain(shape: Shape, at: int, wire: Any, make_object: Callable[[Any], Any] =
     if kind == "class":
         return make_object(
             {
-                name: _plain(shape, node, wire[name] if name in wire else _default(default), make_object)
+                name: without_class(shape, node, wire[name] if name in wire else _default(default), make_object)
                 for name, (node, default) in rest[0].items()
             }
         )
     if kind == "optional":
-        return _plain(shape, rest[0], wire, make_object)
+        return without_class(shape, rest[0], wire, make_object)
     if kind == "union" and type(wire) is dict and (tag := next(iter(wire))) in rest[1]:
-        return make_object({tag: _plain(shape, rest[1][tag], wire[tag], make_object)})
+        return make_object({tag: without_class(shape, rest[1][tag], wire[tag], make_object)})
     if kind not in _KINDS and kind != "fixed tuple":
         return unwrap(wire)
     container, items, maxlen = open_container(wire)
     if container in MAPPINGS:
         pairs = unwrap_pairs(
-            items, lambda key: _plain(shape, rest[0], key, _Hashable), lambda item: _plain(shape, rest[1], item)
+            items,
+            lambda key: without_class(shape, rest[0], key, _Hashable),
+            lambda item: without_class(shape, rest[1], item),
         )
         return make_container(container, pairs)
     make_object = _Hashable if container in (set, frozenset) else make_object
-    values = [_plain(shape, rest[position % len(rest)], item, make_object) for position, item in enumerate(items)]
+    values = [
+        without_class(shape, rest[position % len(rest)], item, make_object) for position, item in enumerate(items)
+    ]
     return make_container(container, values, maxlen)
 
 
@@ -120,15 +124,15 @@ def migrate(cls: type, store: Store, migrations: Mapping[str, Any]) -> Iterator[
 def _read(shape: Shape, stored: Stored) -> Any:
     """Return a field as plain data."""
     if isinstance(stored, bytes):
-        return _plain(shape, 0, loads(stored))
+        return without_class(shape, 0, loads(stored))
     kind, *nodes = shape[0]
     if isinstance(stored, Sequence):
-        items = [_plain(shape, nodes[0], loads(data)) for data in stored.items()]
+        items = [without_class(shape, nodes[0], loads(data)) for data in stored.items()]
         return make_container(_KINDS[kind], items, stored.maxlen)
-    keys = (_plain(shape, nodes[0], from_key(key), _Hashable) for key in stored)
+    keys = (without_class(shape, nodes[0], from_key(key), _Hashable) for key in stored)
     if kind == "set":
         return set(keys)
-    values = (_plain(shape, nodes[1], loads(data)) for data in stored.values())
+    values = (without_class(shape, nodes[1], loads(data)) for data in stored.values())
     return make_container(_KINDS[kind], dict(zip(keys, values, strict=True)))
 
 
