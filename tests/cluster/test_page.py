@@ -8,6 +8,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
 
+from tests.kits.depot import HOSTILE, Archive, Depot, Parcel
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus import blocking
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
@@ -23,16 +25,15 @@ TOKEN = "a-token-for-the-page"
 PROGRAMS = [shutil.which(name) for name in ("chromium", "chromedriver")]
 
 
-@pytest.mark.slow
-class PageTests(ProcessesTestCase):
-    """There is only one test, because a browser and a cluster take seconds to start."""
+class BrowserTestCase(ProcessesTestCase):
+    """There are few tests, because a browser and a cluster take seconds to start."""
 
     if None in PROGRAMS:
         skip = "needs Chromium and its driver; Debian has them: apt-get install chromium chromium-driver"
 
-    def setUp(self) -> None:
-        self.cluster = self.new_cluster(token=TOKEN)
-        self.cluster.start(3)
+    def start(self, application: str, size: int) -> None:
+        self.cluster = self.new_cluster(token=TOKEN, application=application)
+        self.cluster.start(size)
         self.browser = self.start_browser()
 
     def start_browser(self) -> Any:
@@ -76,6 +77,89 @@ class PageTests(ProcessesTestCase):
         if token.is_displayed():
             token.send_keys(TOKEN + "\n")
             self.wait_until(lambda: self.text("verdict") == verdict)
+
+
+@pytest.mark.slow
+class DataTests(BrowserTestCase):
+    def press(self, label: str) -> None:
+        buttons = self.browser.find_elements("css selector", "#data button")
+        next(each for each in buttons if each.text == label).click()
+
+    def rows(self, expected: str) -> list[list[str]]:
+        """Returns the cells of the data, once these or the note below them have a text."""
+        self.wait_until(lambda: expected in self.text("data"))
+        rows = "[...document.querySelectorAll('#data tbody tr')]"
+        script = f"return {rows}.map((row) => [...row.cells].map((each) => each.textContent))"
+        return list(self.browser.execute_script(script))
+
+    def client(self, kind: type) -> Any:
+        return self.enterContext(blocking.ApplicationClient(kind, [self.cluster.nodes[1].client_address], token=TOKEN))
+
+    def check_nothing_was_injected(self) -> None:
+        self.assertEqual(self.browser.find_elements("tag name", "img"), [])
+
+    def test_page_shows_fields_timers_and_tasks_as_text_and_only_to_a_client_that_may_read(self) -> None:
+        self.start("tests.kits.depot:Depot", 1)
+        client = self.client(Depot)
+        client.propose(Depot.take(Parcel(address=HOSTILE), 25))
+        self.open(1)
+        client.propose(Depot.announce(HOSTILE))
+        self.wait_until(lambda: "cannot reach" in self.text("task-errors") and "announce" in self.text("methods"))
+        self.assertNotIn("_zconsensus", self.text("details"))
+        self.press("Show the data")
+        self.assertEqual(self.rows("1–3 of 3"), [[HOSTILE, str(2**70 + 1)], ["Köln", "1"], ["", "0"]])
+        self.check_nothing_was_injected()
+        self.press("parcels")
+        self.assertEqual(len(self.rows("1–20 of 25")), 20)
+        self.press("Next")
+        self.assertEqual([key for key, _ in self.rows("21–25 of 25")], ["20", "21", "22", "23", "24"])
+        self.assertFalse(self.browser.find_element("id", "data-next").is_enabled())
+        self.press("Previous")
+        self.rows("1–20 of 25")
+        self.browser.find_element("id", "data-key").send_keys("22\n")
+        [[key, value]] = self.rows("22\t")
+        self.assertEqual((key, json.loads(value)["address"]), ("22", HOSTILE))
+        self.press("Timers, schedules and tasks")
+        calls = {kind: (call, error) for call, kind, _, _, error in self.rows("announce: 1")}
+        self.assertEqual(calls["timer"], (f"announce(address={HOSTILE!r})", ""))
+        self.assertEqual(calls["task"][0], f"_mail(address={HOSTILE!r})")
+        self.assertIn("OSError: cannot reach <img src=x", calls["task"][1])
+        self.check_nothing_was_injected()
+        screen = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": True}
+        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+        self.assertEqual(self.browser.execute_script("return document.documentElement.scrollWidth"), 360)
+
+        self.cluster.kill(1)
+        self.wait_until(lambda: self.text("verdict") == "Not connected")
+        self.press("Reload")
+        self.wait_until(lambda: "does not respond" in self.text("data-error"))
+        configuration = Path(self.cluster.nodes[1].directory, "node.toml")
+        configuration.write_text(configuration.read_text().replace('read = [""]\nwrite = [""]', ""))
+        self.cluster.restart(1)
+        self.wait_until(lambda: self.text("verdict") == "Degraded")  # by the task that fails
+        self.open(1, "Degraded")
+        self.press("Show the data")
+        self.wait_until(lambda: "may not read fields" in self.text("data-error"))
+        self.assertNotIn("onerror", self.browser.page_source)
+        self.press("Use another token")
+        self.wait_until(lambda: self.browser.find_element("id", "token").is_displayed())
+
+    def test_page_shows_tables_whatever_their_names(self) -> None:
+        self.start("tests.kits.depot:Archive", 1)
+        self.client(Archive).propose(Archive.fill())
+        self.open(1)
+        self.press("Show the data")
+        self.assertEqual(self.rows("Rows: 1–20")[:4], [["NULL"], ["x'ff'"], [str(2**63 - 1)], [HOSTILE]])
+        self.press("Next")
+        self.assertEqual(self.rows("Rows: 21–24")[-1], ["19"])
+        self.assertNotIn("zconsensus_records", self.text("data"))
+        self.check_nothing_was_injected()
+
+
+@pytest.mark.slow
+class PageTests(BrowserTestCase):
+    def setUp(self) -> None:
+        self.start("kv", 3)
 
     def leader(self) -> int:
         """Returns the leader's id, as the page says."""

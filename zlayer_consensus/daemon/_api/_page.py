@@ -1,4 +1,4 @@
-"""Serves the web page's files. They are public; the data comes from the event stream, which needs a token."""
+"""Serves the web page's files. They are public; the data comes from routes that need a token."""
 
 from __future__ import annotations
 

@@ -261,7 +261,7 @@ function showMethods(methods, node, seconds) {
   if (counted.node === node && elapsed < MIN_RATE_SECONDS) return;
   const earlier = counted.node === node ? counted.methods : undefined;
   counted = { methods, node, seconds };
-  const rows = Object.keys(methods).sort().map((name) => {
+  const rows = Object.keys(methods).filter((name) => !name.startsWith("_zconsensus_")).sort().map((name) => {
     const { calls = 0, seconds: total = 0, refused = 0, failed = 0 } = methods[name];
     const rate = earlier ? number.format(Math.round(Math.max(0, calls - (earlier[name]?.calls ?? 0)) / elapsed)) : "–";
     const mean = !calls || !total ? "–" : total / calls < 0.001 ? `${Math.round((1e6 * total) / calls)} µs` : durations([(1000 * total) / calls]);
@@ -294,6 +294,7 @@ function showApplication({ application_status: added = {}, node, members, second
     .filter(([, value]) => typeof value !== "object");
   showMethods(methods, node, seconds);
   showTasks(tasks, role === "leader");
+  find("data").hidden = state_bytes == null;
   const list = find("application-fields");
   find("application-status").hidden = !fields.length && find("methods").hidden;
   list.hidden = !fields.length;

@@ -4,6 +4,14 @@ const SILENCE_MS = 6000; // a state comes every second
 const PAUSE_MS = 1000;
 const TOKEN = "token";
 
+/** The header with the token that the user has entered, if any. */
+export function authorization() {
+  const token = sessionStorage.getItem(TOKEN);
+  return token ? { Authorization: `Bearer ${token}` } : {};
+}
+
+export const forgetToken = () => sessionStorage.removeItem(TOKEN);
+
 /**
  * Follow the cluster.
  *
@@ -25,10 +33,9 @@ export function follow(on) {
     const giveUp = new AbortController();
     let timer = setTimeout(() => giveUp.abort(), SILENCE_MS);
     let outcome = "failed";
-    const token = sessionStorage.getItem(TOKEN);
     try {
       const response = await fetch(url, {
-        headers: { ...(token && { Authorization: `Bearer ${token}` }), ...(url !== home && { "X-ZLayer-Cluster": cluster }) },
+        headers: { ...authorization(), ...(url !== home && { "X-ZLayer-Cluster": cluster }) },
         credentials: "include", // the certificate of a client
         cache: "no-store",
         signal: giveUp.signal,

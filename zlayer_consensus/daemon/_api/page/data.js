@@ -1,0 +1,159 @@
+// Shows the data of a class, read-only, through the routes of "zconsensus fields", "sql" and "timers".
+// Nothing is fetched until the user asks for it, and all of it goes into the document as text.
+
+import { authorization, forgetToken } from "./stream.js";
+
+const PAGE = 20; // items or rows
+const CALLS = 10; // of each method
+const TIMEOUT_MS = 15_000;
+const LONGEST_CELL = 2000; // characters
+const TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' AND name != 'zconsensus_records' ORDER BY name";
+
+const find = (id) => document.getElementById(id);
+const number = new Intl.NumberFormat("en");
+const moment = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
+
+function make(tag, ...children) {
+  const element = document.createElement(tag);
+  element.append(...children);
+  return element;
+}
+
+/** Keep the digits of a large integer, which a double would round. Older browsers cannot, and get a mark. */
+function exact(_key, value, context) {
+  if (!Number.isInteger(value) || Number.isSafeInteger(value)) return value;
+  return JSON.rawJSON ? JSON.rawJSON(context.source) : `about ${value}`;
+}
+
+/** Send a request to the node that has served this page. An error has the node's code. */
+async function ask(route, options, body) {
+  const response = await fetch(`../v1/${route}?${new URLSearchParams(options)}`, {
+    method: body ? "POST" : "GET",
+    headers: { ...authorization(), ...(body && { "Content-Type": "application/json" }) },
+    body: body && JSON.stringify(body),
+    cache: "no-store",
+    signal: AbortSignal.timeout(TIMEOUT_MS),
+  });
+  const data = JSON.parse(await response.text(), exact);
+  if (!response.ok) throw Object.assign(new Error(data.message), { code: data.code });
+  return data;
+}
+
+// A source has a title, and reads the page at an offset. A page has columns, rows of texts, and the next offset if there is one.
+
+function fieldSource({ name, type, items }) {
+  async function read(offset, key) {
+    const { total, items } = await ask("fields", key ? { name, key } : { name, offset, limit: PAGE });
+    if (total === null) return { columns: ["Value"], rows: [[JSON.stringify(items[0].value)]], note: type };
+    const end = offset + items.length;
+    return {
+      columns: ["Key", "Value"],
+      rows: items.map((each) => [each.key, JSON.stringify(each.value)]),
+      next: !key && end < total ? end : undefined,
+      note: key ? type : `${type} · ${range(offset, end)} of ${number.format(total)}`,
+    };
+  }
+  return { title: name, hasKeys: items !== null, read };
+}
+
+function tableSource([name]) {
+  const cell = (value) => (value === null ? "NULL" : value.hex !== undefined ? `x'${value.hex}'` : (value.rawJSON ?? String(value)));
+  async function read(offset) {
+    const sql = `SELECT * FROM "${name.replaceAll('"', '""')}" LIMIT ${PAGE + 1} OFFSET ${offset}`;
+    const { columns, rows, more } = await ask("sql", {}, { sql });
+    if (more && !rows.length) return { columns, rows, next: offset + 1, note: `Row ${offset + 1} is too large to show` };
+    const shown = rows.slice(0, PAGE);
+    const end = offset + shown.length;
+    return { columns, rows: shown.map((row) => row.map(cell)), next: more || rows.length > PAGE ? end : undefined, note: `Rows: ${range(offset, end)}` };
+  }
+  return { title: name, read };
+}
+
+function callSource(title, failing) {
+  function due({ due_seconds: seconds, held }) {
+    if (held) return "held until zconsensus timers --run";
+    const date = new Date(Date.now() + 1000 * seconds);
+    return seconds <= 0 ? "now" : Number.isNaN(date.getTime()) ? "far in the future" : moment.format(date);
+  }
+  async function read(offset) {
+    const { groups } = await ask("timers", { failing, offset, limit: CALLS });
+    return {
+      columns: ["Call", "Type", "Next run", "Failures", "Last error"],
+      rows: groups.flatMap(({ type, calls }) => calls.map((each) => [each.call, type, due(each), String(each.failures), each.error])),
+      next: groups.some((each) => each.total > offset + CALLS) ? offset + CALLS : undefined,
+      note: groups.map((each) => `${each.method}: ${number.format(each.total)}`).join(" · ") || "None",
+    };
+  }
+  return { title, read };
+}
+
+const range = (offset, end) => (end > offset ? `${number.format(offset + 1)}–${number.format(end)}` : "none");
+
+async function findSources() {
+  try {
+    return (await ask("fields", {})).fields.map(fieldSource);
+  } catch (error) {
+    if (error.code !== "wrong_kind") throw error;
+    return (await ask("sql", {}, { sql: TABLES })).rows.map(tableSource);
+  }
+}
+
+// The view.
+
+let latest = 0; // counts requests, so that a late response does not replace a newer one
+
+/** Fetch something, and show it or the error. */
+async function load(read, render) {
+  const mine = ++latest;
+  try {
+    const result = await read();
+    if (mine !== latest) return;
+    find("data-error").textContent = "";
+    render(result);
+  } catch (error) {
+    if (mine !== latest) return;
+    find("data-page").hidden = true;
+    find("data-error").textContent = typeof error.code === "string" ? error.message : `${location.host} does not respond. Open the page of another member.`;
+    find("data-token").hidden = error.code !== "forbidden";
+  }
+}
+
+/** Show a page of a source. The offsets are those of the pages that have led to it, and its own. */
+function show(source, offsets = [0], key = "") {
+  find("data-search").hidden = !source.hasKeys;
+  find("data-search").onsubmit = (event) => {
+    event.preventDefault();
+    show(source, [0], find("data-key").value);
+  };
+  find("data-key").value = key;
+  load(() => source.read(offsets.at(-1), key), ({ columns, rows, next, note }) => {
+    const cut = (text) => (text.length > LONGEST_CELL ? `${text.slice(0, LONGEST_CELL)}… (cut)` : text);
+    const line = (tag, texts) => make("tr", ...texts.map((text) => make(tag, cut(text))));
+    find("data-rows").replaceChildren(make("thead", line("th", columns)), make("tbody", ...rows.map((row) => line("td", row))));
+    find("data-note").textContent = note;
+    Object.assign(find("data-previous"), { disabled: offsets.length < 2, onclick: () => show(source, offsets.slice(0, -1)) });
+    Object.assign(find("data-next"), { disabled: next === undefined, onclick: () => show(source, [...offsets, next]) });
+    find("data-reload").onclick = () => show(source, offsets, key);
+    find("data-page").hidden = false;
+  });
+}
+
+find("data-open").addEventListener("click", () => load(findSources, (sources) => {
+  const all = [...sources, callSource("Timers, schedules and tasks", "no"), callSource("Failing calls", "yes")];
+  const buttons = all.map((source) => {
+    const button = make("button", source.title);
+    button.addEventListener("click", () => {
+      for (const each of buttons) each.setAttribute("aria-pressed", each === button);
+      show(source);
+    });
+    return button;
+  });
+  find("data-sources").replaceChildren(...buttons);
+  find("data-open").hidden = true;
+  buttons[0].click();
+}));
+
+find("data-token").addEventListener("click", () => {
+  forgetToken();
+  location.reload();
+});
