@@ -3,6 +3,7 @@
 For N = 1, 2 and 3, run: ZCONSENSUS_CONFIG=site/node-N/node.toml uvicorn fastapi_counter:app --port 900N
 """
 
+import logging
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
@@ -49,7 +50,13 @@ async def count():
     return await node.query(Counter.value())
 
 
-@app.exception_handler(zc.ConsensusError)
+@app.exception_handler(zc.RejectedError)
 async def refuse(request, error):
-    status = 409 if isinstance(error, zc.RejectedError) else 504 if isinstance(error, zc.IndeterminateError) else 503
-    return PlainTextResponse(str(error), status)
+    return PlainTextResponse(str(error), 409)
+
+
+@app.exception_handler(zc.TemporaryError)
+@app.exception_handler(zc.IndeterminateError)
+async def apologize(request, error):  # other errors, such as a bug in a method, reach the error tracker
+    logging.error("%s", error)
+    return PlainTextResponse("the counter is unavailable", 503 if isinstance(error, zc.TemporaryError) else 504)

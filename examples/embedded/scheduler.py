@@ -135,8 +135,10 @@ async def main(node):
     while True:
         try:
             await work(node, machine, guards)
-        except zc.ConsensusError as error:
+        except (zc.TemporaryError, zc.IndeterminateError) as error:
             log.warn("trying again: {error}", error=error)
+        except zc.OperationalError:  # such as a bug in a method; if it ended main, all nodes would stop
+            log.failure("the lease cannot be renewed")
         await deferLater(reactor, 1)
 
 

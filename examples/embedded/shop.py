@@ -3,6 +3,7 @@
 For N = 1, 2 and 3, run: ZCONSENSUS_CONFIG=site/node-N/node.toml CARRIER=URL uvicorn shop:app --port 900N
 """
 
+import logging
 import os
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -11,15 +12,15 @@ from urllib.request import Request, urlopen
 
 from fastapi import FastAPI
 from fastapi.responses import PlainTextResponse
+from pydantic import BaseModel, Field
 
 import zlayer_consensus as zc
 from zlayer_consensus import aio
 
 
-@dataclass
-class Order:
+class Order(BaseModel):
     item: str
-    address: str
+    address: str = Field(min_length=1, max_length=200)
     paid: bool = False
     label: str | None = None
 
@@ -36,11 +37,12 @@ class Shop(zc.Replicated):
         self.stock[item] = self.stock.get(item, 0) + count
 
     @zc.command
-    def reserve(self, item: str, address: str) -> int:
-        if self.stock.get(item, 0) < 1:
-            raise zc.DomainError("sold_out", f"{item} is sold out")
-        self.stock[item] -= 1
-        self.orders[self.context.index] = Order(item, address)
+    def reserve(self, order: Order) -> int:
+        if self.stock.get(order.item, 0) < 1:
+            raise zc.DomainError("sold_out", f"{order.item} is sold out")
+        self.stock[order.item] -= 1
+        order.paid, order.label = False, None  # whatever the customer has sent
+        self.orders[self.context.index] = order
         self.timers.set(Shop._expire(self.context.index), after=timedelta(minutes=15))
         return self.context.index
 
@@ -98,8 +100,8 @@ async def restock(item: str, count: int):
 
 
 @app.post("/orders")
-async def reserve(item: str, address: str):
-    return await app.state.node.propose(Shop.reserve(item, address))
+async def reserve(order: Order):
+    return await app.state.node.propose(Shop.reserve(order))
 
 
 @app.post("/orders/{id}/payment")
@@ -117,7 +119,13 @@ async def totals():
     return await app.state.node.query(Shop.totals())
 
 
-@app.exception_handler(zc.ConsensusError)
+@app.exception_handler(zc.RejectedError)
 async def refuse(request, error):
-    status = 409 if isinstance(error, zc.RejectedError) else 504 if isinstance(error, zc.IndeterminateError) else 503
-    return PlainTextResponse(str(error), status)
+    return PlainTextResponse(str(error), 409)
+
+
+@app.exception_handler(zc.TemporaryError)
+@app.exception_handler(zc.IndeterminateError)
+async def apologize(request, error):  # other errors, such as a bug in a method, reach the error tracker
+    logging.error("%s", error)
+    return PlainTextResponse("the shop is unavailable", 503 if isinstance(error, zc.TemporaryError) else 504)

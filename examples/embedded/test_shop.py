@@ -12,7 +12,7 @@ def test_order_is_paid_after_the_leader_has_crashed():
         with Cluster(shop.Shop) as cluster:
             shop.app.state.node = cluster.aio_client()
             await shop.restock("lamp", 1)
-            number = await shop.reserve("lamp", "1 High Street")
+            number = await shop.reserve(shop.Order(item="lamp", address="1 High Street"))
             cluster.crash(cluster.wait_for_leader())
             await shop.pay(number)
             return await shop.order(number)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -9,23 +10,28 @@ from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from tests.kits.deployment import Deployment, request, wait_for
 from tests.kits.examples import example
 from zlayer_consensus import DomainError
+from zlayer_consensus.errors import CallFailed, DeadlineExceeded, OutcomeUnknown
 from zlayer_consensus.testing import Cluster
 
-Shop = example("shop").Shop
+shop = example("shop")
+Shop, Order = shop.Shop, shop.Order
 
 
 def test_unpaid_reservation_expires_and_paid_one_is_shipped_once_and_reported() -> None:
     with Cluster(Shop) as cluster:
         cluster.propose(Shop.restock("tea", 2))
-        paid, unpaid = (cluster.propose(Shop.reserve("tea", name)) for name in ("anna", "bert"))
+        paid, unpaid = (
+            cluster.propose(Shop.reserve(Order(item="tea", address=name, paid=True))) for name in ("anna", "bert")
+        )
         with pytest.raises(DomainError, match="sold out"):
-            cluster.propose(Shop.reserve("tea", "carl"))
+            cluster.propose(Shop.reserve(Order(item="tea", address="carl")))
         for _ in range(2):
             cluster.propose(Shop.pay(paid))
         cluster.crash(cluster.wait_for_leader())
@@ -39,6 +45,24 @@ def test_unpaid_reservation_expires_and_paid_one_is_shipped_once_and_reported() 
         cluster.skip(24 * 3600)
         shipped, reports = cluster.query(Shop.totals())
         assert (shipped, [*reports.values()][-1]) == (1, 1)
+
+
+def test_site_answers_a_refusal_and_an_outage_itself_and_leaves_a_bug_to_the_framework(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def respond(error: Exception) -> None:
+        monkeypatch.setattr(shop.app, "state", Mock(node=Mock(query=AsyncMock(side_effect=error))))
+        scope = {"type": "http", "method": "GET", "path": "/totals", "query_string": b"", "headers": []}
+        asyncio.run(shop.app(scope, AsyncMock(), send))
+
+    send = AsyncMock()
+    for error in (DomainError("sold_out", "no tea"), DeadlineExceeded("query", 1), OutcomeUnknown("secret")):
+        respond(error)
+    with pytest.raises(CallFailed):
+        respond(CallFailed("totals", "AttributeError: secret"))
+    sent = [each.args[0].get("status") or each.args[0]["body"] for each in send.call_args_list]
+    unavailable = b"the shop is unavailable"
+    assert sent == [409, b"no tea", 503, unavailable, 504, unavailable, 500, b"Internal Server Error"]
 
 
 class Carrier(ThreadingHTTPServer):
@@ -99,7 +123,7 @@ def test_every_paid_order_is_shipped_once_despite_a_bad_service_and_killed_leade
             wait_for(lambda: request(web, "POST", "/stock?item=tea&count=4")[0] == 200)
             for trouble in ("none", "slow", "fails", "hangs"):
                 address = f"{trouble}-{len(orders)}"
-                number = request(web, "POST", f"/orders?item=tea&address={address}")[1]
+                number = request(web, "POST", "/orders", {"item": "tea", "address": address})[1]
                 assert request(web, "POST", f"/orders/{number}/payment")[0] == 200
                 orders[number] = address
             wait_for(lambda: set(carrier.keys.values()) == set(orders.values()))

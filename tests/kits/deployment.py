@@ -32,9 +32,12 @@ zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", application)
 """
 
 
-def request(port: int, method: str = "GET", path: str = "/") -> tuple[int, Any]:
+def request(port: int, method: str = "GET", path: str = "/", sent: object = None) -> tuple[int, Any]:
     with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
-        connection.request(method, path)
+        if sent is None:
+            connection.request(method, path)
+        else:
+            connection.request(method, path, json.dumps(sent), {"Content-Type": "application/json"})
         response = connection.getresponse()
         body = response.read()
     return response.status, json.loads(body) if response.getheader("Content-Type") == "application/json" else body
