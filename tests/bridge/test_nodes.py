@@ -127,6 +127,24 @@ def test_backup_fails_if_the_node_stops_meanwhile(node: blocking.Node) -> None:
         node.backup(lambda _chunk: node.shutdown())
 
 
+async def write_when_awaited(_chunk: bytes) -> None:
+    """Like the ``write`` of a file for asyncio."""
+
+
+def test_backup_refuses_a_coroutine_function_which_would_write_nothing(node: blocking.Node) -> None:
+    with pytest.raises(TypeError, match=r"on_chunk must be .* not a coroutine function"):
+        node.backup(write_when_awaited)
+
+
+def test_backup_of_an_asyncio_node_refuses_a_coroutine_function(tmp_path: Path) -> None:
+    async def save() -> None:
+        async with aio.Node(1, members(), tmp_path, ITEMS, config=CONFIG) as node:
+            with pytest.raises(TypeError, match=r"on_chunk must be .* not a coroutine function"):
+                await node.backup(write_when_awaited)
+
+    asyncio.run(save())
+
+
 def test_backup_of_an_asyncio_node_is_a_whole_file(tmp_path: Path) -> None:
     chunks: list[bytes] = []
 

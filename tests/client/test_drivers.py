@@ -218,6 +218,14 @@ def test_one_timeout_discards_all_connections_that_a_nat_has_dropped(
     assert client.put("key", "", timeout=12).version == 2  # not enough for a doubled timeout at each connection
 
 
+def test_backup_refuses_a_coroutine_function_which_would_write_nothing(connect: Connect, relay: Relay) -> None:
+    async def write(_chunk: bytes) -> None:
+        """Like that of a file for asyncio."""
+
+    with pytest.raises(TypeError, match=r"on_chunk must be .* not a coroutine function"):
+        connect(relay.address).backup(write)
+
+
 def test_backup_arrives_whole_in_chunks(connect: Connect, relay: Relay) -> None:
     client, chunks = connect(relay.address), list[bytes]()
     client.put("large", random.Random(0).randbytes(1 << 20))

@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 
 from .._member_calls import check_member, check_role
 from .._util import waiting
+from .._util.functions import check_function
 from .._util.retries import is_temporary, pauses
 from .._util.timeouts import check_timeout
 from ..errors import ConsensusError, DeadlineExceeded
@@ -163,12 +164,14 @@ class ClusterCalls:
     ) -> int:
         """Save the state of the cluster, with every write that was acknowledged before.
 
-        :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes.
+        :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes. It cannot be a
+            coroutine function.
         :param stale: save the state of the member instead, which needs no leader.
         :param timeout: seconds without data after which the backup fails.
         :return: the log index of the state.
         :raises PeerUnreachable: if the file ends too early.
         """
+        check_function("on_chunk", on_chunk, "chunk")
         target = "/v1/backup" + _query(stale="yes" if stale else None)
         request = Request("GET", target, is_long=True, required_header=_INDEX_HEADER)
         return await self.send(request, timeout, Retry.NEVER, _index_of, on_chunk)

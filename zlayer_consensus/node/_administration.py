@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from .._member_calls import MemberCalls, check_member, check_role
+from .._util.functions import check_function
 from .._util.timeouts import check_timeout
 from ..errors import (
     DeadlineExceeded,
@@ -239,7 +240,8 @@ class Administration(MemberCalls):
     ) -> Deferred[int]:
         """Save the state of the cluster, with every write that was acknowledged before; fires with its log index.
 
-        :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes. It must not block.
+        :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes. It must not block,
+            and cannot be a coroutine function.
         :param stale: whether to save all entries that this node knows to be committed, without asking the
             leader. The latest writes may be missing.
         :param timeout: seconds to wait for the leader's read index. There is no limit for the snapshot itself.
@@ -249,6 +251,7 @@ class Administration(MemberCalls):
         """
 
         async def copy(_parts: Parts) -> int:
+            check_function("on_chunk", on_chunk, "chunk")
             with closing(await self.serving.open_backup(stale=stale, timeout=timeout, forward=forward)) as backup:
                 while chunk := await backup.read():
                     on_chunk(chunk)

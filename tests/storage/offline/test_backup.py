@@ -366,6 +366,12 @@ class NodeBackupTests(NodeTestCase):
         self.assertEqual((backup.end.last.index, backup.header.stale_of), (index, node.node_id if stale else None))
         return backup
 
+    def test_coroutine_function_is_refused_because_it_would_write_nothing(self) -> None:
+        async def write(_chunk: bytes) -> None:
+            """Do nothing unless it is awaited."""
+
+        self.assertIn("not a coroutine function", str(self.cluster.error(self.leader.backup(write), TypeError)))
+
     def test_exception_of_the_callback_fails_the_backup_and_releases_its_snapshot(self) -> None:
         with mock.patch.object(BackupReader, "close", autospec=True, side_effect=BackupReader.close) as close:
             self.cluster.error(self.leader.backup(lambda _chunk: 1 / 0), ZeroDivisionError)
