@@ -154,6 +154,7 @@ class FieldsTests(ClassTestCase):
         for result, text in (
             ({"sent": True}, "must return None or the call of a command, not dict"),
             (Methods._shipped(wrong), "expected str, got int"),
+            (Methods._shipped(wrong), "_ship has returned an invalid call of _shipped"),
             (self.kind.labels(), "is not a command"),
             (Methods._shipped("x" * (1 << 16)), "the call that it returns has 65,5"),
         ):

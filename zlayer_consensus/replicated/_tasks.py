@@ -14,7 +14,7 @@ from typing import Any, Final
 from zope.interface import implementer
 
 from .._encoding.method_calls import method_in
-from ..errors import DomainError
+from ..errors import ConversionError, DomainError
 from ..node import InvalidTaskResult, ITask, describe
 from ._definition import Definition
 from ._draft import text_of
@@ -120,6 +120,10 @@ class DueTask:
             return b""
         if not isinstance(result, Call):
             raise TypeError(f"{self.method} must return None or the call of a command, not {type(result).__name__}")
-        if len(then := self._definition.types.encode_request(result)) > max_bytes:
+        try:
+            then = self._definition.types.encode_request(result)
+        except ConversionError as error:  # alone, its text would seem to be about the task's own arguments
+            raise TypeError(f"{self.method} has returned an invalid call of {result.name}: {error.problem}") from error
+        if len(then) > max_bytes:
             raise ValueError(f"the call that it returns has {len(then):,} of at most {max_bytes:,} bytes")
         return then

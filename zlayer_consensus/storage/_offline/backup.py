@@ -247,7 +247,10 @@ class BackupFile:
         """
         start = self.header.snapshot
         if index <= start.last.index:
-            raise ValueError(f"its snapshot includes entry {index}; use a backup whose snapshot is older")
+            raise ValueError(
+                f"its snapshot includes entry {index}; use a backup whose snapshot is older, such as one that "
+                "zconsensus backup --directory makes at a member that has failed at that entry"
+            )
         self._cut = index
         self.end, self._terms, self.has_commands = start, [start.last], False
         for entry in self.entries():
