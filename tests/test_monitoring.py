@@ -94,8 +94,10 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusTasksStuck": ({'zconsensus_problem{kind="tasks_fail"}': "_x9 1x80"}, 16, 18),
     "ZconsensusScheduleAhead": ({'zconsensus_problem{kind="schedule_ahead"}': "_x9 1x40"}, 2, 3),
     "ZconsensusSlowMethod": ({'zconsensus_problem{kind="slow_method"}': "_x9 1x80"}, 16, 18),
+    "ZconsensusTooManyCommands": ({'zconsensus_problem{kind="too_many_commands"}': "_x9 1x40"}, 6, 8),
     "ZconsensusMethodHangs": ({'zconsensus_problem{kind="method_hangs"}': "_x9 1x40"}, 2, 3),
     "ZconsensusMemberUnfit": ({'zconsensus_problem{kind="unfit"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusDatabaseDamaged": ({'zconsensus_problem{kind="database_damaged"}': "_x9 1x40"}, 2, 3),
     "ZconsensusVoidEntry": ({'zconsensus_problem{kind="void_entry"}': "_x9 1x40"}, 2, 3),
     "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),
 }  # fmt: skip

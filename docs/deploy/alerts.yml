@@ -231,6 +231,14 @@ groups:
           summary: "The method {{ $labels.subject }} of {{ $labels.job }} keeps holding up other calls"
           runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
+      - alert: ZconsensusTooManyCommands
+        expr: max by (job) (zconsensus_problem{kind="too_many_commands"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The leader of {{ $labels.job }} keeps refusing commands, because it cannot run them in time"
+          runbook: "Overload (docs/reference/limits.rst)"
+
       - alert: ZconsensusMethodHangs
         expr: zconsensus_problem{kind="method_hangs"} == 1
         labels: { severity: critical }
@@ -244,6 +252,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} runs no methods, for example because its migration has failed"
           runbook: "A member is unfit (docs/howto/troubleshooting.rst)"
+
+      - alert: ZconsensusDatabaseDamaged
+        expr: zconsensus_problem{kind="database_damaged"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The SQLite database of {{ $labels.instance }} is damaged, and it saves no snapshots"
+          runbook: "Files and disk space (docs/howto/sqlite.rst)"
 
       - alert: ZconsensusVoidEntry
         expr: max by (job) (zconsensus_problem{kind="void_entry"}) == 1
