@@ -153,7 +153,7 @@ class OrderTests(OrderTestCase):
 
     def test_callback_may_cancel_the_next_call_and_stop_the_node(self) -> None:
         first, second, third = (self.follower.propose(Notes.note(number)) for number in (1, 2, 3))
-        _ = first.addCallback(lambda _: (second.cancel(), self.follower.shutdown()))
+        _ = first.addCallback(lambda _: second.cancel()).addCallback(lambda _: self.follower.shutdown())
         self.cluster.result(first)
         self.failureResultOf(second, CancelledError)
         self.assertEqual(self.cluster.result(third), 3)
@@ -207,7 +207,8 @@ class SessionTests(OrderTestCase):
         last_id = self.propose(Notes.new_id())
         during = self.call(range(100, 400))
         self.restart(self.other.node_id)
-        self.assertCountEqual(self.cluster.result(during), range(101, 401))
+        results = self.cluster.result(during)
+        self.assertCountEqual(results, range(101, 401))
         self.leader = self.cluster.leader()
         self.cluster.until(lambda: self.leader.metrics().cluster_toolkit_level == ORDERED_LEVEL)
         self.cluster.settle()
@@ -239,7 +240,8 @@ class SharedEntryTests(OrderTestCase):
         ids: list[int] = []
         for _ in range(3):
             leader = self.cluster.leader()
-            ids += self.cluster.result(propose_all(leader, [Notes.new_id()] * 300))
+            new = self.cluster.result(propose_all(leader, [Notes.new_id()] * 300))
+            ids += new
             self.cluster.settle()
             for node in list(self.cluster.nodes.values()):
                 self.cluster.result(node.snapshot())

@@ -103,6 +103,12 @@ class OverloadTests(ClassTestCase):
         self.propose(Work.run(4))
         self.assertEqual(self.outcomes([self.leader.propose(Work.run(0)) for _ in range(300)]), {"ok": 300})
 
+    def test_burst_of_quick_calls_after_a_slow_one_is_not_run_in_small_batches(self) -> None:
+        self.propose(Work.run(1))
+        before = self.leader.metrics().last.index
+        self.assertEqual(self.outcomes([self.leader.propose(Work.run(0)) for _ in range(200)]), {"ok": 200})
+        self.assertLessEqual(self.leader.metrics().last.index - before, 2)
+
     def test_call_that_times_out_behind_a_slow_one_in_its_batch_is_known_not_to_have_run(self) -> None:
         self.propose(Work.run(0), self.follower)
         calls = [self.follower.propose(Work.run(seconds), timeout=1, retry=False) for seconds in (2, 0)]

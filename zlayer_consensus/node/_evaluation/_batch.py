@@ -19,7 +19,7 @@ from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, encode_calls, nex
 from ._interfaces import ChangesTooLarge, Evaluation, IDraft, IStoredCall
 
 _OVERHEAD: Final = len(Evaluated(0, 0, b"", kept_result(b"")).encode())
-_SLICE_SECONDS: Final = 0.025
+SLICE_SECONDS: Final = 0.025
 _SHARED_CALLS, _SHARED_BYTES = 256, 64 << 10
 """The limits for an entry that calls share."""
 _SHARED_OUTCOME_BYTES: Final = 1024
@@ -103,7 +103,7 @@ class Batch(Job):
 
     def steps(self) -> Iterator[None]:
         """Evaluate calls until the batch is complete (rule 3), and make its entries."""
-        end, room = self.seconds() + _SLICE_SECONDS, self.max_bytes
+        end, room = self.seconds() + SLICE_SECONDS, self.max_bytes
         index, time_ms, elapsed_ms, _ = self.context
         calls: Sequence[Call | None] = self.calls
         for call in calls or [None] * self.max_entries:

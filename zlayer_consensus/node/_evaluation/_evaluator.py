@@ -23,7 +23,7 @@ from .._replies import describe
 from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
 from ._backlog import Backlog
-from ._batch import Batch, Call, Done
+from ._batch import SLICE_SECONDS, Batch, Call, Done
 from ._entry import Evaluated, EvaluatedKind, next_checksum
 from ._interfaces import Evaluation, IDraft, IEvaluatingMachine
 from ._releases import Releases
@@ -65,7 +65,7 @@ class Evaluator(Part):
         """The proposals of the worker's batch."""
         self._batch: Batch | None = None
         self._batch_size = node.chunk_sizes.batch_entries
-        """How many calls the next batch gets: a quarter more than the worker has managed in one slice."""
+        """How many calls the next batch gets: a quarter more than would have fitted into the last slice."""
         self._free_at = 0.0
         """When the last batch of calls ended, if others were waiting then."""
         self._draft: IDraft | None = None
@@ -248,7 +248,7 @@ class Evaluator(Part):
         calls: list[Call] = []
         taken: set[tuple[int, int]] = set()
         highest, sessions = self._highest.copy(), self._state.sessions
-        full, limit = self._space.refusal(), min(self._batch_size, self._node.chunk_sizes.batch_entries)
+        full, limit = self._space.refusal(), self._batch_size
         decoded, has_check = 0, self._command_check.exists
         while self._backlog.queue and len(calls) < limit and decoded < DECODED_PER_TURN:
             proposal = self._backlog.queue.popleft()
@@ -311,13 +311,13 @@ class Evaluator(Part):
             now = self._clock.seconds()
             self._timers_are_due = not batch.is_exhausted
             self._timers_rest_until = now + (now - started) * bool(self._backlog.queue)  # clients get half of the time
-        else:
-            self._measure(batch, done, started)
         is_whole = stack is None and given_up is None
         sealed = batch.sealed if is_whole and batch.sealed else batch.seal(done, may_share=False)
         self._checksum = sealed.checksum
         self._surplus += sum(sealed.counts) - len(sealed.counts)
         outcomes = list(zip(self._requeue(len(done)), done, strict=False))
+        if batch.calls:
+            self._measure(done, started)
         if not is_whole:  # the draft lacks that call, and its thread may still use it
             self.forget()
         accepted = [proposal for proposal, each in outcomes if isinstance(each.outcome, bytes)]
@@ -328,12 +328,14 @@ class Evaluator(Part):
         if self._has_work():
             self._timer.start_by(self._clock.seconds())
 
-    def _measure(self, batch: Batch, done: list[Done], started: float) -> None:
+    def _measure(self, done: list[Done], started: float) -> None:
         """Note what the calls of a batch have cost, each with its share of the wait for the batch."""
-        is_complete, more = len(done) == len(batch.calls), len(done) + len(done) // 4 + 1
-        self._batch_size = max(self._batch_size, more) if is_complete else more
-        wait = (started - self._free_at) / len(done) if self._free_at and done else 0.0
-        self._free_at = self._clock.seconds() if self._backlog.queue or not is_complete else 0.0
+        # A batch that had time left must not keep the next one small, since a busy loop starts only one in each turn.
+        most, busy = self._node.chunk_sizes.batch_entries, sum(each.seconds for each in done)
+        fitting = min(most, len(done) * max(1.0, SLICE_SECONDS / busy)) if busy else most
+        self._batch_size = min(most, int(1.25 * fitting) + 1)
+        wait = (started - self._free_at) / fitting if self._free_at else 0.0
+        self._free_at = self._clock.seconds() if self._backlog.queue else 0.0
         seconds = defaultdict[str, list[float]](list)
         for each in done:
             if each.method:
