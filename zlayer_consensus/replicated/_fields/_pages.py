@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from ..._encoding import cbor
 from ..._encoding.annotations import hints_of_fields
 from ..._encoding.plain import dumps
@@ -52,7 +54,8 @@ class Page(NamedTuple):
             shown.append(
                 {"key": key if isinstance(key, str) or self.total is None else json.dumps(key), "value": value}
             )
-        return json.dumps({"total": self.total, "items": shown}).encode() + b"\n"
+        # This holds the GIL, and so the event loop. For a large value, json.dumps would take many times as long.
+        return msgspec.json.encode({"total": self.total, "items": shown}) + b"\n"
 
 
 class Pages:
