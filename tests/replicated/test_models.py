@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import subprocess
 import sys
@@ -9,11 +10,15 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Generic, TypeVar
+from importlib import import_module
+from typing import Annotated, Any, Generic, TypeVar
 from uuid import UUID, uuid4
 
 import pytest
 from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    AliasPath,
     AwareDatetime,
     BaseModel,
     ConfigDict,
@@ -23,7 +28,9 @@ from pydantic import (
     RootModel,
     create_model,
     field_validator,
+    model_validator,
 )
+from pydantic.alias_generators import to_camel
 
 import zlayer_consensus as zc
 from zlayer_consensus._encoding.typed import codec_for
@@ -267,3 +274,119 @@ def test_application_without_models_does_not_import_pydantic() -> None:
         "sys.exit('pydantic' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+class Price(BaseModel):
+    cents: int
+
+    @model_validator(mode="after")
+    def from_euros(self) -> Price:
+        self.cents *= 100
+        return self
+
+
+class Offer(BaseModel):
+    price: Price | None
+    others: dict[str, list[tuple[int, Price]]]
+
+
+def test_validator_of_a_model_inside_another_runs_once_for_json() -> None:
+    given = {"price": {"cents": 1}, "others": {"a": [[1, {"cents": 2}]]}}
+    codec = codec_for(list[Offer], "request")
+    assert codec.to_json(codec.from_json([given])) == [
+        {"price": {"cents": 100}, "others": {"a": [[1, {"cents": 200}]]}}
+    ]
+
+
+class Camel(BaseModel, alias_generator=to_camel):
+    is_paid: bool = False
+    tax_rate: int = Field(0, validation_alias=AliasChoices(AliasPath("tax", 0), "vat"))
+    first_name: str = Field("", validation_alias=AliasPath("names", 0))
+
+
+class WithConstructor(Camel):
+    last_part: Camel | None = None
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+
+
+class WithWrapper(Camel):
+    last_part: Camel | None = None
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def wrap(cls, fields: Any, handler: Any) -> Any:
+        return handler(fields)
+
+
+@pytest.mark.parametrize("model", [WithConstructor, WithWrapper])
+def test_field_with_an_alias_is_not_dropped_from_json_and_errors_use_its_name(model: Any) -> None:
+    codec = codec_for(list[model], "request")
+    [made] = codec.from_json([{"is_paid": True, "last_part": {"is_paid": True, "tax_rate": 7}}])
+    assert (made.is_paid, made.last_part.is_paid, made.last_part.tax_rate) == (True, True, 7)
+    with pytest.raises(ConversionError, match=r"request\[0\].last_part.tax_rate: Input should be a valid integer"):
+        codec.from_json([{"last_part": {"tax_rate": "x"}}])
+    with pytest.raises(ConversionError, match=r"request\[0\].first_name: its alias is a path"):
+        codec.from_json([{"first_name": "Ann"}])
+
+
+def test_model_in_a_union_or_a_set_keeps_its_class_in_json() -> None:
+    class Other(BaseModel):
+        row: int
+
+    class Hall(BaseModel):
+        one: Other | Seat
+        all: set[Seat]
+
+    codec = codec_for(list[Hall], "request")
+    [hall] = codec.from_json([{"one": {"Seat": {"row": 1}}, "all": [{"row": 2}]}])
+    assert (hall.one, hall.all) == (Seat(row=1), {Seat(row=2)})
+
+
+class Code(BaseModel, frozen=True):
+    text: Annotated[str, AfterValidator(lambda text: f"{text}!")]
+
+
+def test_item_is_found_by_the_key_that_is_printed_without_its_validators() -> None:
+    keys = {(Code(text="a"),): 1, (Code(text="a!"),): 2}
+    fields: Any = [("counts", dict[tuple[Code], int], field(default_factory=keys.copy))]
+    with Cluster(make_dataclass("App", fields, bases=(zc.Replicated,)), 1) as cluster:
+        cluster.read_state(lambda app: len(app.counts))
+        machine: Any = cluster.node(1).machine
+        items = json.loads(machine.pages().page("counts", 0, 2).as_json())["items"]
+        assert [json.loads(machine.pages().item("counts", each["key"]).as_json())["items"] for each in items] == [
+            [{"key": '[{"text": "a!"}]', "value": 1}],
+            [{"key": '[{"text": "a!!"}]', "value": 2}],
+        ]
+
+
+def test_extra_attribute_that_one_validation_has_allowed_is_refused() -> None:
+    line = Line()
+    object.__setattr__(line, "__pydantic_extra__", {"colour": "red"})  # as model_validate(..., extra="allow") does
+    with pytest.raises(ConversionError, match="colour: it is not saved"):
+        codec_for(Line, "request").encode(line)
+
+
+def forgetting(kind: type) -> Any:
+    """Return a codec with hooks that save nothing."""
+
+    def configure(converter: Any) -> None:
+        converter.register_unstructure_hook(kind, lambda _value: 0)
+        converter.register_structure_hook(kind, lambda _value, _kind: kind())
+
+    return codec_for(kind, "request", configure=configure)
+
+
+def test_private_attribute_that_hooks_would_lose_is_refused() -> None:
+    value = Private()
+    value._secret = 5
+    with pytest.raises(ConversionError, match="_secret: it is not saved"):
+        forgetting(Private).encode(value)
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="pydantic 1 does not support this Python")
+def test_model_of_pydantic_1_is_still_converted_by_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "pydantic.main", old := import_module("pydantic.v1.main"))
+    model = old.create_model("Old")
+    assert forgetting(model).encode(model()) == b"\x00"

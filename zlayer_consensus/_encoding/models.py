@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, Final
 
@@ -24,8 +24,8 @@ def _base_model() -> Any:
 
 
 def is_model(kind: Any) -> bool:
-    """Return whether ``kind`` is a subclass of ``BaseModel``."""
-    return isinstance(kind, type) and _base_model() in kind.__mro__[1:]
+    """Return whether ``kind`` is a subclass of ``BaseModel``, and not of that of pydantic 1."""
+    return isinstance(kind, type) and _base_model() in kind.__mro__[1:] and hasattr(kind, "model_fields")
 
 
 def type_of_values(kind: Any) -> Any:
@@ -48,7 +48,8 @@ def fields_of_model(kind: Any) -> dict[str, Any]:
         raise TypeError("with use_enum_values, its fields do not have their declared types; remove that setting")
     if kind.__pydantic_root_model__:
         raise TypeError("it is a RootModel; use the type of its root instead")
-    kind.model_rebuild()  # for annotations that name a later class
+    # For annotations that name a later class. pydantic 2.11 takes a subclass that inherits one for complete.
+    kind.model_rebuild(force=not kind.__pydantic_fields_complete__)
     return dict(kind.model_fields)
 
 
@@ -90,15 +91,33 @@ def _differs(value: object, default: object) -> bool:
         return True
 
 
-def validated(kind: Any, fields: dict[str, Any]) -> Any:
+def unsaved_attributes(value: Any) -> dict[str, Any]:
+    """Return the extra and the private attributes of a model, which are not in its ``__dict__``."""
+    return {**(value.__pydantic_extra__ or {}), **(value.__pydantic_private__ or {})}
+
+
+def input_name(kind: Any, name: str) -> str | None:
+    """Return the name by which validation takes a field; None if it takes it only from inside another value.
+
+    The option ``by_name`` would not do: a model's own ``__init__`` drops it, and the field then gets its default.
+    """
+    alias = kind.model_fields[name].validation_alias
+    if alias is None or kind.model_config.get("validate_by_alias") is False:
+        return name
+    names = [each for each in getattr(alias, "choices", [alias]) if isinstance(each, str)]
+    return names[0] if names else name if kind.model_config.get("validate_by_name") else None
+
+
+def validated(kind: Any, inputs: dict[str, Any], path_of: Callable[[Sequence[Any]], str]) -> Any:
     """Return a new model, for which its validators have run.
 
+    :param path_of: returns the path for the location of an error.
     :raises Problem: if they refuse it.
     """
     try:
-        return kind.model_validate(fields, by_name=True, by_alias=False)
+        return kind.model_validate(inputs)
     except sys.modules["pydantic_core"].ValidationError as error:
         first = error.errors()[0]
-        raise Problem(first["msg"]).inside("".join(f".{step}" for step in first["loc"])) from error
+        raise Problem(first["msg"]).inside(path_of(first["loc"])) from error
     except Exception as error:  # a validator may raise anything
         raise Problem(str(error) or type(error).__name__) from error

@@ -5,16 +5,18 @@ from __future__ import annotations
 import datetime as dt
 import json
 import math
+from collections.abc import Sequence
 from contextlib import suppress
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, auto
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
 from ..json import EXACT_NUMBERS, WrittenFloat
-from ..models import is_model, validated
+from ..models import input_name, validated
 from ..plain import CONTAINERS, MAPPINGS, Problem, StandIn, Walk, check_number, make_container, real, shown
 from ._forms import ANY, OMITTED, Choice, Container, FixedTuple, Flags, Form, Optional, Record, Union
 
@@ -26,17 +28,31 @@ _TOO_MANY_DIGITS = 10**4300
 """From here on, Python neither writes nor reads an integer in decimal."""
 
 
-def from_json(form: Form, value: Any) -> Any:
+class _Models(Enum):
+    """What becomes of the object of JSON that stands for a model of pydantic."""
+
+    VALIDATED = auto()
+    DECODED = auto()
+    """A model for which no validator has run."""
+    INPUT = auto()
+    """A dict for the model around it to validate. That would run some validators of an instance a second time."""
+
+    def as_instances(self) -> _Models:
+        """Return the choice for where a dict will not do, since it has no hash, and does not name its class."""
+        return _Models.VALIDATED if self is _Models.INPUT else self
+
+
+def from_json(form: Form, value: Any, models: _Models = _Models.VALIDATED) -> Any:
     """Return the value that JSON stands for. What does not fit is returned as it is, for the encoding to refuse.
 
     :raises Problem: if a field is unknown or missing, or there is no such member.
     """
     match form, value:
         case Optional(), _ if value is not None:
-            return from_json(form.other, value)
+            return from_json(form.other, value, models)
         case Union(), dict() if len(value) == 1:
             [(tag, content)] = value.items()
-            return from_json(form.member(tag), content)
+            return from_json(form.member(tag), content, models.as_instances())
         case Union(), WrittenFloat() if Decimal in form.scalars and float not in form.scalars:
             return from_json(Union([Decimal]), value.text)
         case Union(), str() if value in _NOT_FINITE and float in form.scalars and str not in form.scalars:
@@ -50,19 +66,49 @@ def from_json(form: Form, value: Any) -> Any:
         case Flags(), _:
             return form.read(_with_floats(value))
         case Record(), dict():
-            fields = [form.field(name) for name in value]
-            given = {each.argument: _inside(f".{each.name}", each.form, value[each.name]) for each in fields}
-            return validated(form.kind, given) if is_model(form.kind) else form.build(given)
+            return _record(form, value, models)
         case FixedTuple(), list() if len(value) == len(form.items):
-            return tuple(map(from_json, form.items, value))
+            return tuple(from_json(each, item, models) for each, item in zip(form.items, value, strict=True))
         case Container(), dict() if form.kind in MAPPINGS:
             items = {
-                key_from_json(form.key, key): _inside(f"[{shown(key)}]", form.item, item) for key, item in value.items()
+                _key(form.key, key, models.as_instances()): _inside(f"[{shown(key)}]", form.item, item, models)
+                for key, item in value.items()
             }
             return make_container(form.kind, items)
         case Container(), list() if form.kind not in MAPPINGS:
-            return make_container(form.kind, [_inside(f"[{n}]", form.item, item) for n, item in enumerate(value)])
+            models = models.as_instances() if form.kind in (set, frozenset) else models
+            return make_container(
+                form.kind, [_inside(f"[{n}]", form.item, item, models) for n, item in enumerate(value)]
+            )
     return _with_floats(value)
+
+
+def _record(form: Record, value: dict[str, Any], models: _Models) -> Any:
+    fields = [form.field(name) for name in value]
+    is_validated = form.is_model and models is not _Models.DECODED
+    inner = _Models.INPUT if is_validated else models.as_instances()
+    given = {each.argument: _inside(f".{each.name}", each.form, value[each.name], inner) for each in fields}
+    if not is_validated:
+        return form.build(given)
+    inputs = {}
+    for name, item in given.items():
+        if (alias := input_name(form.kind, name)) is None:
+            raise Problem("its alias is a path, so JSON can give it only with validate_by_name").inside(f".{name}")
+        inputs[alias] = item
+    return inputs if models is _Models.INPUT else validated(form.kind, inputs, partial(_path, form))
+
+
+def _path(form: Form, location: Sequence[Any]) -> str:
+    """Return the path for the location of an error of pydantic, which has aliases in place of names."""
+    path = ""
+    for step in location:
+        form = form.other if isinstance(form, Optional) else form
+        if isinstance(form, Record) and form.is_model:
+            name = next((each for each in form.fields if input_name(form.kind, each) == step), step)
+            path, form = f"{path}.{name}", form.fields[name].form if name in form.fields else ANY
+        else:
+            path, form = f"{path}[{shown(step)}]", form.item if isinstance(form, Container) else ANY
+    return path
 
 
 def _member(form: Choice, value: Any) -> Any:
@@ -91,21 +137,26 @@ def _with_floats(value: Any) -> Any:
     return value
 
 
-def _inside(step: str, form: Form, value: Any) -> Any:
+def _inside(step: str, form: Form, value: Any, models: _Models) -> Any:
     try:
-        return from_json(form, value)
+        return from_json(form, value, models)
     except Problem as problem:
         raise problem.inside(step) from problem.__cause__
 
 
 def key_from_json(form: Form, text: str) -> Any:
+    """Return a key that is to be looked up. Like a stored one, it is not validated."""
+    return _key(form, text, _Models.DECODED)
+
+
+def _key(form: Form, text: str, models: _Models) -> Any:
     """Return a key, which is JSON in a string unless its own JSON is a string."""
     try:
         with suppress(Problem):
-            form.write(key := from_json(form, text), 0, Walk())
+            form.write(key := from_json(form, text, models), 0, Walk())
             hash(key)  # Decimal("sNaN") has none
             return key
-        hash(key := from_json(form, json.loads(text, **EXACT_NUMBERS)))
+        hash(key := from_json(form, json.loads(text, **EXACT_NUMBERS), models))
     except (ValueError, TypeError, RecursionError):
         raise Problem(f"{shown(text)} is not a valid key") from None
     return key

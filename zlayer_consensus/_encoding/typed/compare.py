@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
+from ..models import is_model, unsaved_attributes
 from ..plain import MAPPINGS, SCALARS, Problem, StandIn, real, shown
 from ..times import TIMES, standard_time
 from ._declared import field_names, is_class_type
@@ -84,7 +85,8 @@ def _compare_other_attributes(before: Any, after: Any, active: set[int], exact: 
     if _fields(kind) is None and not hasattr(before, "__dict__"):
         return
     slots = {name: getattr(before, name) for name in slot_names(kind) if hasattr(before, name)}
-    for name, item in (getattr(before, "__dict__", {}) | slots).items():
+    of_model = unsaved_attributes(before) if is_model(kind) else {}
+    for name, item in (getattr(before, "__dict__", {}) | slots | of_model).items():
         is_cache = isinstance(getattr(kind, name, None), functools.cached_property)
         if name in (_fields(kind) or ()) or name.endswith("__") or is_cache:
             continue
