@@ -70,7 +70,7 @@ def _run_all(mutants: list[Mutant], options: argparse.Namespace) -> tuple[list[R
 
 
 def _describe(result: Result) -> str:
-    found = f"seed {result.seed}: {result.invariant}" if result.seed else f"{result.seeds} seeds"
+    found = f"seed {result.seed}: {result.invariant}" if result.seed else result.mutant.test or f"{result.seeds} seeds"
     return f"{result.mutant.name:<26} {result.verdict:<9} {found} ({result.seconds:.0f} s)"
 
 

@@ -2,7 +2,8 @@
 The file format of a mutant: three header comments and a unified diff.
 
 The diff changes one line, or two if a second check would hide the bug. A fourth comment, ``scenario``, may name the
-scenario to simulate if the default one cannot show the bug.
+scenario to simulate if the default one cannot show the bug. If the simulator cannot, ``test`` names a test that has to
+fail instead.
 
 A hunk is located by its text, which must occur exactly once in the file, and not by its line number. So moving code
 needs no new patch, and changing it makes the patch fail with a clear error.
@@ -17,7 +18,7 @@ from pathlib import Path
 __all__ = ["PATCHES", "BadPatch", "Hunk", "Mutant", "load", "load_all"]
 
 PATCHES = Path(__file__).resolve().parent / "patches"
-_HEADER = re.compile(r"# (name|hazards|breaks|scenario): (.+)")
+_HEADER = re.compile(r"# (name|hazards|breaks|scenario|test): (.+)")
 _ID = re.compile(r"[JHS]-[0-9]{2,3}")
 _HUNK = re.compile(r"@@ -[0-9]+(,[0-9]+)? \+[0-9]+(,[0-9]+)? @@.*")
 
@@ -44,6 +45,7 @@ class Mutant:
     breaks: str
     hunks: tuple[Hunk, ...]
     scenario: str = ""
+    test: str = ""
 
     @property
     def paths(self) -> tuple[str, ...]:
@@ -84,9 +86,9 @@ def load(path: Path) -> Mutant:
         line = lines.pop(0).rstrip("\n")
         found = _HEADER.fullmatch(line)
         if found is None or found[1] in header:
-            raise BadPatch(f"{path.name}: {line!r} is not one of name, hazards, breaks, scenario")
+            raise BadPatch(f"{path.name}: {line!r} is not one of name, hazards, breaks, scenario, test")
         header[found[1]] = found[2]
-    scenario = header.pop("scenario", "")
+    scenario, test = header.pop("scenario", ""), header.pop("test", "")
     if set(header) != {"name", "hazards", "breaks"}:
         raise BadPatch(f"{path.name}: the header has name, hazards and breaks, each once")
     if header["name"] != path.stem:
@@ -98,7 +100,7 @@ def load(path: Path) -> Mutant:
     hunks = tuple(_hunks(path.name, lines))
     if not hunks:
         raise BadPatch(f"{path.name}: there is no hunk")
-    return Mutant(header["name"], hazards, header["breaks"], hunks, scenario)
+    return Mutant(header["name"], hazards, header["breaks"], hunks, scenario, test)
 
 
 def _hunks(name: str, lines: list[str]) -> list[Hunk]:

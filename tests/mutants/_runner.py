@@ -42,8 +42,8 @@ class Result:
     """
     The result for one mutant.
 
-    ``verdict`` is ``safety``, ``liveness`` or ``crash`` if it was caught. Otherwise it is ``survived``, ``vacuous``,
-    ``hung``, or ``unrelated`` if the failing seed also fails without the bug.
+    ``verdict`` is ``safety``, ``liveness``, ``crash`` or ``test`` if it was caught. Otherwise it is ``survived``,
+    ``vacuous``, ``hung``, or ``unrelated`` if the failing seed also fails without the bug.
     """
 
     mutant: Mutant
@@ -57,8 +57,8 @@ class Result:
 
     @property
     def caught(self) -> bool:
-        """Whether the simulator has found the bug."""
-        return self.verdict in CAUGHT.values()
+        """Whether the simulator, or the mutant's test, has found the bug."""
+        return self.verdict in (*CAUGHT.values(), "test")
 
 
 def run(mutant: Mutant, *, last: int, jobs: int, timeout: float) -> Result:
@@ -74,6 +74,10 @@ def run(mutant: Mutant, *, last: int, jobs: int, timeout: float) -> Result:
     with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
         copy = _mutated(mutant, Path(directory))
         _check_imported(copy, mutant)
+        if mutant.test:
+            verdict = "survived" if _test_passes(copy, mutant.test, timeout) else "test"
+            verdict = verdict if _test_passes(ROOT, mutant.test, timeout) else "unrelated"
+            return Result(mutant, verdict, time.monotonic() - started, 0)
         scenario = ["--scenario", mutant.scenario] if mutant.scenario else []
         options = ["--seeds", f"1..{last}", "--first", "--no-shrink", "--jobs", str(jobs), *scenario]
         code, output = _simulate(copy, options, timeout)
@@ -131,6 +135,15 @@ def _check_imported(copy: Path, mutant: Mutant) -> None:
     for line in done.stdout.splitlines():
         if not Path(line).resolve().is_relative_to(copy.resolve()):
             raise RunFailed(f"{mutant.name}: {line} was imported instead of the copy")
+
+
+def _test_passes(copy: Path, test: str, timeout: float) -> bool:
+    with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
+        command = [sys.executable, "-m", "twisted.trial", f"--temp-directory={directory}/trial", test]
+        done = subprocess.run(
+            command, cwd=copy, env=_environment(copy), capture_output=True, timeout=timeout, check=False
+        )
+    return done.returncode == 0
 
 
 def _simulate(copy: Path, options: list[str], timeout: float) -> tuple[int | None, str]:
