@@ -1,4 +1,4 @@
-"""One suite of behaviour for all that have ``propose``, ``query``, ``wait_until`` and ``status``.
+"""One suite of behaviour for all that have ``propose``, ``query``, ``watch``, ``wait_until`` and ``status``.
 
 The three nodes and the three clients run on real sockets and files. The test cluster and its clients use its own time.
 """
@@ -80,6 +80,16 @@ class Waited(blocking.Calls[Any, Any]):
 
     def __init__(self, target: zc.Calls[Any, Any] | aio.Calls[Any, Any]) -> None:
         self._target = target
+
+    def watch(self, query: Any, /, *, timeout: float | None = None) -> Iterator[Any]:
+        results = self._target.watch(query, timeout=timeout)
+
+        async def take() -> Any:
+            return await anext(results)
+
+        with asyncio.Runner() as runner:
+            while True:
+                yield runner.run(take()) if isinstance(self._target, aio.Calls) else private_reactor().call(take)
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         call = partial(getattr(self._target, name), *args, **kwargs)
@@ -202,6 +212,19 @@ class TestWithALeader:
         assert calls.query(Seats.customer(seat)) == "anna"
         assert [calls.wait_until(Seats.customer(seat), timeout=each) for each in (None, TIMEOUT, 0)] == ["anna"] * 3
         assert calls.status().application == "Seats"
+
+    def test_watch_yields_each_different_result_until_its_timeout(self, calls: Any, seat: str) -> None:
+        results = calls.watch(Seats.customer(seat))
+        assert next(results) is None
+        calls.propose(Seats.hold(seat, "anna"))
+        assert next(results) == "anna"
+        with pytest.raises(zc.DeadlineExceeded):
+            list(calls.watch(Seats.customer(seat), timeout=SHORT))
+
+    def test_refusal_or_bug_ends_a_watch(self, calls: blocking.Calls[Seats]) -> None:
+        for seat, error in (("secret", Taken), ("bug", zc.CallFailed)):
+            with pytest.raises(error):
+                next(calls.watch(Seats.customer(seat)))
 
     def test_refusal_has_the_class_of_the_application(self, calls: blocking.Calls[Seats]) -> None:
         with pytest.raises(Taken):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from twisted.internet.defer import Deferred
@@ -68,6 +69,26 @@ class Calls(Generic[Request, Response]):
         :raises DeadlineExceeded: if the result was not true in time, or could not be read.
         """
         return self._call("wait_until", query, timeout=timeout)
+
+    async def watch(self, query: Query[_T, Request], /, *, timeout: float | None = None) -> AsyncIterator[_T]:
+        """Yield the result of a query, and then each different one. See :ref:`waiting`.
+
+        The first result is linearizable. Later ones may skip states, but never go back to an earlier one. It goes on
+        while the cluster is unavailable. The other errors are those of :meth:`query`, and end the loop.
+
+        :param timeout: seconds for each result; by default there is no limit.
+        :raises DeadlineExceeded: if there was no new result in time.
+        """
+        known = b""
+        while True:
+            known, result = await self._next_result(query, known, timeout=timeout)
+            yield result
+
+    def _next_result(
+        self, query: Query[_T, Request], known: bytes, *, timeout: float | None
+    ) -> Deferred[tuple[bytes, _T]]:
+        """Fires with a result whose digest is not ``known``, after its digest."""
+        return self._call("_next_result", query, known, timeout=timeout)
 
     def status(self, *, timeout: float | None = None) -> Deferred[Status]:
         """Fires with the status of one member, which needs no leader. A node gives its own."""

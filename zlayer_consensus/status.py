@@ -218,6 +218,9 @@ class MethodStatus(Struct, omit_defaults=True):
     :param exception: the type of the last such exception.
     :param text: its text. Over HTTP, it is empty for a client that may not read.
     :param failed_at_ms: when that was, in milliseconds since 1970 by the node's clock.
+    :param live_queries: the calls of ``watch`` and ``wait_until`` that wait for its result at this node.
+    :param evaluations: how often it was executed for those.
+    :param unchanged: how many of these evaluations had the same result as the one before.
     """
 
     calls: int = 0
@@ -227,6 +230,9 @@ class MethodStatus(Struct, omit_defaults=True):
     exception: str = ""
     text: str = ""
     failed_at_ms: int = 0
+    live_queries: int = 0
+    evaluations: int = 0
+    unchanged: int = 0
 
 
 class DigestStatus(Struct, frozen=True):
@@ -356,7 +362,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param free_bytes: free disk space at the last measurement; None before the first.
     :param needed_bytes: the disk counts as full while less than this is free.
     :param pending_proposals: proposals that were made at this node, and have no result yet.
-    :param waiting_queries: calls of ``wait_until`` that wait for a query at this node.
+    :param waiting_queries: calls of ``watch`` and ``wait_until`` that wait for a query at this node.
     :param pending_reads: linearizable reads that wait for their result.
     :param failed_proposals: proposals that were made at this node, and failed or timed out. Commands that the
         application refuses are not counted.

@@ -1,24 +1,30 @@
-"""``wait_until`` of a client: over HTTP to the nodes' own listeners, on a manual clock."""
+"""``watch`` and ``wait_until`` of a client: over HTTP to the nodes' own listeners, on a manual clock."""
 
 from __future__ import annotations
 
 import tempfile
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
+from tests.kits.live_queries import Follower
 from tests.kits.node_cluster import log_lines
 from tests.kits.store_clients import ConnectionsTestCase
 from tests.node.commands.test_waiting_queries import Queue
 from zlayer_consensus._config.clients import Clients
+from zlayer_consensus._encoding.calls import NOT_YET, CallKind, decode_calls
 from zlayer_consensus._http import SiteLimits, limited_site
 from zlayer_consensus._util.admission import RequestKind
 from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.client._batches import Batches
+from zlayer_consensus.client._driver import Request
 from zlayer_consensus.daemon import Components, Listener, Principal, Right, TimeBudget, client_resource, make_host
+from zlayer_consensus.daemon._api import _calls, _live_queries
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, RequestRefused
 
 
@@ -63,11 +69,11 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         self.clients.add(Principal(name, dict.fromkeys(rights, (b"",))), str(path))
         return path
 
-    def test_wait_outlasts_the_timeout_of_the_client_with_one_evaluation_and_one_connection(self) -> None:
+    def test_wait_outlasts_the_timeout_of_the_client_with_one_evaluation_and_two_connections(self) -> None:
         waiting = self.wait(self.make(timeout=1))
         self.cluster.run(62, step=0.05)
         self.assertNoResult(waiting)
-        self.assertEqual((self.home.metrics().methods["matching"].calls, len(self.connections)), (1, 1))
+        self.assertEqual((self.home.metrics().methods["matching"].calls, len(self.connections)), (1, 2))
         self.put("job")
         self.assertEqual(self.cluster.result(waiting, 0.2), ["job"])
 
@@ -76,8 +82,9 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         for timeout in (0.2, 5.2, 5.4, 12):
             started = self.clock.seconds()
             self.cluster.error(client.wait_until(Queue.matching(), timeout=timeout), zc.DeadlineExceeded)
-            self.assertTrue(timeout - 0.7 < self.clock.seconds() - started <= timeout, timeout)
-        self.assertEqual((self.waiters(), len(self.connections)), (0, 1))
+            self.assertTrue(timeout - 0.7 < self.clock.seconds() - started <= timeout + 2 * self.cluster.step, timeout)
+        self.cluster.run(0.1)
+        self.assertEqual((self.waiters(), len(self.connections)), (0, 2))
 
     def test_member_that_is_cut_off_does_not_respond_with_its_stale_state(self) -> None:
         self.put("job")
@@ -135,11 +142,87 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
 
     def test_waits_count_as_watches_and_leave_slots_for_other_calls(self) -> None:
         self.limits = SiteLimits(connections=24, reserved=8)
-        client = self.make().at(f"client{self.home.node_id}:8000")
-        waits = [self.wait(client) for _ in range(14)]
+        client = self.make()
+        waits = [self.wait(client.at(f"client{self.home.node_id}:8000")) for _ in range(14)]
         self.assertEqual(self.waiters(), self.limits.slots()[RequestKind.WATCH])
         self.cluster.result(client.propose(Queue.put(["job"])), 0.5)
         self.assertEqual([self.cluster.result(each) for each in waits], [["job"]] * 14)
+
+    def test_many_live_queries_of_a_client_share_two_connections(self) -> None:
+        client = self.make()
+        followers = [Follower(client.watch(Queue.matching(f"{number}."))) for number in range(600)]
+        self.cluster.until(lambda: all(each.results for each in followers) and self.waiters() == 600)
+        self.put("7.")
+        self.cluster.until(lambda: followers[7].results == [[], ["7."]])
+        self.assertEqual(len(self.connections), 2)
+        for each in followers:
+            each.cancel()
+        self.cluster.until(lambda: self.waiters() == 0, 0.5)
+
+    def test_waits_beyond_the_limits_are_logged_and_go_on_when_there_is_room(self) -> None:
+        for limit in ("_MAX_CLIENT_WAITS", "_MAX_WAITS"):
+            with self.subTest(limit), patch.object(_live_queries, limit, 3):  # one is for the set
+                lines, client = log_lines(self), self.make()
+                self.put()
+                waits = [self.wait(client) for _ in range(4)]
+                self.assertEqual(self.waiters(), 2)
+                self.assertIn("live queries", "".join(each for each in lines if "keeps failing" in each))
+                self.put("job")
+                self.assertEqual([self.cluster.result(each) for each in waits], [["job"]] * 4)
+                self.cluster.run(21)
+
+    def test_results_that_a_client_does_not_collect_are_limited_and_none_is_lost(self) -> None:
+        self.patch(_live_queries, "_MAX_CLIENT_BYTES", 10_000)
+        client = self.make()
+        waits = [self.wait(client) for _ in range(10)]
+        self.frozen = {self.home.node_id}
+        self.put(job := "j" * 5000)
+        self.cluster.run(0.5)
+        site: Any = self._sites[self.home.node_id]
+        self.assertIn(site.admission.kept, range(10_000, 20_000))
+        self.frozen = set()
+        self.assertEqual([self.cluster.result(each) for each in waits], [[job]] * 10)
+
+    def test_waits_of_a_client_that_has_vanished_end(self) -> None:
+        _ = self.wait().addErrback(lambda _: None)
+        self.frozen = {1, 2, 3}
+        self.cluster.run(21, step=0.1)
+        self.assertEqual(self.waiters(), 0)
+
+    def test_clients_that_discover_the_members_spread_over_them(self) -> None:
+        for _ in range(20):
+            _ = self.wait(self.make(discover=True)).addErrback(lambda _: None)
+        self.assertTrue(all(each.metrics().waiting_queries for each in self.cluster.nodes.values()))
+
+    def test_wait_of_a_client_of_0_3_is_served_without_an_evaluation_for_each_repetition(self) -> None:
+        client, data = self.make(), zc.Application(Queue).types.client_query_codec.encode(Queue.matching())
+        request = Request("POST", "/v1/calls", data, client._calls._calls._headers, call=(CallKind.WAIT, 0, 0))
+
+        def send() -> Deferred[Any]:
+            return Deferred.fromCoroutine(Batches(client._cluster.connection.caller).call(url, request, 10, 10))
+
+        url = f"http://client{self.home.node_id}:8000"
+        self.assertEqual([self.cluster.result(send()).status for _ in range(3)], [NOT_YET] * 3)
+        self.assertEqual(self.home.metrics().methods["matching"].calls, 1)
+        waiting = send()
+        self.put("job")
+        self.assertEqual(self.cluster.result(waiting, 0.2).body, b"\x81cjob")
+
+    def test_client_repeats_an_ordinary_query_at_members_of_0_3(self) -> None:
+        def decode_as_before(body: bytes) -> Any:
+            if (calls := decode_calls(body))[0].kind is CallKind.WATCH:
+                raise ValueError("Invalid enum value 4")
+            return calls
+
+        self.patch(_calls, "decode_calls", decode_as_before)
+        follower = Follower(self.make().watch(Queue.matching()))
+        self.cluster.run(2)
+        self.put("job")
+        self.cluster.run(1)
+        self.assertEqual((follower.results, self.waiters()), ([[], ["job"]], 0))
+        self.patch(_calls, "decode_calls", decode_calls)
+        self.cluster.run(1)
+        self.assertEqual((follower.results, self.waiters()), ([[], ["job"]], 1))
 
     def test_cancelling_or_closing_ends_the_wait_at_the_node(self) -> None:
         client = self.make()

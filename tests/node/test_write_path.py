@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from twisted.internet.defer import succeed
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.executor import HeldExecutor
@@ -99,7 +99,7 @@ class FollowerTests(SynchronousTestCase):
         self.assertEqual(self.append_twice(), 0)
 
     def test_follower_applies_at_once_for_a_waiting_query(self) -> None:
-        _ = parts(self.follower).waiting.wait("query", lambda: succeed(None)).addErrback(lambda _stopped: None)
+        _ = parts(self.follower).live.wait("query", "any", lambda _: Deferred(), b"").addErrback(lambda _stopped: None)
         self.assertEqual(self.append_twice(), 0)
 
     def test_follower_applies_at_once_for_a_wait_for_an_index(self) -> None:

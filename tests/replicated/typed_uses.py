@@ -110,6 +110,9 @@ async def call_with_await(reactor: Any) -> None:
     assert_type(await client.ApplicationClient(reactor, Seats).query(Seats.customer("A1")), str | None)
     assert_type(await aio.ApplicationClient(Seats).wait_until(Seats.customer("A1")), str)
     assert_type(blocking.ApplicationClient(Seats).wait_until(Seats.customer("A1")), str)
+    assert_type(next(blocking.ApplicationClient(Seats).watch(Seats.customer("A1"))), str | None)
+    assert_type(await anext(aio.ApplicationClient(Seats).watch(Seats.customer("A1"))), str | None)
+    assert_type(await anext(client.ApplicationClient(reactor, Seats).watch(Seats.customer("A1"))), str | None)
     assert_type(await aio.Node(1, [], "data", application).propose(Seats.hold("A1")), int)
 
 

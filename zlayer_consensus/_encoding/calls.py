@@ -43,6 +43,8 @@ class CallKind(IntEnum):
     QUERY = 1
     STALE_QUERY = 2
     WAIT = 3
+    """Only clients of 0.3.0 send it."""
+    WATCH = 4
 
 
 class Call(NamedTuple):

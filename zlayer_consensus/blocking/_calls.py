@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from .._encoding.raft_types import Command, Query, Request, Response
@@ -35,6 +36,13 @@ class Calls(Generic[Request, Response]):
     def wait_until(self, query: Query[_T | None, Request], /, *, timeout: float | None = None) -> _T:
         """Return the first true result of a query."""
         return cast("_T", self._call("wait_until", query, timeout=timeout))
+
+    def watch(self, query: Query[_T, Request], /, *, timeout: float | None = None) -> Iterator[_T]:
+        """Yield the result of a query, and then each different one."""
+        known = b""
+        while True:
+            known, result = self._call("_next_result", query, known, timeout=timeout)
+            yield result
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of one member. A node returns its own."""

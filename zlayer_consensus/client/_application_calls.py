@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable
 from typing import Any, TypeVar, cast
 
 from .._encoding.raft_types import Description, Query, RaftTypes, description_of
-from .._util.timeouts import check_timeout, true_at_once
-from ..errors import DomainError, RequestRefused, ResultUnavailable, for_python
+from .._util.read_sets import LiveResult
+from .._util.timeouts import WAITING_FOR_STATE, check_timeout, true_at_once
+from ..errors import DeadlineExceeded, DomainError, RequestRefused, ResultUnavailable, for_python
 from ._calls import Calls, unparsed
 from ._cluster_calls import ClusterCalls
+from ._live_queries import LiveQueries
 
 _T = TypeVar("_T")
 
@@ -21,6 +24,7 @@ class ApplicationCalls:
         self._cluster = cluster
         self._types = application.types
         self._calls = Calls(cluster.connection, application.name)
+        self._live = LiveQueries(cluster.connection, self._calls)
 
     async def propose(self, command: Any, timeout: float | None) -> Any:
         """Have a command applied, at most once."""
@@ -43,10 +47,25 @@ class ApplicationCalls:
         check_timeout(timeout, is_wait=True)
         if timeout == 0:
             return await true_at_once(self.query(query, stale=False, timeout=None))
-        response = await self._with_own_refusals(
-            self._calls.wait(self._types.client_query_codec.encode(query), timeout)
-        )
-        return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
+        now, known, result = self._live.driver.seconds, b"", None
+        data, end = self._types.client_query_codec.encode(query), now() + (timeout or math.inf)
+        try:
+            while not result:
+                known, result = await self._decoded(query, self._live.next_result(data, known, end - now()))
+        except DeadlineExceeded as error:
+            raise DeadlineExceeded(WAITING_FOR_STATE, timeout or 0) from error.__cause__
+        return cast("_T", result)
+
+    async def _next_result(self, query: Query[_T, Any], known: bytes, timeout: float | None) -> tuple[bytes, _T]:
+        """Return a result of a query whose digest is not ``known``, after its digest."""
+        self._cluster.check()
+        check_timeout(timeout)
+        data = self._types.client_query_codec.encode(query)
+        return await self._decoded(query, self._live.next_result(data, known, timeout))
+
+    async def _decoded(self, query: Query[Any, Any], waiting: Awaitable[LiveResult]) -> tuple[bytes, Any]:
+        digest, data = await self._with_own_refusals(waiting)
+        return digest, self._types.result_codec(query, large=True).decode(data)
 
     async def _with_own_refusals(self, call: Awaitable[_T]) -> _T:
         try:

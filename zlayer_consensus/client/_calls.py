@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Any, Final, TypeVar
 
 from msgspec import Meta
 
-from .._encoding.calls import CONTENT_TYPE, NOT_YET, RESULT, CallKind
-from .._util.retries import is_temporary
+from .._encoding.calls import CONTENT_TYPE, RESULT, CallKind
 from .._util.sessions import Sessions
-from .._util.timeouts import WAITING_FOR_STATE
-from .._util.waiting import reply_margin, wait
-from ..errors import ConsensusError, DeadlineExceeded, ProposalTooLarge, RequestRefused
+from ..errors import ProposalTooLarge, RequestRefused
 from ._driver import JSON, Request
 from ._members import Members, Retry
 from ._responses import CallResponse, Response, json_field
@@ -22,9 +18,6 @@ from ._responses import CallResponse, Response, json_field
 _T = TypeVar("_T")
 _SESSION: Any = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 _REGISTER: Final = Request("POST", "/v1/sessions", b"{}", JSON, waits=True)
-_ROUND_SECONDS: Final = 30.0
-"""The timeout of each repetition of a wait. It leaves time to try several silent members."""
-_PAUSE_SECONDS: Final = 0.5
 
 
 class Calls:
@@ -60,33 +53,9 @@ class Calls:
         kind = CallKind.STALE_QUERY if stale else CallKind.QUERY
         return await self._send(data, (kind, 0, 0), timeout, Retry.ALWAYS, parse)
 
-    async def wait(self, data: bytes, timeout: float | None) -> CallResponse:
-        """Repeat a query until it is true, however long the cluster is unavailable. None is no time limit."""
-        driver, limit = self._members.caller.driver, math.inf if timeout is None else timeout
-        end, is_logged = driver.seconds() + limit, False
-
-        def seconds() -> float:
-            return min(end - driver.seconds(), _ROUND_SECONDS)
-
-        while True:
-            try:
-                await self._members.discover(seconds())
-                response = await self._send(data, (CallKind.WAIT, 0, 0), seconds(), Retry.ALWAYS, unparsed)
-            except ConsensusError as error:
-                if not is_temporary(error):
-                    raise
-                if seconds() <= _PAUSE_SECONDS + reply_margin(limit):
-                    raise DeadlineExceeded(WAITING_FOR_STATE, limit) from error
-                if not is_logged:
-                    driver.warn(f"wait_until keeps failing, and is retried: {error}")
-                is_logged = True
-                await wait(driver, _PAUSE_SECONDS, driver.closed)
-                continue
-            if response.status != NOT_YET:
-                return response
-            if seconds() <= 2 * reply_margin(limit):  # the node has used all that it was given
-                raise DeadlineExceeded(WAITING_FOR_STATE, limit)
-            is_logged = False
+    async def watch(self, data: bytes, member: str, timeout: float, parse: Callable[[CallResponse], _T]) -> _T:
+        """Send a call for live queries, if possible to a certain member."""
+        return await self._send(data, (CallKind.WATCH, 0, 0), timeout, Retry.ALWAYS, parse, member=member)
 
     async def _send_command(
         self, data: bytes, parse: Callable[[CallResponse], _T], session: int, sequence: int, timeout: float
@@ -102,12 +71,15 @@ class Calls:
         retry: Retry,
         parse: Callable[[CallResponse], _T],
         silence: float | None = None,
+        member: str = "",
     ) -> _T:
-        request = Request("POST", "/v1/calls", data, self._headers, waits=True, silence=silence, call=call)
+        request = Request(
+            "POST", "/v1/calls", data, self._headers, waits=True, silence=silence, call=call, member=member
+        )
 
         def parse_reply(response: Response) -> _T:
             assert isinstance(response, CallResponse)
-            if response.status != RESULT and not (response.status == NOT_YET and request.is_wait):
+            if response.status != RESULT:
                 raise ValueError("a reply to this call cannot have this status")
             return parse(response)
 

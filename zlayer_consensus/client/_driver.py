@@ -38,6 +38,7 @@ class Request(NamedTuple):
     :param call: the kind, the session and the sequence, if this is one call for a batch. The body is then its data.
     :param required_header: in lower case. No chunk of a response without this header is passed to the consumer.
     :param needs_cluster: whether only a node that belongs to a cluster may get it.
+    :param member: the URL of the member to try first, in place of the leader.
     """
 
     method: str
@@ -51,11 +52,12 @@ class Request(NamedTuple):
     call: tuple[CallKind, int, int] | None = None
     required_header: bytes = b""
     needs_cluster: bool = True
+    member: str = ""
 
     @property
     def is_wait(self) -> bool:
-        """Whether this is a query that the node holds until it is true."""
-        return self.call is not None and self.call[0] is CallKind.WAIT
+        """Whether this is a call for live queries, which the node may hold."""
+        return self.call is not None and self.call[0] is CallKind.WATCH
 
     def limited(self, seconds: float) -> Request:
         """Return the request with a timeout that makes the node respond within ``seconds``."""

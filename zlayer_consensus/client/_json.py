@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
@@ -11,6 +11,7 @@ from .._encoding.calls import ANY_IN_JSON
 from ._calls import Calls
 from ._cluster import ClusterClient
 from ._driver import JSON, Request
+from ._live_queries import LiveQueries
 from ._members import Retry
 from ._responses import Response, json_as
 
@@ -26,6 +27,14 @@ class JsonClient(ClusterClient):
         if is_query:
             return await calls.query(call, timeout, stale, _any_json)
         return await calls.propose(call, timeout, _any_json)
+
+    async def watch(self, call: bytes) -> AsyncIterator[Any]:
+        """Yield the result of such a query, and then each different one."""
+        members, known = self._cluster.connection, b""
+        live = LiveQueries(members, Calls(members, ANY_IN_JSON))
+        while True:
+            known, data = await live.next_result(call, known, None)
+            yield json.loads(data)
 
     async def get(self, path: str, options: Mapping[str, object], kind: type[_T]) -> _T:
         """Return the JSON at a path, as a ``kind``. Options that are None are left out."""

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
+from random import Random
 from typing import Any, Final, TypeVar
 
 import attrs
@@ -42,6 +43,8 @@ _DISCOVERY_INTERVAL: Final = 10.0
 """Seconds after which the next request triggers leader discovery again."""
 _IDLE_DISCOVERY_INTERVAL: Final = 120.0
 """The same for a client that only waits, as thousands may."""
+_CHOICE_SECONDS: Final = 0.5
+"""A member that takes longer to respond is not chosen for live queries."""
 STATUS: Final = Request("GET", "/v1/status")
 _NOT_PASSED_ON: Final = frozenset({301, 302, 307, 308, 400, 401, 404, 405, 407, 411, 413, 414, 415, 421, 429, 431})
 """The statuses with which a proxy refuses a request itself. Others, such as 403 and 408, may replace a response."""
@@ -96,10 +99,21 @@ class Members:
         """Share the knowledge of another client with the same settings. Call this before the first request."""
         self._cluster = self.caller.cluster = cluster
 
-    async def discover(self, timeout: float) -> None:
-        """Learn about the other members now, unless that is done. Otherwise it happens after the first response."""
-        if self._discover and not self._cluster.learned:
+    async def choose(self, timeout: float) -> str:
+        """Return a member for live queries: a random one that is ready, so that they do not gather at the leader."""
+        cluster, end = self._cluster, self._driver.seconds() + timeout
+        if self._discover and not cluster.learned:
             await self.send(STATUS, timeout, Retry.ALWAYS, lambda _: None)
+        limit = min(_CHOICE_SECONDS, (end - self._driver.seconds()) / 4)
+        if self._discover and not cluster.learned:  # that may go on in the background
+            await self._discover_leader(limit, limit)
+        usual, *_ = known = self._order()
+        # The time is random enough, and keeps a simulation repeatable.
+        chosen = Random(self._driver.seconds()).choice([each for each in known if each in cluster.learned] or [usual])
+        with suppress(PeerUnreachable, *MALFORMED):  # this client may be unable to reach a learned address
+            if chosen != usual and (await self._status(chosen, limit))["ready"]:
+                return chosen
+        return usual
 
     async def send(
         self,
@@ -141,7 +155,7 @@ class Members:
             if self._driver.closed.is_set:
                 raise attempts.error(ClientClosed())
             started = self._driver.seconds()
-            url, *others = [each for each in self._order() if each not in tried] or [""]
+            url, *others = [each for each in self._order(request.member) if each not in tried] or [""]
             if not url and attempts.foreign.issuperset(self._cluster.given):
                 raise attempts.error(WrongCluster(self.caller.cluster.id))
             if not url and retry is not Retry.NEVER and last_start - started > max(pause, attempts.wait):
@@ -157,6 +171,7 @@ class Members:
                 attempts.silence = timeout  # no later attempt needs the time
             try:
                 response = await self._attempt(url, request, attempts, end, on_chunk)
+                response.member = request.member and url
                 results = [_parsed(url, response, parse)] if response.status < 300 else []
             except ResponseTruncated:
                 raise
@@ -253,10 +268,14 @@ class Members:
         """Avoid the member that requests go to."""
         self.avoid(self._cluster.current)
 
-    def _order(self) -> list[str]:
+    def _order(self, first: str = "") -> list[str]:
         """Return the members to ask, the best one first."""
         now = self._driver.seconds()
-        known = list(dict.fromkeys((self._cluster.current, *self._cluster.given, *self._cluster.learned)))
+        known = list(
+            dict.fromkeys(
+                (first or self._cluster.current, self._cluster.current, *self._cluster.given, *self._cluster.learned)
+            )
+        )
         return [each for each in known if self._silent.get(each, now) <= now] or known
 
     def _redirect(self, url: str, error: ConsensusError) -> None:

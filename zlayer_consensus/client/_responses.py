@@ -48,12 +48,14 @@ class Response:
     """An HTTP response.
 
     :param protocol: for a stream, the protocol that receives the body, which is then empty here.
+    :param member: the URL that it came from, if the request has named a member.
     """
 
     status: int
     headers: Mapping[bytes, bytes]
     body: bytes
     protocol: Any = None
+    member: str = attrs.field(default="", kw_only=True)
 
     def header(self, name: bytes) -> bytes:
         """Return the value of a header, whose name is given in lower case; an empty one if there is none."""

@@ -10,6 +10,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail
 
 from .._encoding.raft_types import Query
+from .._util.read_sets import LiveResult, ReadSet
 from .._util.timeouts import check_timeout
 from ..errors import ConsensusError, DomainError
 from ..raft import Role
@@ -32,15 +33,15 @@ class Reading:
         stale: bool,
         forward: bool | None,
         encoded: bool,
-        only_true: bool = False,
+        reads: ReadSet | None = None,
     ) -> Deferred[Any]:
-        """Answer a query; see :class:`QueryCall` for ``encoded`` and ``only_true``."""
+        """Answer a query; see :class:`QueryCall` for ``encoded`` and ``reads``."""
         self._lifecycle.check_thread()
         seconds = timeout or self._node.config.effective_proposal_timeout
         try:
             check_timeout(timeout)
             processor = self._running().processor
-            call = QueryCall(self._types, query, self._clock, seconds, encoded, only_true)
+            call = QueryCall(self._types, query, self._clock, seconds, encoded, reads)
         except (TypeError, ValueError, ConsensusError) as error:
             return fail(error)
         # The result of a read cannot be a Deferred.
@@ -70,16 +71,31 @@ class Reading:
 
     async def wait_for_query(self, query: Query[Any], parts: Parts) -> Any:
         """Return the first true result of a query, in a state that includes all earlier writes."""
+        known, result, query = b"", None, self._types.own_query(query)
+        while not result:
+            known, result = await self.next_result(query, known, not known, parts)
+        return result
+
+    async def next_result(self, query: Query[Any], known: bytes, is_first: bool, parts: Parts) -> tuple[bytes, Any]:
+        """Return a result of a query whose digest is not ``known``, after its digest.
+
+        :param is_first: whether the caller has had no result from this node. After one, its state only moves on.
+        """
         query = self._types.own_query(query)
         codec = self._types.result_codec(query, large=True)
-        await parts.waiting.catch_up()
+        if is_first:
+            await parts.live.catch_up()
         try:
-            return codec.decode(await self.wait_encoded(query, self._types.query_key(query)))
+            digest, data = await self.next_encoded(query, self._types.query_key(query), known, is_remote=False)
         except DomainError as error:  # it is in the form for clients, who may share the evaluation
             own = self._types.own_refusal(error)
             raise own from error.__cause__
+        return digest, codec.decode(data)
 
-    def wait_encoded(self, query: Query[Any], key: Hashable) -> Deferred[bytes]:
-        """Wait until a query is true in this node's own state; fires with the encoded result."""
-        evaluate = partial(self.ask, query, None, stale=True, forward=None, encoded=True, only_true=True)
-        return self._running().waiting.wait(key, evaluate)
+    def next_encoded(self, query: Query[Any], key: Hashable, known: bytes, is_remote: bool) -> Deferred[LiveResult]:
+        """Wait until a query has another result in this node's own state; see :meth:`LiveQueries.wait`."""
+        parts = self._running()
+        return parts.live.wait(key, parts.processor.method_of(query), partial(self._evaluate, query), known, is_remote)
+
+    def _evaluate(self, query: Query[Any], reads: ReadSet) -> Deferred[bytes]:
+        return self.ask(query, None, stale=True, forward=None, encoded=True, reads=reads)

@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeVar, Unpack
 from twisted.internet.defer import Deferred, fail
 
 from .._encoding.raft_types import Query
+from .._util.read_sets import LiveResult
 from ..errors import (
     ConsensusError,
     DeadlineExceeded,
@@ -158,14 +159,21 @@ class Serving:
         """
         return self._reading.ask(query, timeout, stale=True, forward=None, encoded=True)
 
-    def wait_encoded(self, query: Query[Any], key: Hashable) -> Deferred[bytes]:
-        """Like :meth:`ConsensusNode.wait_until` on this node's own state, but the result stays encoded.
+    def next_encoded(self, query: Query[Any], key: Hashable, known: bytes) -> Deferred[LiveResult]:
+        """Wait until a client's query has a result in this node's own state whose digest is not ``known``.
 
         :param key: the ``query_key`` of the application's types.
 
         :meta private:
         """
-        return self._reading.wait_encoded(query, key)
+        return self._reading.next_encoded(query, key, known, is_remote=True)
+
+    def check_live_queries(self) -> None:
+        """Raise the error that sends a client to another member, unless this one serves live queries now.
+
+        :meta private:
+        """
+        self._runtime.running().live.check_release()
 
     def convert(self, function: Callable[[], T], size: int, timeout: float) -> Deferred[T]:
         """Call a function in a thread. It converts a call or a result of ``size`` bytes, and does not use the state.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, TypeVar
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 from .._encoding.method_calls import method_in
+from .._util.read_sets import EVERYTHING
 from ..node import IDraft, ITask
 from ..status import ReleaseStatus, TaskStatus
 from ..storage import ApplyContext, IExecutor, InlineExecutor
@@ -53,6 +54,8 @@ class ClassMachine(ABC):
         self.records = Records()
         self._release: tuple[object, bytes, ReleaseStatus] | None = None
         """The latest result of :meth:`release`, after what it depends on."""
+        self._written: set[int] | None = None
+        """Where writes are reported; None while nobody watches."""
         self.use_threads(lambda _name: InlineExecutor())
 
     def use_threads(self, make_executor: Callable[[str], IExecutor]) -> None:
@@ -66,7 +69,16 @@ class ClassMachine(ABC):
         _ = executor.stop()
         return result
 
+    def report_writes(self, written: set[int] | None) -> None:
+        """See :meth:`IEvaluatingMachine.report_writes`."""
+        self._written = written
+
     # For the subclass
+
+    def _wrote(self, parts: Iterable[int] = (EVERYTHING,)) -> None:
+        """Report a write that becomes visible now."""
+        if self._written is not None:
+            self._written.update(parts)
 
     @abstractmethod
     def _apply(self, changes: list[bytes], records: list[RecordChange]) -> Deferred[None] | None:
@@ -123,6 +135,8 @@ class ClassMachine(ABC):
         return self._update(records) if applying is None else applying.addCallback(lambda _: self._update(records))
 
     def _update(self, changes: list[RecordChange]) -> Deferred[None] | None:
+        if self._written is not None and any(key.startswith((LEADING, MIGRATION, RELEASE)) for key, _ in changes):
+            self._wrote()  # they decide which fields a release can use, and which members serve clients
         if len(changes) <= _MANY_RECORDS:
             self.records.update(changes)
             return None

@@ -240,7 +240,7 @@ class Handle(Database):
     """
 
     def __init__(self, connection: Connection, execute: Callable[[Handle, str, Parameters], Rows]) -> None:
-        self._connection = connection
+        self.connection = connection
         self._execute = execute
         self.is_valid = True
 
@@ -249,7 +249,7 @@ class Handle(Database):
         return self._execute(self, sql, parameters)
 
     def _restrict(self, take: Take) -> None:
-        self._connection._restrict(take)
+        self.connection._restrict(take)
 
     def check(self) -> None:
         """Refuse a statement after the method has returned."""

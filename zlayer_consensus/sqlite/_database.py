@@ -40,7 +40,7 @@ STATE_KIND: Final = "sqlite"
 APPLICATION_ID: Final = slice(68, 72)
 """The place of ``PRAGMA application_id`` in a database file."""
 SCHEMA_PRAGMAS: Final = {"foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_xinfo"}
-_TOKEN: Final = re.compile(
+TOKEN: Final = re.compile(
     r"--[^\n]*|/\*.*?(?:\*/|\Z)|\ufeff|"
     r"""('(?:[^']|'')*+'|"(?:[^"]|"")*+"|`(?:[^`]|``)*+`|\[[^]]*]|[\w$\x80-\U0010ffff]+|\S)""",
     re.ASCII | re.DOTALL,
@@ -125,7 +125,7 @@ def words_of(sql: str, keywords: Container[str] = ()) -> Iterator[str]:
     :param keywords: in lower case. These keep their quotes, without which they would mean something else.
     """
     word = ""
-    for token in filter(None, (found[1] for found in _TOKEN.finditer(sql))):
+    for token in filter(None, (found[1] for found in TOKEN.finditer(sql))):
         if token[0] == "'" or (word == "default" and token[0] in '"`['):  # it is a text
             word = token
         elif token[0] in '"`[':
@@ -149,7 +149,7 @@ def last_name_in(sql: str) -> str:
 def statements_of(script: str) -> Iterator[tuple[int, str]]:
     """Yield the statements of a script, each with the number of its first line. Comments between them are left out."""
     start, line, counted = None, 1, 0
-    for found in _TOKEN.finditer(script):
+    for found in TOKEN.finditer(script):
         if start is None and found[1] not in (None, ";"):
             start = found.start()
             line, counted = line + script.count("\n", counted, start), start

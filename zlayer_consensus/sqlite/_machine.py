@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from .._util.read_sets import EVERYTHING, ReadSet
 from ..errors import NodeStopped, StorageFailed
 from ..node import IEvaluatingMachine, ThreadedQuery
 from ..replicated import ClassMachine, Definition, RecordChange, Records, Workspace
@@ -27,8 +28,9 @@ from ._library import LIBRARY, damaged, is_damage  # isort: skip  # first, for i
 from . import _contents
 from ._adoption import adopt
 from ._connections import Reader, ThreadReader
-from ._database import STATE_KIND
+from ._database import STATE_KIND, Database
 from ._jobs import Jobs
+from ._read_sets import Tracker
 from ._workspace import DatabaseWorkspace
 from ._writer import Writer
 
@@ -56,6 +58,7 @@ class DatabaseMachine(ClassMachine):
         self._damage = ""
         """What was found to be wrong with the working copy, until a snapshot finds it sound."""
         self._closed = False
+        self._tracker = Tracker()
 
     # Opening and closing
 
@@ -140,25 +143,38 @@ class DatabaseMachine(ClassMachine):
         return ""
 
     def _apply(self, changes: list[bytes], records: list[RecordChange]) -> Deferred[None] | None:
-        def ended(result: Failure | None) -> Failure | None:
+        def ended(result: Failure | set[int] | None) -> Failure | None:
             self._jobs.applying -= 1
-            if self._closed and result is not None:  # it was interrupted, which is no failure of the disk
+            failure = result if isinstance(result, Failure) else None
+            if self._closed and failure is not None:  # it was interrupted, which is no failure of the disk
                 raise NodeStopped(None)
+            if self._written is not None:  # the first live query may have come during the batch
+                self._wrote(self._tracker.end_batch(result if isinstance(result, set) else {EVERYTHING}))
             self._jobs.committed()
-            return result
+            return failure
 
         if not changes and not records:
             return None
         self._jobs.applying += 1
-        return self._changes.run(self._writer.apply, changes, records).addBoth(ended)
+        if self._written is None:
+            return self._changes.run(self._writer.apply, changes, records).addBoth(ended)
+        return self._changes.run(self._tracker.start_batch(self._writer, changes, records)).addBoth(ended)
+
+    def report_writes(self, written: set[int] | None) -> None:
+        """See :meth:`IEvaluatingMachine.report_writes`."""
+        super().report_writes(written)
+        self._tracker.forget()
 
     # Reads
 
-    def answer(self, query: Any) -> ThreadedQuery:
+    def answer(self, query: Any, reads: ReadSet | None = None) -> ThreadedQuery:
         """See :meth:`IEvaluatingMachine.answer`. Cancelling the query's Deferred interrupts it."""
 
         def start(convert: Callable[[object], object]) -> Deferred[object]:
-            return self._jobs.query(lambda db: self._query(query, self.definition.cls(), db, convert))
+            def read(db: Database) -> object:
+                return self._query(query, self.definition.cls(), db, convert)
+
+            return self._jobs.query(read) if reads is None else self._tracker.query(self._jobs, read, reads)
 
         return ThreadedQuery(start)
 
@@ -249,6 +265,8 @@ class DatabaseMachine(ClassMachine):
         discard_old = partial(_discard, self._reader.path, self._disconnect)
         self._connect(writer)
         self.records, self._damage = records, ""
+        self._tracker.forget()
+        self._wrote()
         self._clean_up(self._changes, discard_old)  # running jobs keep their open files
 
     def adopt(self, source: str, directory: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from secrets import token_hex
 from typing import Any, Final
@@ -62,7 +62,7 @@ class Writer(Connection):
         self._aborted: Exception | None = None
         """The error with which the current section fails, even if the application catches it."""
         self._functions = Functions(self.raw, self._vfs)
-        self._is_migration = self._has_savepoints = self._is_applying = False
+        self._is_migration = self._has_savepoints = self._is_applying = self._has_hook = False
         self._may_defer = bool(self.run("SELECT 1 FROM sqlite_master WHERE sql LIKE '%deferred%'"))
         """False if there certainly is no deferred foreign key."""
         self.raw.set_update_hook(self._row_changed)
@@ -80,13 +80,13 @@ class Writer(Connection):
 
     # Transactions
 
-    def control(self, sql: str, parameters: Parameters = ()) -> None:
-        """Run a statement of our own that fails only if this machine does.
+    def control(self, sql: str, parameters: Parameters = ()) -> list[Any]:
+        """Run a statement of our own that fails only if this machine does; return its rows.
 
         :raises StorageFailed: if so.
         """
         try:
-            self.run(sql, parameters)
+            return self.run(sql, parameters)
         except sqlite3.Error as error:
             raise self._fail(error) from error
 
@@ -219,12 +219,20 @@ class Writer(Connection):
 
     # Applying
 
-    def apply(self, changes: list[bytes], records: list[RecordChange]) -> None:
+    def apply(
+        self, changes: list[bytes], records: list[RecordChange], hook: Callable[[apsw.PreUpdate], None] | None = None
+    ) -> None:
         """Apply the changes of consecutive entries in one transaction.
 
+        :param hook: called before each row is written. It must not raise.
         :raises ChangesDiffer: if a statement has another outcome than at the leader, or SQLite refuses the commit.
         :raises StorageFailed: if SQLite has failed for another reason.
         """
+        if hook is not None or self._has_hook:
+            self.raw.preupdate_hook(hook)
+            if not self._has_hook:  # this discards cached statements, of which a DELETE without WHERE calls no hook
+                self.raw.authorizer = self._authorize
+            self._has_hook = hook is not None
         self._is_applying = True
         try:
             with self.transaction():

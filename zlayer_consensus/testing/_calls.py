@@ -11,7 +11,7 @@ from ..blocking import Calls, MemberCalls
 _T = TypeVar("_T")
 
 WAIT_SECONDS: Final = 60.0
-"""The default timeout of ``wait_until``. Without one, a failing test would never end."""
+"""The default timeout of ``wait_until`` and ``watch``. Without one, a failing test would never end."""
 
 
 class NodeCalls(Calls[Request, Response], MemberCalls, Generic[Request, Response, State]):

@@ -159,7 +159,7 @@ class _Driver:
 
 def _limited(name: str, options: dict[str, Any]) -> dict[str, Any]:
     """Return the options of a call, with a timeout if it would wait without any."""
-    is_wait = name in ("wait_until", "wait_for_leader")
+    is_wait = name in ("wait_until", "_next_result", "wait_for_leader")
     return {**options, "timeout": WAIT_SECONDS} if is_wait and options["timeout"] is None else options
 
 

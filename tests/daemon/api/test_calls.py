@@ -43,7 +43,7 @@ class CallsTests(EtcdCase):
 
     def test_invalid_batch_is_refused_as_a_whole(self) -> None:
         put = call(COMMAND, kv.Put(b"a"))
-        others: list[Any] = [[4, *put[1:]], [*put[:2], 0, 0, 0], [*put[:3], 1, 0], [0, "text", *put[2:]], put[:4], None]
+        others: list[Any] = [[5, *put[1:]], [*put[:2], 0, 0, 0], [*put[:3], 1, 0], [0, "text", *put[2:]], put[:4], None]
         for calls in ([], [put] * 65, *([put, each] for each in others)):
             wire = self.batch(*calls)
             self.assertEqual((wire.status, wire.json["code"]), (400, "invalid_calls"), calls)

@@ -1,7 +1,8 @@
-"""Tests for ``wait_until`` with a query."""
+"""Tests for ``watch``, and for ``wait_until`` with a query."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -11,6 +12,9 @@ from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
 from tests.kits.examples import example
+from tests.kits.live_queries import Follower
+from zlayer_consensus._util.read_sets import ANY_WRITE, LiveResult, ReadSet
+from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
 DURING_EVALUATION: list[Any] = []
@@ -44,6 +48,10 @@ class WaitingTests(ClassTestCase):
 
     def evaluations(self) -> int:
         return self.follower.metrics().methods["matching"].calls
+
+    def wait(self, evaluate: Callable[[ReadSet], Deferred[bytes]]) -> Deferred[bytes]:
+        waiting: Deferred[LiveResult] = self.follower._running().live.wait("key", "any", evaluate, b"")
+        return waiting.addCallback(lambda result: result.data)
 
     def test_equal_queries_share_an_evaluation_and_each_caller_gets_its_own_copy(self) -> None:
         waits = [self.follower.wait_until(Queue.matching(prefix)) for prefix in ["a"] * 100 + ["b"]]
@@ -96,55 +104,149 @@ class WaitingTests(ClassTestCase):
         self.cluster.stop(self.follower.node_id)
         self.failureResultOf(waiting, zc.NodeStopped)
 
-    def test_evaluations_take_a_tenth_of_the_time_under_constant_writes(self) -> None:
+    def test_evaluations_that_change_nothing_take_a_tenth_of_the_time_under_constant_writes(self) -> None:
         def take_time() -> None:
             self.cluster.clock.rightNow += 0.01
 
         DURING_EVALUATION.append(take_time)
         waits = [self.follower.wait_until(Queue.matching(str(number))) for number in range(20)]
+        self.cluster.run(1)
+        self.propose(Queue.put(["first"]))
+        self.cluster.until(lambda: self.evaluations() == 40)
         started = self.cluster.clock.seconds()
         while self.cluster.clock.seconds() < started + 5:
             self.propose(Queue.put([f"at {self.cluster.clock.seconds()}"]))
-        self.assertIn(self.evaluations(), range(40, 53))
+        self.assertIn(self.evaluations() - 40, range(40, 53))
         self.propose(Queue.put([str(number) for number in range(20)]))
         for each in waits:
             self.cluster.result(each)
 
     def test_evaluation_that_times_out_is_repeated_and_its_callers_go_on_waiting(self) -> None:
-        outcomes: list[Deferred[bytes | None]] = [succeed(b"true"), fail(zc.DeadlineExceeded("query", 5))]
-        self.assertEqual(self.cluster.result(self.follower._running().waiting.wait("key", outcomes.pop)), b"true")
-        self.assertIn("a waiting query", "".join(self.lines))
+        outcomes: list[Deferred[bytes]] = [succeed(b"true"), fail(zc.DeadlineExceeded("query", 5))]
+        self.assertEqual(self.cluster.result(self.wait(lambda _: outcomes.pop())), b"true")
+        self.assertIn("a live query", "".join(self.lines))
 
-    def test_slow_evaluation_delays_other_queries_by_a_second_after_its_end(self) -> None:
-        slow: Deferred[bytes | None] = Deferred()
-        _ = self.follower._running().waiting.wait("key", lambda: slow).addErrback(lambda _: None)
+    def test_slow_evaluation_delays_no_other_query(self) -> None:
+        slow: Deferred[bytes] = Deferred()
+        _ = self.wait(lambda _: slow).addErrback(lambda _: None)
         self.propose(Queue.put(["job"]))
-        self.cluster.run(4)
-        slow.callback(None)
-        self.cluster.result(self.follower.wait_until(Queue.matching()), 1.1)
+        self.cluster.result(self.follower.wait_until(Queue.matching()), 0.1)
 
     def test_evaluation_is_cancelled_when_its_last_caller_has_left(self) -> None:
-        waiting = self.follower._running().waiting.wait("key", Deferred)
-        self.propose(Queue.put(["job"]))
+        evaluation: Deferred[bytes] = Deferred()
+        waiting = self.wait(lambda _: evaluation)
+        self.cluster.run(0.1)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
-        self.cluster.result(self.follower.wait_until(Queue.matching()), 1.1)
+        self.assertTrue(evaluation.called)
 
-    def test_evaluation_in_a_thread_does_not_serve_a_caller_that_has_come_since_its_start(self) -> None:
-        evaluations: list[Deferred[bytes | None]] = []
+    def test_evaluation_in_a_thread_does_not_serve_a_caller_that_has_come_after_a_write_since_its_start(self) -> None:
+        evaluations: list[Deferred[bytes]] = []
 
-        def evaluate() -> Deferred[bytes | None]:
+        def evaluate(reads: ReadSet) -> Deferred[bytes]:
+            reads.add(ANY_WRITE)
             evaluations.append(Deferred())
             return evaluations[-1]
 
-        waiting = self.follower._running().waiting
-        early = waiting.wait("key", evaluate)
+        early = self.wait(evaluate)
         self.cluster.run(0.1)
-        late = waiting.wait("key", evaluate)
+        self.propose(Queue.put(["job"]))
+        self.cluster.settle()
+        late = self.wait(evaluate)
         for result in (b"old", b"new"):
             evaluations[-1].callback(result)
             self.cluster.run(30)
         self.assertEqual((self.successResultOf(early), self.successResultOf(late)), (b"old", b"new"))
+
+
+@dataclass
+class Rooms(zc.Replicated):
+    texts: dict[int, str] = field(default_factory=dict)
+
+    @zc.command
+    def say(self, room: int, text: str) -> None:
+        self.texts[room] = text
+
+    @zc.query
+    def text(self, room: int) -> str:
+        for each in DURING_EVALUATION:
+            each()
+        return self.texts.get(room, "")
+
+
+class SqlRooms(ReplicatedDatabase):
+    migrations = {"first": "CREATE TABLE texts (room INTEGER PRIMARY KEY, text TEXT)"}
+
+    @zc.command
+    def say(self, room: int, text: str) -> None:
+        self.db.execute("REPLACE INTO texts VALUES (?, ?)", [room, text])
+
+    @zc.query
+    def text(self, room: int) -> str:
+        for each in DURING_EVALUATION:
+            each()
+        return "".join(text for (text,) in self.db.execute("SELECT text FROM texts WHERE room = ?", [room]))
+
+
+@pytest.mark.parametrize("rooms", [Rooms, SqlRooms])
+class TestLiveQueries:
+    def counts(self, cluster: Cluster[Any, Any, Any]) -> tuple[int, int, int]:
+        cluster.advance(0.5)
+        counts = cluster.status().methods["text"]
+        return counts.live_queries, counts.evaluations, counts.unchanged
+
+    def test_write_wakes_only_the_query_that_has_read_it(self, rooms: Any) -> None:
+        with Cluster(rooms, size=1) as cluster:
+            followers = [Follower(cluster.node().watch(rooms.text(room))) for room in range(50)]
+            assert self.counts(cluster) == (50, 50, 0)
+            cluster.propose(rooms.say(99, "elsewhere"))
+            assert self.counts(cluster) == (50, 50, 0)
+            for expected in ((50, 51, 0), (50, 52, 0)):
+                cluster.propose(rooms.say(7, f"text {expected[1]}"))
+                assert self.counts(cluster) == expected
+            cluster.propose(rooms.say(8, ""))
+            assert self.counts(cluster) == (50, 53, 1)
+            assert [each.results for each in followers[7:9]] == [["", "text 51", "text 52"], [""]]
+
+    def test_nothing_is_left_when_the_loop_has_been_left(self, rooms: Any) -> None:
+        with Cluster(rooms, size=1) as cluster:
+            assert next(cluster.watch(rooms.text(1))) == ""
+            parts: Any = cluster.node()._running()
+            cluster.advance(11)
+            assert (parts.live._queries, parts.live._readers, parts.applied.machine._written) == ({}, {}, None)
+            cluster.propose(rooms.say(1, "unseen"))
+            assert next(cluster.watch(rooms.text(1))) == "unseen"
+
+    def test_slow_query_takes_a_tenth_of_the_time_although_each_result_is_new(self, rooms: Any) -> None:
+        with Cluster(rooms, size=1) as cluster, pytest.MonkeyPatch.context() as patch:
+            clock, follower = cluster.clock, Follower(cluster.node().watch(rooms.text(1)))
+            slow = [lambda: setattr(clock, "rightNow", clock.rightNow + 0.02)]
+            patch.setitem(globals(), "DURING_EVALUATION", slow)
+            end, last = clock.seconds() + 2, ""
+            while clock.seconds() < end:
+                cluster.propose(rooms.say(1, last := str(clock.seconds())))
+                cluster.advance(0.02)
+            assert self.counts(cluster)[1] in range(8, 14)
+            assert follower.results[-1] == last
+
+    def test_follower_does_not_wait_for_the_leader_to_announce_a_commit(self, rooms: Any) -> None:
+        with Cluster(rooms) as cluster:
+            follower = Follower(cluster.node(cluster.wait_for_leader() % 3 + 1).watch(rooms.text(1)))
+            for text in "abc":
+                cluster.advance(1)
+                cluster.propose(rooms.say(1, text))
+                cluster.advance(0.02)
+                assert follower.results[-1] == text
+
+    def test_watch_of_the_test_cluster_goes_on_at_the_next_leader(self, rooms: Any) -> None:
+        with Cluster(rooms) as cluster:
+            results = cluster.watch(rooms.text(1))
+            assert next(results) == ""
+            cluster.propose(rooms.say(1, "hello"))
+            cluster.crash(cluster.wait_for_leader())
+            assert next(results) == "hello"
+            with pytest.raises(zc.DeadlineExceeded):
+                next(results)
 
 
 def test_cluster_waits_for_a_query_of_a_database_until_its_timeout() -> None:

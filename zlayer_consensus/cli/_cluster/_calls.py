@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import sys
+from functools import partial
 
 import click
 
+from ...client import JsonClient
 from .._output import Output
 from ._remote import Remote, cluster_command
 
@@ -20,10 +22,18 @@ def _arguments(_ctx: click.Context, _param: click.Parameter, text: str) -> bytes
     return data
 
 
-def _call(remote: Remote, out: Output, name: str, arguments: bytes, is_query: bool, stale: bool = False) -> None:
-    call = b"{%b: %b}" % (json.dumps(name).encode(), arguments)
-    result = remote.ask(lambda client: client.call(call, is_query, stale))
+def _call(name: str, arguments: bytes) -> bytes:
+    return b"{%b: %b}" % (json.dumps(name).encode(), arguments)
+
+
+def _print(out: Output, result: object) -> None:
     out.put("result", {"result": result}, json.dumps(result))
+
+
+async def _watch(out: Output, call: bytes, client: JsonClient) -> None:
+    await client.call(call, is_query=True)  # a live query would wait for ever at a wrong address
+    async for result in client.watch(call):
+        _print(out, result)
 
 
 @click.command("propose")
@@ -40,15 +50,16 @@ def propose_command(remote: Remote, out: Output, name: str, arguments: bytes) ->
 
     Exit codes: 0 applied, 2 wrong name or arguments, 14 the cluster does not respond, 19 the command was refused.
     """
-    _call(remote, out, name, arguments, is_query=False)
+    _print(out, remote.ask(lambda client: client.call(_call(name, arguments), is_query=False)))
 
 
 @click.command("query")
 @click.argument("name")
 @click.argument("arguments", default="{}", callback=_arguments)
 @click.option("--stale", is_flag=True, help="Accept a member's state as it is, even without a leader.")
+@click.option("--watch", is_flag=True, help="Print each new result, until Ctrl-C.")
 @cluster_command
-def query_command(remote: Remote, out: Output, name: str, arguments: bytes, stale: bool) -> None:
+def query_command(remote: Remote, out: Output, name: str, arguments: bytes, stale: bool, watch: bool) -> None:
     """Send a query to the cluster's application, and print its result in JSON.
 
     NAME and ARGUMENTS are as for zconsensus propose, and so are the exit codes.
@@ -56,4 +67,9 @@ def query_command(remote: Remote, out: Output, name: str, arguments: bytes, stal
     \b
       zconsensus query is_free '{"seat": "A1"}'
     """
-    _call(remote, out, name, arguments, is_query=True, stale=stale)
+    if watch and stale:
+        raise click.UsageError("--watch cannot be combined with --stale")
+    if watch:
+        remote.ask(partial(_watch, out, _call(name, arguments)))
+    else:
+        _print(out, remote.ask(lambda client: client.call(_call(name, arguments), is_query=True, stale=stale)))

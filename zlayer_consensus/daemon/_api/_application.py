@@ -16,6 +16,7 @@ from ..._encoding.raft_types import EncodedCommand
 from ..._encoding.refusals import parts_of
 from ..._encoding.typed import BytesCodec
 from ..._util.admission import RefusalLog
+from ..._util.read_sets import LiveResult
 from ..._util.rights import ANYBODY, Principal, Right
 from ..._util.timeouts import MAX_TIMEOUT
 from ...errors import CommandRefused, ConversionError, DomainError, RequestRefused, UnknownCall
@@ -30,7 +31,7 @@ _T = TypeVar("_T")
 class ApplicationCalls:
     """Checks a client's rights, decodes its call with the types that are open to clients, and passes it to the node.
 
-    The methods report every error through their Deferred.
+    :meth:`propose` and :meth:`query` report every error through their Deferred.
     """
 
     _log = Logger("zlayer_consensus.daemon")
@@ -98,15 +99,33 @@ class ApplicationCalls:
         converting = self._convert(client, Right.READ, decode, data, timeout)
         return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end)))
 
-    def wait(self, client: Principal, data: bytes) -> Deferred[bytes]:
-        """Wait until an encoded query is true in this node's state; fires with its encoded result."""
+    def next_result(self, client: Principal, data: bytes, known: bytes) -> Deferred[LiveResult]:
+        """Wait until an encoded query has a result in this node's state whose digest is not ``known``."""
+        converting = self._live_query(client, data)
+        return converting.addCallback(self._next_encoded, known)
 
+    def _next_encoded(self, converted: tuple[Any, Hashable], known: bytes) -> Deferred[LiveResult]:
+        return self._node.serving.next_encoded(*converted, known)
+
+    async def first_true_result(self, client: Principal, data: bytes) -> bytes:
+        """Wait until an encoded query is true in this node's state; return its encoded result."""
+        converted, known = await self._live_query(client, data), b""
+        codec = self._types.result_codec(converted[0], large=True)
+        while True:
+            known, result = await self._next_encoded(converted, known)
+            if has_many_values(result) or codec.decode(result):
+                return result
+
+    def _live_query(self, client: Principal, data: bytes) -> Deferred[tuple[Any, Hashable]]:
         def convert() -> tuple[Any, Hashable]:
             query = self._decode(self._types.client_query_codec, data, "query")
             return query, self._types.query_key(query)
 
-        converting = self._convert(client, Right.READ, convert, data, MAX_TIMEOUT)
-        return converting.addCallback(lambda converted: self._node.serving.wait_encoded(*converted))
+        need(client, Right.READ, "send queries")
+        self._node.serving.check_live_queries()  # so a call that is unknown here is unknown to the leader, too
+        return (
+            self._node.serving.convert(convert, len(data), MAX_TIMEOUT) if has_many_values(data) else execute(convert)
+        )
 
     def left(self, end: float) -> float:
         """Return the timeout for the rest of a call that has to end at a certain time."""

@@ -45,8 +45,8 @@ from ..._util.admission import Admission, RequestKind, TimeBudget, in_turns
 from ..._util.rights import Principal, Right
 from ...errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused, ResultUnavailable
 from ...node import Applied, ConsensusNode
-from ._application import ApplicationCalls
 from ._errors import ErrorResponses
+from ._live_queries import LiveQueryCalls
 from ._streams import Streams
 
 _FRAME_BYTES: Final = 256 << 10
@@ -57,7 +57,7 @@ _ALIVE_SECONDS: Final = 1.0
 """Seconds between the empty frames that tell a client that its queries are still running."""
 _WAIT_HEADER: Final = WAIT_HEADER.lower().encode()
 _HEADERS: Final = header_lines({b"Content-Type": CONTENT_TYPE.encode()})
-_LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WAIT: "wait"}
+_LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WAIT: "wait", CallKind.WATCH: "wait"}
 
 CALLS: Final = Policy(
     tuple(Right), RequestKind.DATA, BATCH_LABEL, 256 << 10, some_keys=True, proposes_body=True, in_base64=True
@@ -129,6 +129,7 @@ class CallsApi:
         self._admission = admission
         self._budget = admission.budget
         self._site = site
+        self._live = LiveQueryCalls(node, clock, admission)
 
     def serve(self, request: HttpRequest) -> Deferred[Response]:
         """Serve ``POST /v1/calls``."""
@@ -211,7 +212,10 @@ class CallsApi:
     def _execute(self, group: _Group, position: int, call: Call, timeout: float) -> Any:
         handler, client = group.handler, group.request.principal
         if call.kind is CallKind.WAIT:
-            return self._wait_until_true(handler, group.request, call.data, min(timeout, WAIT_SECONDS))
+            return self._live.wait_until_true(handler, group.request, call.data, min(timeout, WAIT_SECONDS))
+        if call.kind is CallKind.WATCH:
+            encode_error = partial(self._encode_error, group.request)
+            return self._live.watch(handler, group.request, call.data, min(timeout, WAIT_SECONDS), encode_error)
         if call.kind is CallKind.COMMAND:
             return handler.propose(client, call.data, session=call.session, sequence=call.sequence, timeout=timeout)
         on_part = partial(self._send_part, client, group.replies, position)
@@ -234,15 +238,6 @@ class CallsApi:
         if self._site is not None:
             self._site.count_request(_LABELS.get(kind, "query"), reply.status, self._clock.seconds() - started)
         replies.add(reply)
-
-    async def _wait_until_true(
-        self, handler: CallHandler, request: HttpRequest, data: bytes, seconds: float
-    ) -> bytes | None:
-        """Return the first true result of a query, or None if there is none in time."""
-        if not isinstance(handler, ApplicationCalls):
-            raise RequestRefused("invalid_calls", "only a query in the application's own encoding can be waited for")
-        with self._admission.slot(RequestKind.WATCH, request.client):
-            return await handler.wait(request.principal, data).addTimeout(seconds, self._clock, _not_yet)
 
     async def _send_part(self, client: Principal, replies: _Replies, position: int, data: bytes) -> None:
         replies.add(Reply(position, PART, data, 0))
@@ -274,10 +269,6 @@ def _too_large(reply: Reply) -> Exception:
     if reply.log_index:
         return ResultUnavailable(reply.log_index, problem)
     return ConversionError("result", "declared", problem)
-
-
-def _not_yet(result: Any, _seconds: float) -> Any:
-    return None if isinstance(result, Failure) and result.check(CancelledError) else result
 
 
 def _longest_wait_ms(header: bytes | None) -> int:

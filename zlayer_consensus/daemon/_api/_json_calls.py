@@ -11,6 +11,7 @@ import msgspec
 from ..._encoding.json import EXACT_NUMBERS
 from ..._encoding.raft_types import RaftTypes
 from ..._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
+from ..._util.read_sets import LiveResult
 from ..._util.rights import Principal, Right
 from ...errors import ConversionError, RequestRefused, ResultUnavailable
 from ...node import Applied, ConsensusNode, describe
@@ -76,6 +77,12 @@ class JsonCalls:
         query, data = await self._convert(client, data, timeout, is_query=True)
         result = await self._calls.query(client, data, timeout=self._calls.left(end))
         return await self._as_json(self._types.result_codec(query, large=True), result)
+
+    async def next_result(self, client: Principal, data: bytes, known: bytes) -> LiveResult:
+        """See :meth:`ApplicationCalls.next_result`."""
+        query, data = await self._convert(client, data, self._timeout, is_query=True)
+        digest, result = await self._calls.next_result(client, data, known)
+        return LiveResult(digest, await self._as_json(self._types.result_codec(query, large=True), result))
 
     async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> tuple[Any, bytes]:
         """Return a call, and the encoding in which other clients would send it."""

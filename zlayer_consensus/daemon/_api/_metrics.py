@@ -380,6 +380,8 @@ def _application(m: Status) -> Iterator[Metric]:
         ("seconds", "The time for which a method has run at the node. Commands run at the leader.", "seconds"),
         ("refusals", "Calls of a method that have raised a DomainError.", "refused"),
         ("failures", "Calls of a method that have raised another exception, which is a bug.", "failed"),
+        ("evaluations", "How often a query was executed for watch and wait_until.", "evaluations"),
+        ("unchanged_evaluations", "Those evaluations whose result was the same as before.", "unchanged"),
     ):
         yield _counters(
             f"zconsensus_method_{name}_total",
@@ -387,6 +389,12 @@ def _application(m: Status) -> Iterator[Metric]:
             ("method",),
             {(method,): getattr(each, attribute) for method, each in m.methods.items()},
         )
+    yield _gauges(
+        "zconsensus_method_live_queries",
+        "Calls of watch and wait_until that wait at the node for a result of a query.",
+        ("method",),
+        {(method,): each.live_queries for method, each in m.methods.items()},
+    )
     yield _gauges(
         "zconsensus_method_last_failure_timestamp_seconds",
         "When a method has last failed, in seconds since 1970, and the type of that exception.",
@@ -411,7 +419,9 @@ def _application(m: Status) -> Iterator[Metric]:
         ("method", "exception"),
         {(method, each.exception): 1 for method, each in m.tasks.items() if each.failing},
     )
-    yield _gauge("zconsensus_queries_waiting", "Calls of wait_until that wait at the node.", m.waiting_queries)
+    yield _gauge(
+        "zconsensus_queries_waiting", "Calls of watch and wait_until that wait at the node.", m.waiting_queries
+    )
     if m.pending_timers is not None and m.state_bytes is not None:
         yield _gauge("zconsensus_timers_pending", "The timers that the application's class has set.", m.pending_timers)
         text = "The size of the class's database, or of its encoded fields."

@@ -61,7 +61,7 @@ def _formatted(error: BaseException, stack: list[FrameSummary] | None) -> str:
 
 
 class MethodCounts:
-    """The calls since the node's start. For a state machine of the lower level, only failed queries are counted.
+    """The calls since the node's start. For a state machine of the lower level, only live and failed queries count.
 
     :param replayed: the last index in the log at the start. Failures up to there are no longer news.
     """
@@ -83,6 +83,16 @@ class MethodCounts:
     def ran(self, method: str, seconds: float) -> None:
         """Count the time for which a method has run at this node."""
         self._methods[method].seconds += seconds
+
+    def waits(self, method: str, change: int) -> None:
+        """Count callers that start or stop to wait for a result of a live query."""
+        self._methods[method].live_queries += change
+
+    def evaluated(self, method: str, is_unchanged: bool) -> None:
+        """Count an evaluation of a live query."""
+        counts = self._methods[method]
+        counts.evaluations += 1
+        counts.unchanged += is_unchanged
 
     def applied(self, method: str, error: DomainError | CallFailed | None, index: int) -> None:
         """Count a call in the log."""

@@ -97,6 +97,21 @@ class CommandProcessor(Part, ABC):
         """Return whether code of the application may read the state now. Raise ``MemberUnfit`` if it never may."""
         return True
 
+    def report_writes(self, written: set[int] | None) -> bool:
+        """Add the parts of the state that each write changes to a set, as soon as it is visible. None ends that.
+
+        :return: whether this is done, and :meth:`answer` records what is read. If not, any write wakes a live query.
+        """
+        return False
+
+    def method_of(self, query: Any) -> str:
+        """Return the name under which a query is counted."""
+        return type(query).__qualname__
+
+    def has_leading_code(self) -> bool:
+        """Return whether the commands are run by the code that this member has."""
+        return True
+
     def why_no_snapshot(self) -> str:
         """Return why the state does not correspond to the applied index, or an empty string."""
         return ""

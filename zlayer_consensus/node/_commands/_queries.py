@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from ..._encoding.raft_types import Query, RaftTypes
+from ..._util.read_sets import ReadSet
 from ...errors import DeadlineExceeded
 
 
@@ -16,30 +17,33 @@ class QueryCall:
 
     :param timeout: seconds from now, for the read and for a result that comes later.
     :param encoded: whether the caller wants the encoded result, and not a copy.
-    :param only_true: whether a result that is false becomes None.
+    :param reads: for a live query; see :meth:`CommandProcessor.report_writes`.
     :raises TypeError: if ``query`` is not a query whose result can be converted.
     """
 
     def __init__(
-        self, types: RaftTypes, query: Query[Any], clock: IReactorTime, timeout: float, encoded: bool, only_true: bool
+        self,
+        types: RaftTypes,
+        query: Query[Any],
+        clock: IReactorTime,
+        timeout: float,
+        encoded: bool,
+        reads: ReadSet | None,
     ) -> None:
         self.query = query if encoded else types.own_query(query)
         self.timeout = timeout
         self.deadline = clock.seconds() + timeout
         self.encoded = encoded
-        self._types, self._clock, self._only_true = types, clock, only_true
+        self.reads = reads
+        self._types, self._clock = types, clock
         self._codec = types.result_codec(self.query)
 
     def convert(self, result: object) -> object:
         """Return a result as the caller gets it."""
-        if self._only_true and not result:
-            return None
         return self._codec.encode(result) if self.encoded else self._codec.copy(result)
 
     def convert_large(self, result: object) -> object:
         """Like :meth:`convert`, in a thread, where the limits are higher."""
-        if self._only_true and not result:
-            return None
         data = self._types.encode_large_result(self.query, result)
         return data if self.encoded else self._types.result_codec(self.query, large=True).decode(data)
 

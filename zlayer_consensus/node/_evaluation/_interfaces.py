@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from zope.interface import Attribute, Interface
 
+from ..._util.read_sets import ReadSet
 from ...status import ReleaseStatus, TaskStatus
 from ...storage import ApplyContext, IExecutor, IStateDigest, IStateMachine
 
@@ -198,8 +199,14 @@ class IEvaluatingMachine(IStateMachine, IStateDigest):
     def count_tasks(elapsed_ms: int) -> dict[str, TaskStatus]:
         """Return the tasks by method. All count as waiting."""
 
-    def answer(query: Any) -> ThreadedQuery | PausingQuery:
-        """Return what answers a query."""
+    def answer(query: Any, reads: ReadSet | None = None) -> ThreadedQuery | PausingQuery:
+        """Return what answers a query.
+
+        :param reads: gets the parts of the state that it reads, and its time.
+        """
+
+    def report_writes(written: set[int] | None) -> None:
+        """Add the parts that changes and restores write to a set, as soon as they are visible. None ends that."""
 
     def read(function: Callable[[Any], Any]) -> Any:
         """Call a function with the applied state as a query sees it; return a copy of its result."""

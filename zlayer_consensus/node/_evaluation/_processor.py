@@ -117,7 +117,7 @@ class EvaluatingProcessor(CommandProcessor):
     def answer(self, call: QueryCall) -> Deferred[Any]:
         """Run the method in a thread."""
         query: Any = call.query
-        answer, started = self._machine.answer(query), self._clock.seconds()
+        answer, started = self._machine.answer(query, call.reads), self._clock.seconds()
         if isinstance(answer, PausingQuery):  # it has a time limit of its own
             return self._pausing.ask(query.name, answer, call).addBoth(self._answered, call, query.name, started, inf)
         result = call.limit(answer.start(call.convert_large))
@@ -138,6 +138,19 @@ class EvaluatingProcessor(CommandProcessor):
         if isinstance(error, ConversionError) or not isinstance(error, ConsensusError | CancelledError):
             raise self._counts.raised(method, error)
         return result
+
+    def report_writes(self, written: set[int] | None) -> bool:
+        """Have the machine do so."""
+        self._machine.report_writes(written)
+        return True
+
+    def method_of(self, query: Any) -> str:
+        """Return the name of the method."""
+        return str(query.name)
+
+    def has_leading_code(self) -> bool:
+        """Return whether this member's release leads."""
+        return self._releases.is_leading
 
     # Snapshots and digests
 

@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from ..._encoding.typed import field_names
+from ..._util.read_sets import ReadSet
 from ..._util.threads import Interrupted
 from ...errors import ConversionError
 from ...node import IEvaluatingMachine, PausingQuery
@@ -22,6 +23,7 @@ from .._machine import ClassMachine
 from .._records import FIELD, LEADING, MIGRATION, RELEASE, RecordChange, Records
 from ._changes import batches, pair_size, replacement
 from ._pages import Pages
+from ._read_sets import RecordingStore, written_by
 from ._shapes import Fit
 from ._stand_in import Cache
 from ._store import RECORDS, SHAPE, Change, Store, count_items, decode_changes, encode_change, is_one_change
@@ -101,6 +103,8 @@ class FieldsMachine(ClassMachine):
         work = sum(map(len, changes)) // _BYTES_PER_ITEM
         while work <= _MANY_ITEMS:
             if (change := next(rest, None)) is None:
+                if self._written is not None:
+                    self._wrote(written_by(decoded, store))
                 store.apply(decoded)
                 return None
             decoded.append(change)
@@ -111,11 +115,15 @@ class FieldsMachine(ClassMachine):
             made.apply(chain(decoded, rest))
             return made
 
-        return self._in_thread("apply", applied).addCallback(partial(setattr, self, "_store"))
+        return self._in_thread("apply", applied).addCallback(self._replace)
+
+    def _replace(self, store: Store) -> None:
+        self._store = store
+        self._wrote()
 
     # Reads
 
-    def answer(self, query: Any) -> PausingQuery:
+    def answer(self, query: Any, reads: ReadSet | None = None) -> PausingQuery:
         """See :meth:`IEvaluatingMachine.answer`."""
         reading = _Reading(self._idle, self.definition.cls, self._fit)
 
@@ -124,7 +132,9 @@ class FieldsMachine(ClassMachine):
                 call = self.definition.types.own_query(query) if query.has_mutable_arguments else query
                 return self._query(call, instance, None, convert)
 
-            return reading.run(self._store, once)
+            if reads is None:
+                return reading.run(self._store, once)
+            return reads.timed(partial(reading.run, self._store, once, reads))
 
         return PausingQuery(run, reading.revoke, reading.progress)
 
@@ -199,7 +209,8 @@ class FieldsMachine(ClassMachine):
                 store.apply([change])
         if data:
             raise ValueError("it ends in the middle of a change")
-        self._store, self.records = store, records
+        self.records = records
+        self._replace(store)
 
 
 class _Reading:
@@ -216,8 +227,9 @@ class _Reading:
         self._last: Access | None = None
         self._is_revoked = False
 
-    def run(self, store: Store, function: Callable[[Any], Any]) -> Any:
+    def run(self, store: Store, function: Callable[[Any], Any], reads: ReadSet | None = None) -> Any:
         fit = self._fit_of(store)
+        source: Any = store if reads is None else RecordingStore(store, reads)
         try:
             access = self._idle.pop()
         except IndexError:
@@ -228,7 +240,7 @@ class _Reading:
         try:
             if self._is_revoked:
                 raise Interrupted
-            return access.run(store, lambda view: function(view.instance))
+            return access.run(source, lambda view: function(view.instance))
         finally:
             self._access = None  # before the check, so that an access that is about to be revoked is never used again
             if not self._is_revoked:

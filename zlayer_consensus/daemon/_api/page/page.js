@@ -237,8 +237,8 @@ function migrationsOf(members) {
 
 let counted = {}; // the methods in the last state that a rate was taken from, and which node had them when
 
-/** Fills a table that has a row for each method. Its last column counts failures. */
-function fillMethods(table, rows) {
+/** Fills a table that has a row for each method. Usually its last column counts failures. */
+function fillMethods(table, rows, hasFailures = true) {
   const labels = [...table.tHead.rows[0].cells].map((each) => each.textContent);
   const made = rows.map((texts) => {
     const cells = texts.map((text, at) => {
@@ -247,7 +247,7 @@ function fillMethods(table, rows) {
       cell.dataset.label = labels[at];
       return cell;
     });
-    cells.at(-1).classList.toggle("failed", texts.at(-1) !== number.format(0));
+    cells.at(-1).classList.toggle("failed", hasFailures && texts.at(-1) !== number.format(0));
     const row = make("tr", "", ...cells);
     row.setAttribute("role", "row");
     return row;
@@ -268,6 +268,11 @@ function showMethods(methods, node, seconds) {
     return [name, rate, mean, ...[calls, refused, failed].map(number.format)];
   });
   fillMethods(find("methods"), rows);
+  const live = Object.keys(methods).sort().filter((name) => methods[name].live_queries || methods[name].evaluations).map((name) => {
+    const { live_queries: waiting = 0, evaluations = 0, unchanged = 0 } = methods[name];
+    return [name, ...[waiting, evaluations, unchanged].map(number.format)];
+  });
+  fillMethods(find("live-queries"), live, false);
   const failures = Object.entries(methods).filter(([, each]) => each.failed);
   const [name, last] = failures.sort(([, a], [, b]) => b.failed_at_ms - a.failed_at_ms)[0] ?? [];
   const exception = last && [last.exception, last.text].filter(Boolean).join(": ");

@@ -1,0 +1,24 @@
+"""Follows a live query beside a test."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+
+class Follower:
+    """Collects the results of a ``watch`` with Twisted, and the error that ends it."""
+
+    def __init__(self, results: AsyncIterator[Any]) -> None:
+        self.results: list[Any] = []
+        self.error: Exception | None = None
+        self.cancel = Deferred.fromCoroutine(self._follow(results)).cancel
+
+    async def _follow(self, results: AsyncIterator[Any]) -> None:
+        try:
+            async for each in results:
+                self.results.append(each)
+        except Exception as error:
+            self.error = error

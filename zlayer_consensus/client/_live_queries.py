@@ -1,0 +1,244 @@
+"""Waits for the results of live queries. Those of an event loop share two connections; a thread has one of its own."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from itertools import count, islice
+from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
+
+from .._encoding.calls import RESULT, Reply
+from .._encoding.live_queries import MAX_CHANGES, Changes, Wait, WaitReply, decode_results, encode_changes
+from .._util.read_sets import LiveResult
+from .._util.retries import is_temporary
+from .._util.timeouts import WAITING_FOR_STATE
+from .._util.waiting import Event, reply_margin, wait
+from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError, RequestRefused
+from ._calls import Calls, unparsed
+from ._driver import Loop
+from ._members import Members
+from ._responses import CallResponse
+
+_ROUND_SECONDS: Final = 30.0
+"""The timeout of each call. It leaves time to try several silent members."""
+_PAUSE_SECONDS: Final = 0.5
+_MOMENT_SECONDS: Final = 0.05
+_MANY_LOSSES: Final = 5
+"""If so many sets in a row are lost, the members have no room for them."""
+_WARNING_SECONDS: Final = 600.0
+_REQUEST_BYTES: Final = 32 << 10
+
+
+class _Results(NamedTuple):
+    """The result of a call, and the member that has sent it."""
+
+    member: str
+    set_id: bytes
+    replies: list[WaitReply]
+
+
+class LiveQueries:
+    """The live queries of one client."""
+
+    def __init__(self, members: Members, calls: Calls) -> None:
+        self.driver = members.caller.driver
+        self._members = members
+        self._calls = calls
+        self._sets: WeakValueDictionary[Loop, _Set] = WeakValueDictionary()
+        self._member = ""
+        """Where new sets go; empty until it is chosen."""
+        self._losses = 0
+        self._warn_at = -math.inf
+
+    async def next_result(self, query: bytes, known: bytes, timeout: float | None) -> LiveResult:
+        """Return a result whose digest is not ``known``, from a state that has all writes before this call.
+
+        It goes on however long the cluster is unavailable. None is no time limit.
+        """
+        driver, limit = self.driver, math.inf if timeout is None else timeout
+        end, cause = driver.seconds() + limit, None
+        while not driver.closed.is_set:
+            try:
+                if (result := await self._attempt(query, known, end)) is not None:
+                    return result
+                cause = None
+                if end - driver.seconds() <= 2 * reply_margin(limit):  # the node has used all that it was given
+                    break
+            except ConsensusError as error:
+                if not is_temporary(error):
+                    raise
+                cause = error
+                if end - driver.seconds() <= _PAUSE_SECONDS + reply_margin(limit):
+                    break
+                await self.pause(error)
+        raise (ClientClosed() if driver.closed.is_set else DeadlineExceeded(WAITING_FOR_STATE, limit)) from cause
+
+    async def _attempt(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
+        try:
+            if (loop := self.driver.loop()) is None:
+                results = await self.send(Changes(b"", 0, [Wait(0, query, known)], []), "", end)
+                reply = results.replies[0] if results.replies else None
+            else:
+                own = self._sets.get(loop) or self._sets.setdefault(loop, _Set(self, loop))
+                reply = await own.wait(query, known, end)
+        except RequestRefused as error:
+            if error.reason != "invalid_calls":
+                raise
+            return await self._ask_former_version(query, known, end)
+        if reply is None:
+            return None
+        if reply.status != RESULT:
+            raise CallResponse.of(Reply(0, reply.status, reply.data, 0), ()).error() or InternalError()
+        return LiveResult(reply.digest, reply.data)
+
+    async def _ask_former_version(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
+        """Send an ordinary query, because a member of 0.3.0 has no live ones."""
+        result = LiveResult.of((await self._calls.query(query, self._left(end), False, unparsed)).body)
+        if result.digest != known:
+            return result
+        await wait(self.driver, min(_PAUSE_SECONDS, self._left(end)), self.driver.closed)
+        return None
+
+    def _left(self, end: float) -> float:
+        return min(end - self.driver.seconds(), _ROUND_SECONDS)
+
+    async def send(self, changes: Changes, member: str, end: float) -> _Results:
+        """Send a call: if possible to the member that has its set, or else to the one that is chosen for new sets."""
+        if not member:
+            member = self._member = self._member or await self._members.choose(self._left(end))
+        results = None
+        try:
+            results = await self._calls.watch(encode_changes(changes), member, self._left(end), _parse)
+        finally:
+            if results is None or results.member != member:
+                self._member = ""
+        if not results.set_id:
+            self._losses += 1
+            if self._losses >= _MANY_LOSSES:
+                await self.pause(f"{member} does not keep live queries; it may have reached its limit for watches", end)
+        elif changes.collected is not None:
+            self._losses = 0
+        return results
+
+    async def pause(self, reason: object, end: float = math.inf) -> None:
+        """Wait before the next attempt, and log why."""
+        if (now := self.driver.seconds()) >= self._warn_at:
+            self._warn_at = now + _WARNING_SECONDS
+            self.driver.warn(f"watch or wait_until keeps failing, and is retried: {reason}")
+        await wait(self.driver, max(0.0, min(_PAUSE_SECONDS, end - now)), self.driver.closed)
+
+
+def _parse(response: CallResponse) -> _Results:
+    return _Results(response.member, *decode_results(response.body))
+
+
+class _Waiting(NamedTuple):
+    wait: Wait
+    end: float
+    ended: Event[WaitReply | Exception]
+
+
+class _Set:
+    """The waits of one event loop. One call at a time adds and cancels them, and another collects their replies."""
+
+    def __init__(self, client: LiveQueries, loop: Loop) -> None:
+        self._client = client
+        self._loop = loop
+        self._numbers = count()
+        self._waits: dict[int, _Waiting] = {}
+        self._is_changing = False
+        self._polled: set[bytes] = set()
+        """The ids for which a poll is in progress."""
+        self._error: ConsensusError | None = None
+        """Why the latest call has failed, if it has."""
+        self._start_over()
+
+    def _start_over(self) -> None:
+        self._id, self._member, self._collected = b"", "", 0
+        self._unsent = dict.fromkeys(self._waits)
+        self._cancelled: list[int] = []
+
+    async def wait(self, query: bytes, known: bytes, end: float) -> WaitReply | None:
+        """Return the reply to a new wait, or None if there is none in time."""
+        driver, number = self._client.driver, next(self._numbers)
+        own = self._waits[number] = _Waiting(Wait(number, query, known), end, Event())
+        self._unsent[number] = None
+        try:
+            self._go_on()
+            await wait(driver, max(0.0, end - driver.seconds()), own.ended, driver.closed)
+        finally:
+            if number in self._waits and number not in self._unsent:
+                self._cancelled.append(number)
+            self._end(number, None)
+            self._go_on()
+        if isinstance(outcome := own.ended.value or self._error, Exception):
+            raise outcome.with_traceback(None)
+        return outcome
+
+    def _end(self, number: int, outcome: WaitReply | Exception | None) -> None:
+        if (found := self._waits.pop(number, None)) is not None:
+            self._unsent.pop(number, None)
+            found.ended.set(outcome)
+
+    def _go_on(self) -> None:
+        """Start the calls that are due. They run beside the callers, so that cancelling one affects no other."""
+        if self._client.driver.closed.is_set:
+            return
+        if not self._is_changing and (self._unsent or (self._id and self._cancelled)):
+            self._is_changing = True
+            self._loop.spawn(self._change(), self._changed)
+        if self._id and self._waits and self._id not in self._polled:
+            self._polled.add(self._id)
+            self._loop.spawn(self._poll(self._id), partial(self._poll_ended, self._id))
+
+    def _changed(self) -> None:
+        self._is_changing = False
+        self._go_on()
+
+    def _poll_ended(self, set_id: bytes) -> None:
+        self._polled.discard(set_id)
+        self._go_on()
+
+    async def _change(self) -> None:
+        added, size = list[_Waiting](), 0
+        for number in list(islice(self._unsent, MAX_CHANGES)):
+            size += len(self._waits[number].wait.query)
+            if added and size > _REQUEST_BYTES:
+                break
+            added.append(self._waits[number])
+            del self._unsent[number]
+        cancelled, self._cancelled = self._cancelled[:MAX_CHANGES], self._cancelled[MAX_CHANGES:]
+        if added or (self._id and cancelled):
+            # The first call of a set ends with its callers, so that they learn why the cluster is unavailable.
+            end = math.inf if self._id else max(each.end for each in added) - _MOMENT_SECONDS
+            await self._call(Changes(self._id, None, [each.wait for each in added], cancelled), end)
+
+    async def _poll(self, set_id: bytes) -> None:
+        if set_id == self._id:
+            await self._call(Changes(set_id, self._collected, [], []), math.inf)
+
+    async def _call(self, changes: Changes, end: float) -> None:
+        results = _Results("", b"", [])
+        try:
+            results = await self._client.send(changes, self._member, end)
+            self._error = None
+        except Exception as error:  # also that of the function for the token
+            if isinstance(error, ConsensusError) and is_temporary(error):
+                self._error = error
+                if end - self._client.driver.seconds() > _PAUSE_SECONDS:
+                    await self._client.pause(error)
+                else:
+                    for each in changes.added:
+                        self._end(each.number, error)
+            else:
+                for number in [each.number for each in changes.added] or list(self._waits):
+                    self._end(number, error)
+        finally:
+            if changes.set_id == self._id and results.set_id:
+                self._id, self._member = results.set_id, results.member
+                self._collected += len(results.replies)
+            elif changes.set_id == self._id:
+                self._start_over()
+        for reply in results.replies:
+            self._end(reply.number, reply)
