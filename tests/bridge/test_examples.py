@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from queue import SimpleQueue
 
 import pytest
 
+from tests.kits import browser
 from tests.kits.deployment import TIMEOUT, Deployment, request, wait_for
 from tests.kits.drivers import in_thread
 from tests.kits.examples import example
@@ -23,9 +25,14 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def deployment(tmp_path: Path) -> Iterator[Deployment]:
-    with ExitStack() as cleanup:
-        yield Deployment(tmp_path, cleanup)
+def cleanup() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def deployment(tmp_path: Path, cleanup: ExitStack) -> Deployment:
+    return Deployment(tmp_path, cleanup)
 
 
 def test_invoice_scripts_issue_unique_numbers_despite_leader_failure(deployment: Deployment) -> None:
@@ -124,6 +131,46 @@ def test_waiting_workers_do_each_job_once_despite_leader_failure(deployment: Dep
     ports = [at for at, node in zip(deployment.client_ports, deployment.nodes, strict=True) if node.poll() is None]
     wait_for(lambda: sum(request(at, path="/v1/status")[1]["waiting_queries"] for at in ports) == 3)
     assert done.empty()
+
+
+@pytest.mark.skipif(None in browser.PROGRAMS, reason=browser.MISSING)
+def test_chat_page_and_query_command_show_each_message_despite_leader_failure(
+    deployment: Deployment, cleanup: ExitStack
+) -> None:
+    deployment.nodes, port = [deployment.run("node.py", n, "chat") for n in (1, 2, 3)], deployment.web_ports[0]
+    deployment.run("-m", "uvicorn", "chat:app", "--port", port, "--no-access-log")
+    page = browser.start_browser(cleanup.callback)
+    deployment.wait_until_ready()
+    command = "-m", "zlayer_consensus.cli", "query", "--watch", "latest", '{"room": "lobby"}'
+    printed = deployment.run(*command, stdout=subprocess.PIPE).stdout
+    assert printed is not None and printed.readline() == "[]\n"
+    wait_for(lambda: request(port)[0] == 200)
+    for _ in range(2):
+        page.switch_to.new_window("tab")
+        page.get(f"http://127.0.0.1:{port}/")
+    reader, writer = page.window_handles[-2:]
+
+    def say(*messages: str) -> None:
+        page.switch_to.window(writer)
+        page.find_element("id", "text").send_keys(messages[-1] + "\n")
+        page.switch_to.window(reader)
+        wait_for(lambda: page.find_element("id", "messages").text == "\n".join(messages))
+        assert json.loads(printed.readline()) == list(messages)
+
+    say("before")
+    deployment.kill_leader()
+    say("before", "<b>after</b>")
+
+    def live_queries(at: int) -> int:
+        return int(request(at, path="/v1/status")[1]["methods"].get("latest", {}).get("live_queries", 0))
+
+    ports = [at for at, node in zip(deployment.client_ports, deployment.nodes, strict=True) if node.poll() is None]
+    wait_for(lambda: sum(map(live_queries, ports)) == 3)
+    page.close()
+    wait_for(lambda: sum(map(live_queries, ports)) == 2)
+    page.switch_to.window(writer)
+    page.get(f"http://127.0.0.1:{max(ports, key=live_queries)}/ui/")
+    wait_for(lambda: "latest" in page.find_element("id", "live-queries").text)
 
 
 def test_processes_without_an_application_get_a_new_leader_when_theirs_is_killed(deployment: Deployment) -> None:

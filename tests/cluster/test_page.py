@@ -3,63 +3,33 @@
 from __future__ import annotations
 
 import json
-import os
-import shutil
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from selenium import webdriver
-from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
 
+from tests.kits.browser import MISSING, PROGRAMS, start_browser
 from tests.kits.depot import HOSTILE, Archive, Depot, Parcel
 from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus import blocking
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
 
 TOKEN = "a-token-for-the-page"
-PROGRAMS = [shutil.which(name) for name in ("chromium", "chromedriver")]
 
 
 class BrowserTestCase(ProcessesTestCase):
     """There are few tests, because a browser and a cluster take seconds to start."""
 
     if None in PROGRAMS:
-        skip = "needs Chromium and its driver; Debian has them: apt-get install chromium chromium-driver"
+        skip = MISSING
 
     def start(self, application: str, size: int) -> None:
         self.cluster = self.new_cluster(token=TOKEN, application=application)
         self.cluster.start(size)
-        self.browser = self.start_browser()
-
-    def start_browser(self) -> Any:
-        directory = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
-        self.addCleanup(directory.cleanup)
-        chromium, driver = PROGRAMS
-        options = webdriver.ChromeOptions()
-        options.binary_location = str(chromium)
-        # The browser talks to the cluster, and to nothing else.
-        for argument in (
-            "headless",
-            "disable-gpu",
-            "disable-quic",
-            "no-first-run",
-            "disable-background-networking",
-            "disable-component-update",
-            "disable-sync",
-            f"user-data-dir={directory.name}",
-        ):
-            options.add_argument(f"--{argument}")
-        if os.geteuid() == 0:
-            options.add_argument("--no-sandbox")  # Chromium does not start as root otherwise
-        options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
-        browser = webdriver.Chrome(options=options, service=Service(str(driver)))
-        self.addCleanup(browser.quit)
-        return browser
+        self.browser = start_browser(self.addCleanup)
 
     def text(self, element: str) -> str:
         return str(self.browser.execute_script("return document.getElementById(arguments[0]).innerText", element))

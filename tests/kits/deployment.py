@@ -27,7 +27,8 @@ from zlayer_consensus import kv
 from jobs import Jobs
 from seats import Seats
 members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-application = {"kv": kv.APPLICATION, "jobs": Jobs, "seats": Seats}[sys.argv[2]]
+known = {"kv": kv.APPLICATION, "jobs": Jobs, "seats": Seats}
+application = __import__("chat").Chat if sys.argv[2] == "chat" else known[sys.argv[2]]  # FastAPI is slow to import
 zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", application)
 """
 
