@@ -118,6 +118,17 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         *(column for column in _LATENCIES if column.key != "p999_ms"),
         Column("refused", "failed"),
     ),
+    "live": (
+        Column("state", "state"),
+        Column("live queries", "queries"),
+        Column("writes per second without", "alone_per_second"),
+        Column("with them", "per_second"),
+        Column("evaluations", "evaluations"),
+        Column("result, 50 % (ms)", "p50_ms"),
+        Column("slowest (ms)", "max_ms"),
+        Column("memory each (kB)", "kb_each"),
+        Column("caught up (s)", "caught_up_s"),
+    ),
     "overload": (
         Column("node", "at"),
         _CLUSTER,
