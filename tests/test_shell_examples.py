@@ -151,6 +151,7 @@ class DocumentedCommandTests(SynchronousTestCase):
                 steps.append(block.replace("worker.py &", "worker.py >>jobs.log &").replace("; wait", "; wait || true"))
             if "zconsensus init" in block:
                 steps[-1] = steps[-1].replace("workers\n", "workers >printed\n")
+                steps.append(r"printf '\n[raft]\nprobation = 1\n' | tee -a queue/*/node.toml" + "\n")
                 steps.append(r". <(sed -nE 's/^ +(start=|tar )/\1/p' printed)" + "\n")
             if body := re.search(r'"body": "(\w+)"', block):
                 steps.append(f"until grep -q 'working on {body[1]}' jobs.log; do sleep 0.1; done\n")

@@ -164,7 +164,7 @@ class LoopStatus(Struct, frozen=True):
 class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     """How the class that a member runs relates to its state; see :doc:`/howto/upgrades`.
 
-    :param id: a hash of what the class declares: its methods with their types, its fields and its migrations.
+    :param id: a hash of what the class declares, of the source of its modules, and of ``release_label``.
     :param number: releases are numbered in the order in which they first lead; 0 if this one has not led yet.
     :param leading: the number of the release that runs commands; 0 in a new cluster.
     :param leading_since: the index in the log at which that release took over.
@@ -174,6 +174,18 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param can_lead: whether the member is fit, has disk space, and is not stopping.
     :param damage: what is wrong with the member's database, or empty. It then leads only if no sound voter can.
     :param unused_fields: the fields that are still stored, although the release that runs commands lacks them.
+    :param migration_seconds: for how long this member has been running its migrations.
+    :param is_on_probation: whether the release was given the lead, and has neither passed nor failed yet.
+    :param probation_seconds: how much of that time is left. Only the leader knows it; at others it is None.
+    :param skips_probation: whether the member has ``probation = 0``.
+    :param failure: why the release has failed, or empty. It then leads only if no other can.
+    :param failed_method: the method that has made it fail, if any.
+    :param failure_text: the text of its last exception. Over HTTP, it is empty for a client that may not read.
+    :param failure_shares: the share of recent calls that have failed with this release, for methods above 1 %.
+    :param lacks: the non-additive migrations of the leading release that this one does not have.
+    :param is_stale: whether it has never led, and lacks any migration of the leading release.
+    :param adds: if so, its methods and fields that the leading release does not have.
+    :param seeks_leader: whether the member has not reached a leader since its start, or since it failed to take over.
     """
 
     id: str
@@ -186,6 +198,23 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     can_lead: bool = False
     damage: str = ""
     unused_fields: tuple[str, ...] = ()
+    migration_seconds: float = 0.0
+    is_on_probation: bool = False
+    probation_seconds: float | None = None
+    skips_probation: bool = False
+    failure: str = ""
+    failed_method: str = ""
+    failure_text: str = ""
+    failure_shares: dict[str, float] = {}
+    lacks: tuple[str, ...] = ()
+    is_stale: bool = False
+    adds: tuple[str, ...] = ()
+    seeks_leader: bool = False
+
+    @property
+    def may_read(self) -> bool:
+        """Whether the member's state has all that the queries of its release need."""
+        return bool(self.number or (self.is_stale and not self.adds)) and not self.pending and not self.unfit
 
 
 class TaskStatus(Struct, frozen=True, omit_defaults=True):

@@ -260,6 +260,21 @@ groups:
           summary: "The SQLite database of {{ $labels.instance }} is damaged, and it saves no snapshots"
           runbook: "Files and disk space (docs/howto/sqlite.rst)"
 
+      - alert: ZconsensusReleaseFailed
+        expr: zconsensus_problem{kind="release_failed"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The release of {{ $labels.instance }} has failed its probation"
+          runbook: "Change an application (docs/howto/upgrades.rst)"
+
+      - alert: ZconsensusMigrationAwaited
+        expr: zconsensus_problem{kind="migration_awaited"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Writes to {{ $labels.job }} wait for a member with a migration that its leader lacks"
+          runbook: "Change an application (docs/howto/upgrades.rst)"
+
       - alert: ZconsensusVoidEntry
         expr: max by (job) (zconsensus_problem{kind="void_entry"}) == 1
         labels: { severity: critical }

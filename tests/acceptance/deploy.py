@@ -178,7 +178,8 @@ def edit(text: str, old: str, new: str) -> str:
 
 
 def first_start(site: Site) -> None:
-    shutil.copy(DEPLOY / "kubernetes.yaml", ".")
+    manifest = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
+    Path("kubernetes.yaml").write_text(edit(manifest, "[raft]\n", "[raft]\n    probation = 3\n"), encoding="utf-8")
     site.cluster.shell(manual("zconsensus certs members") + manual("zconsensus bootstrap --config /etc"))
     site.check(voters=3)
     pod = site.cluster.pods["zconsensus-1"]

@@ -56,6 +56,7 @@ def test_release_that_wrote_the_data_passes_with_nothing_to_report(seats: Path, 
 def test_changed_calls_and_migrations_are_listed_and_timers_without_a_method_are_a_warning(seats: Path) -> None:
     code, found = check(releases.Renamed, seats)
     assert (code, found["error"], found["migrations"]) == (1, "", ["buyer"])
+    assert found["non_additive"] == ["buyer"]
     assert found["calls"] == [
         "_expire was removed",
         "divide was removed",

@@ -612,6 +612,9 @@ class EnvironmentTests(DirectoryTestCase):
     def test_paths_are_relative_to_the_current_directory_if_the_file_is_a_device(self) -> None:
         self.assertEqual(Sources(os.devnull).resolve("data"), os.path.abspath("data"))
 
+    def test_release_label_in_a_variable_is_text_even_if_it_looks_like_a_number(self) -> None:
+        self.assertEqual(self.load(ZCONSENSUS_NODE__RELEASE_LABEL="1234e56").consensus.release_label, "1234e56")
+
     def test_errors_name_the_environment_variable(self) -> None:
         self.assert_refused("ZCONSENSUS_NODE__ID", "two", "must be an integer")
         self.assert_refused("ZCONSENSUS_NODE__IDD", "2", 'did you mean "id"?')

@@ -69,4 +69,4 @@ class ReportTests(HostTestCase):
     def test_metrics_name_the_migration_that_has_failed(self) -> None:
         metrics = self.send("GET", "/metrics", "monitor")[1]
         self.assertIn(b'\nzconsensus_migration{name="first",state="failed"} 1.0\n', metrics)
-        self.assertRegex(metrics, rb'\nzconsensus_release{id="\w{12}"} 0.0\n')
+        self.assertRegex(metrics, rb'\nzconsensus_release{id="\w{6}-\w{6}"} 0.0\n')

@@ -84,12 +84,12 @@ class ClassTestCase(SynchronousTestCase):
         return leader
 
     def restart(self, node_id: int, kind: Any = None, *, kill: bool = False, **settings: Any) -> zc.ConsensusNode:
-        """Start a node again, possibly with another class."""
+        """Start a node again, possibly with another class. That has no probation, unless it is given one."""
         if node_id in self.cluster.nodes:
             self.kill(node_id) if kill else self.cluster.stop(node_id)
         if kind is not None:
             self.cluster.application = zc.Application(kind)
-        return self.cluster.make(node_id, **settings)
+        return self.cluster.make(node_id, **{"probation": 0} | settings)
 
     def kill(self, node_id: int) -> None:
         """Stop a node without a snapshot."""

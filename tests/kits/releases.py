@@ -165,14 +165,14 @@ class _Machines(LocalCluster):
 
 
 class Deployment:
-    """Members with default settings, each with its own copy of the application. Use it in a ``with`` statement.
+    """Members with a short probation, each with its own copy of the application. Use it in a ``with`` statement.
 
     :ivar results: what each order of :meth:`load` has cost, or how it has failed.
     """
 
     def __init__(self, directory: Path, kind: str, members: int = 3) -> None:
         self.kind = kind
-        self.cluster = _Machines(str(directory), None, application="shop:application")
+        self.cluster = _Machines(str(directory), None, raft={"probation": 1}, application="shop:application")
         self.cluster.prepare(members)
         self.addresses = [node.client_address for node in self.cluster.nodes.values()]
         self.results: list[object] = []

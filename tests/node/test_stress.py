@@ -41,6 +41,7 @@ SUCCESSES = 30
 """So many commands, and as many queries, have to succeed after each fault."""
 MEMBERS = [zc.InitialMember(node_id, f"node{node_id}:1") for node_id in (1, 2, 3)]
 CONFIG = zc.ConsensusConfig(
+    probation=0,
     election_timeout_min_ms=300,
     election_timeout_max_ms=600,
     heartbeat_interval_ms=60,

@@ -1,5 +1,5 @@
 """
-Classes of both kinds for the simulator, in three releases and a broken one, and a model of what they do.
+Classes of both kinds for the simulator, in good, broken, buggy and stale releases, and a model of what they do.
 
 Their commands use the clock, ``uuid4``, random numbers and sets, and many fail after they have written. Each returns
 what it has drawn, so that the model can follow. They have timers of both kinds, a schedule, and a task that may fail.
@@ -65,6 +65,8 @@ def _parcels(token: int, index: int) -> list[str]:
 class Shop(zc.Replicated):
     """The methods of the first release. Each command has a token that makes it unique."""
 
+    HAS_BUG = False
+
     def raise_count(self, key: int, amount: int) -> int:
         raise NotImplementedError
 
@@ -112,6 +114,8 @@ class Shop(zc.Replicated):
 
     @zc.command
     def cancel(self, token: int, key: int) -> bool:
+        if self.HAS_BUG:
+            raise LookupError("the release has a bug")
         return self.timers.cancel(Shop._ring(key))
 
     @zc.command
@@ -230,6 +234,21 @@ class Fields3(Fields1, Bonus, name="shop"):
         return self.extra
 
 
+@dataclass
+class StaleFields(Fields1, name="shop"):
+    pass
+
+
+@dataclass
+class BuggyFields(Fields2, name="shop"):
+    HAS_BUG = True
+
+
+@dataclass
+class Fields4(Fields3, name="shop"):
+    migrations = {"double_after_rollback": _double, "rename_after_rollback": _double}
+
+
 # A database
 
 _TABLES = """
@@ -303,6 +322,18 @@ class Database3(Database2, name="shop"):
     migrations = {"rename": _rename_column}
 
 
+class StaleDatabase(Database1, name="shop"):
+    pass
+
+
+class BuggyDatabase(Database2, name="shop"):
+    HAS_BUG = True
+
+
+class Database4(Database3, name="shop"):
+    migrations = {"double_after_rollback": _DOUBLE, "rename_after_rollback": _DOUBLE}
+
+
 # The model
 
 
@@ -329,20 +360,27 @@ class Model:
         self._last_tick: int | None = None
         self._has_tick_failed = False
         self._migrations: list[str] = []
+        self._overwritten: set[str] = set()
+        """The migrations after which a release without them has written. Theirs would not see those writes."""
         self._bonus = self._last_index = 0
 
     def __call__(self, entry: Logged, machine: Any) -> str:
         try:
             if entry.call is None:
                 self._migrate(entry.migrations)
+                _expect("what would lose writes", self._overwritten & machine.definition.migrations.keys(), set())
                 if self._last_tick is None:
                     self._start(machine)
             elif entry.call.name == "reward":
                 self._reward(entry, machine.definition.migrations)
+            elif entry.call.name == "cancel" and machine.definition.cls.HAS_BUG:
+                _expect("the error", type(entry.error), zc.CallFailed)
             elif not is_timeout(entry.error):
                 getattr(self, f"_{entry.call.name.lstrip('_')}")(entry, **entry.call.arguments)
             else:
                 self._time_out(entry.call, machine)
+            if entry.call is not None and entry.call.name == "add" and entry.error is None:
+                self._overwritten |= set(self._migrations) - machine.definition.migrations.keys()
             if not entry.is_last:
                 return ""
             _expect("the state", machine.read(lambda shop: shop.dump()), self._state)
@@ -371,6 +409,7 @@ class Model:
         for name in filter(None, names.split(", ")):
             _expect(f"whether {name} may run", name not in (*self._migrations, "broken"), True)
             self._migrations.append(name)
+            self._overwritten.discard(name.removesuffix("_after_rollback"))
             self._state.counts = {key: 2 * count + 1 for key, count in self._state.counts.items()}
 
     def _add(self, entry: Logged, token: int, key: int, after: float | None, ending: str) -> None:
@@ -482,7 +521,7 @@ def _commands(unit: float, random: Random, client: int) -> Any:
 
 
 class Releases(Scenario):
-    """Deploys and rollbacks of one kind of class. The third of its four releases has a migration that fails."""
+    """Deploys and rollbacks of one kind of class. See ``_FIELDS`` for the order of its releases."""
 
     def __init__(self, *classes: Any, unit: float = 1.0) -> None:
         super().__init__(
@@ -493,7 +532,7 @@ class Releases(Scenario):
             substitutes={"_ship": self._ship},
         )
         self._runs: list[tuple[str, int, str]] = []
-        self.versions[1:1] = [Version(classes[1], self.new), Version(classes[2], self.new, is_broken=True)]
+        self.versions[1:1] = [Version(each, self.new, "broken" in each.migrations) for each in classes[1:-1]]
         self.has_bugs = True
 
     def _ship(self, parcel: str) -> zc.Command[None] | None:
@@ -506,7 +545,23 @@ class Releases(Scenario):
         return Shop._shipped(parcel) if ending == "call" else None
 
     def deploys(self, random: Random) -> list[int]:
-        return random.choice(([1, 3], [1, 0, 3], [1, 2, 3], [2, 1, 3], [3, 1, 3], [3, 0], [1, 2, 1], [1, 3, 1]))
+        first, stale, second, broken, buggy, third, fourth = range(len(self.versions))
+        return random.choice(
+            (
+                [second, third],
+                [second, first, fourth],
+                [second, broken, third],
+                [broken, second, third],
+                [third, second, fourth],
+                [third, first],
+                [second, broken, second],
+                [second, third, second],
+                [second, buggy, second],
+                [second, buggy, third],
+                [buggy, first, fourth],
+                [second, stale, second],
+            )
+        )
 
     def make_model(self) -> Model:
         return Model(self._runs)
@@ -516,6 +571,6 @@ class Releases(Scenario):
         return Releases(*classes, unit=plan.knobs.config.election_timeout_min)
 
 
-_FIELDS = Fields1, Fields2, BrokenFields, Fields3
-_DATABASES = Database1, Database2, BrokenDatabase, Database3
+_FIELDS = Fields1, StaleFields, Fields2, BrokenFields, BuggyFields, Fields3, Fields4
+_DATABASES = Database1, StaleDatabase, Database2, BrokenDatabase, BuggyDatabase, Database3, Database4
 scenario = Releases(*_FIELDS)

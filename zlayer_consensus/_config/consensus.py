@@ -42,6 +42,9 @@ class ConsensusConfig:
     :param proposal_timeout: seconds after which a proposal fails with an unknown outcome, unless the caller sets a
         timeout.
     :param method_timeout: seconds after which a command or a timer of a class fails, and so does a query on fields.
+    :param probation: seconds for which a new release of a class leads on probation; see :doc:`/howto/upgrades`. With 0,
+        this member's release is accepted, even if it has failed.
+    :param release_label: any text, such as the id of a commit. Another label makes another release of a class.
     :param max_proposal_bytes: maximum bytes of an encoded request. The default has room for a value of 1.5 MiB with
         its key.
     :param max_pending_proposals: maximum number of proposals that may wait at this node; more are refused with
@@ -79,6 +82,8 @@ class ConsensusConfig:
     snapshot_timeout: Annotated[float, Meta(ge=0.001, le=86_400)] = 60.0
     proposal_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 10.0
     method_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 5.0
+    probation: Annotated[float, Meta(ge=0, le=86_400)] = 30.0
+    release_label: str = ""
     max_proposal_bytes: Annotated[int, Meta(ge=1, le=16 << 20)] = 1544 << 10
     max_pending_proposals: Annotated[int, Meta(ge=1, le=10_000_000)] = 20_000
     max_pending_bytes: Annotated[int, Meta(ge=1, le=1 << 40)] = 64 << 20

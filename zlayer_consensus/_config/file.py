@@ -188,7 +188,8 @@ def _override(document: dict[str, Any], environment: Mapping[str, str]) -> dict[
                 break  # the file has a value where a table belongs, which is refused later
         else:
             name = _key(table, last)
-            table[name] = _value(environment[variable])
+            is_text = path + name == "node.release_label"  # the id of a commit may look like a number
+            table[name] = environment[variable] if is_text else _value(environment[variable])
             found[path + name] = variable
     return found
 

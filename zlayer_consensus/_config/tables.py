@@ -84,7 +84,7 @@ _Transport = Literal["stream", "http", "quic"]
 
 TRANSPORTS: tuple[str, ...] = get_args(_Transport)
 
-NOT_IN_RAFT: Final = {"cluster_name": "node", "quota_bytes": "storage"}
+NOT_IN_RAFT: Final = {"cluster_name": "node", "release_label": "node", "quota_bytes": "storage"}
 """The settings of :class:`~zlayer_consensus.ConsensusConfig` that a file has in another table, with that table."""
 
 
@@ -97,6 +97,7 @@ class NodeTable(Struct, frozen=True):
     application: Annotated[_Text, application_rule] = "kv"
     cluster_name: _Text = ConsensusConfig().cluster_name
     transport: _Transport = "stream"
+    release_label: str = ""
 
 
 class ListenTable(Struct, frozen=True):

@@ -30,9 +30,9 @@ def raise_if_failed(application: Application, found: ReleaseCheck, path: str) ->
 def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None:
     """Try APPLICATION, such as jobs:Jobs, on a copy of the data in BACKUP. This needs no cluster.
 
-    For a class, it lists the calls that were removed or changed, runs the pending migrations, and decodes every item,
-    timer and task. The exit code is 9 if the class cannot use the data, 1 if it cannot decode some timers or tasks, and
-    else 0.
+    For a class, it lists the calls that were removed or changed, runs the pending migrations, names those that are not
+    additive, and decodes every item, timer and task. The exit code is 9 if the class cannot use the data, 1 if it
+    cannot decode some timers or tasks, and else 0.
     """
     application = import_application(name, "APPLICATION")
     with open_regular(path) as file:
@@ -42,6 +42,8 @@ def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None
     if found.migrations and not found.error:
         cost = f"writes would wait for about {found.seconds:.1f} s, and {size(found.change_bytes)} be replicated"
         lines.append(("migrated", f"{', '.join(found.migrations)}: {cost}"))
+        follows = "is not additive, so the former release will not take over by itself"
+        lines += [("note", f"{name} {follows}") for name in found.non_additive]
     lines += [("unused", f"{each} stays in the data until a migration deletes it") for each in found.unused_fields]
     lines += [("warning", each) for each in found.timers]
     for heading, text in lines:

@@ -45,6 +45,8 @@ from ._evaluation._entry import next_checksum as next_checksum
 from ._evaluation._interfaces import ChangesDiffer as ChangesDiffer
 from ._evaluation._interfaces import ChangesTooLarge as ChangesTooLarge
 from ._evaluation._interfaces import Evaluation as Evaluation
+from ._evaluation._interfaces import Trial as Trial
+from ._evaluation._entry import VERDICT as VERDICT
 from ._evaluation._interfaces import IDraft as IDraft
 from ._evaluation._interfaces import IEvaluatingMachine as IEvaluatingMachine
 from ._evaluation._interfaces import IStoredCall as IStoredCall

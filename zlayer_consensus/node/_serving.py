@@ -204,12 +204,14 @@ class Serving:
         """
         return self._runtime.running().core.advance_time(self._runtime.clock.seconds())
 
-    def redirection(self) -> NotLeader | None:
+    def redirection(self, method: str) -> NotLeader | None:
         """Return the error that sends a client to the leader, unless this node leads and runs the commands of a class.
 
+        :param method: that of a call which this node cannot decode.
         :meta private:
         """
         parts = self._runtime.running()
+        parts.processor.refused_as_unknown(method)
         return None if parts.processor.is_final() else parts.book.not_leader()
 
     def add_check(self, check: Check) -> None:

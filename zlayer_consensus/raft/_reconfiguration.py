@@ -232,7 +232,9 @@ def transfer(s: State, token: Token, target: int | None) -> None:
         s.out.refused += (Refused(token, TransferFailed(target, "it does not respond")),)
     elif _rank(s, target) < _rank(s, s.node_id):
         reason = (
-            "it cannot lead now" if _rank(s, target) == CANNOT_LEAD else "it has an older release of the application"
+            "it cannot lead now"
+            if _rank(s, target) == CANNOT_LEAD
+            else "it has an older release, or one that has failed"
         )
         s.out.refused += (Refused(token, TransferFailed(target, reason)),)
     else:

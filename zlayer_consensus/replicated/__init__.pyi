@@ -30,3 +30,4 @@ from ._methods import Task as Task
 from ._records import PAUSE as PAUSE
 from ._records import RETURNED as RETURNED
 from ._records import TASK as TASK
+from ._releases import Release as Release

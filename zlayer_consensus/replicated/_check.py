@@ -71,6 +71,7 @@ class ReleaseCheck(NamedTuple):
     :param error: why it cannot use the data; empty if it can.
     :param calls: a sentence for each call that it removes or changes, compared with the release that has led last.
     :param migrations: the names of its pending migrations.
+    :param non_additive: those of them that are not additive.
     :param seconds: how long it took to run and to apply them.
     :param change_bytes: the size of their changes in the log.
     :param timers: a sentence for each method that has timers or tasks which the release cannot decode.
@@ -81,6 +82,7 @@ class ReleaseCheck(NamedTuple):
     error: str = ""
     calls: tuple[str, ...] = ()
     migrations: tuple[str, ...] = ()
+    non_additive: tuple[str, ...] = ()
     seconds: float = 0.0
     change_bytes: int = 0
     timers: tuple[str, ...] = ()
@@ -150,7 +152,10 @@ class StateCopy:
         former = cbor.loads(known[CALLS]) if CALLS in known else {}
         calls = tuple(_changed_calls(former, machine.definition.types.call_shapes))
         tasks = sorted((key, each.call) for key, each in machine.records.stored_calls() if key.startswith(TASK))
-        found = ReleaseCheck(release.unfit, calls, release.pending, tasks=PendingTasks(tuple(tasks), self._checksum))
+        non_additive = tuple(name for name in release.pending if name in machine.definition.non_additive)
+        found = ReleaseCheck(
+            release.unfit, calls, release.pending, non_additive, tasks=PendingTasks(tuple(tasks), self._checksum)
+        )
         if found.error:
             return found
         started = time.perf_counter()

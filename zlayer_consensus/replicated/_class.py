@@ -51,6 +51,7 @@ class Replicated(Describable):
     __slots__ = ()
     _application_name: ClassVar[str | None]
     _decimal_context: ClassVar[decimal.Context]
+    _EMPTY_MIGRATION = "lambda data: None"
     migrations: ClassVar[Mapping[Any, Any]] = {}
 
     def __init_subclass__(cls, *, name: str | None = None, **others: Any) -> None:
@@ -148,6 +149,11 @@ class Replicated(Describable):
         """Refuse what cannot be a migration; return a hash by which an edit is noticed, or empty bytes."""
         check_function(title, migration, "data")
         return b""
+
+    @classmethod
+    def _is_additive(cls, migration: Any) -> bool:
+        """Return whether code that lacks a migration may go on writing after it. The data must not decide that."""
+        return False
 
     @classmethod
     def _shape(cls) -> dict[str, Any]:

@@ -24,7 +24,6 @@ from ._records import (
     LEADING,
     MIGRATION,
     PAUSE,
-    RELEASE,
     SCHEDULE,
     TIMER,
     Leading,
@@ -33,6 +32,7 @@ from ._records import (
     join_changes,
     split_changes,
 )
+from ._releases import Release
 from ._running import Running, StoredCalls, ValueRefused
 from ._schedules import NEVER_MS, Schedule
 
@@ -131,12 +131,15 @@ class Draft:
     :param records: a copy, which the draft changes.
     """
 
-    def __init__(self, definition: Definition, records: Records, workspace: Workspace) -> None:
+    def __init__(self, definition: Definition, release: Release, records: Records, workspace: Workspace) -> None:
+        self._release = release
         self._definition = definition
         self._types = definition.types
         self._records = records
         self._workspace = workspace
         self._cluster_id = records.leading.cluster_id
+        self._on_write = release.on_write(records.releases)
+        """The records that go with the first change of the data."""
 
     @property
     def is_batch_over(self) -> bool:
@@ -202,6 +205,8 @@ class Draft:
 
         def accept(data: bytes) -> None:
             nonlocal changes
+            if data:
+                calls.changed.update(self._on_write)
             changes = join_changes(calls.changed, data)
             if (size := len(result) + len(changes)) > max_bytes:
                 raise ChangesTooLarge(f"its result and changes take {size:,} of at most {max_bytes:,} bytes")
@@ -211,6 +216,8 @@ class Draft:
         except BaseException as error:
             return self._failed(error)
         self._records.update(calls.changed.items())
+        if self._on_write:
+            self._on_write = self._release.on_write(self._records.releases)
         return Evaluation(result, None, changes)
 
     def _failed(self, error: BaseException) -> Evaluation:
@@ -222,12 +229,11 @@ class Draft:
         """See :meth:`IDraft.migrate`."""
         definition, known = self._definition, self._records.releases
         pending = definition.pending_migrations(known)
-        key = RELEASE + definition.release_id.encode()
-        number = int.from_bytes(known[key]) if key in known else 1 + sum(each.startswith(RELEASE) for each in known)
+        number, of_release = self._release.on_takeover(known)
         calls = StoredCalls(self._types, self._records, context, cluster_id)
         calls.changed = {
             **{MIGRATION + name.encode(): definition.migration_hashes[name] for name in pending},
-            key: number.to_bytes(4),
+            **of_release,
             LEADING: Leading(number, log_index, cluster_id).encode(),
             CALLS: cbor.dumps(self._types.call_shapes),
             KEYS: cbor.dumps(self._types.key_shapes),

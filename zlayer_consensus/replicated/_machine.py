@@ -12,15 +12,17 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
+from .._encoding import cbor
 from .._encoding.method_calls import method_in
 from .._util.read_sets import EVERYTHING
-from ..node import IDraft, ITask
+from ..node import IDraft, ITask, Trial
 from ..status import ReleaseStatus, TaskStatus
 from ..storage import ApplyContext, IExecutor, InlineExecutor
 from ._definition import Definition
 from ._draft import Draft, Workspace
 from ._methods import DEFAULT_CONCURRENCY, Task
 from ._records import (
+    CHANGED,
     LEADING,
     MIGRATION,
     RELEASE,
@@ -32,6 +34,7 @@ from ._records import (
     split_changes,
     task_id,
 )
+from ._releases import Release, judge, trials_in
 from ._running import Running
 from ._schedules import NEVER_MS
 from ._tasks import DueTask
@@ -57,6 +60,11 @@ class ClassMachine(ABC):
         self._written: set[int] | None = None
         """Where writes are reported; None while nobody watches."""
         self.use_threads(lambda _name: InlineExecutor())
+        self.use_label("")
+
+    def use_label(self, label: str) -> None:
+        """See :meth:`IEvaluatingMachine.use_label`."""
+        self._code, self._release = Release(self.definition, label), None
 
     def use_threads(self, make_executor: Callable[[str], IExecutor]) -> None:
         """See :meth:`IEvaluatingMachine.use_threads`."""
@@ -150,7 +158,7 @@ class ClassMachine(ABC):
 
     def draft(self) -> IDraft:
         """See :meth:`IEvaluatingMachine.draft`."""
-        return Draft(self.definition, self.records.copy(), self._workspace())
+        return Draft(self.definition, self._code, self.records.copy(), self._workspace())
 
     def release(self, cluster_id: bytes) -> ReleaseStatus:
         """See :meth:`IEvaluatingMachine.release`."""
@@ -161,23 +169,22 @@ class ClassMachine(ABC):
         return replace(self._release[2], unfit=obstacle) if obstacle else self._release[2]
 
     def _compare(self, known: Mapping[bytes, bytes], cluster_id: bytes) -> ReleaseStatus:
-        definition, leading = self.definition, self.records.leading
-        pending = definition.pending_migrations(known)
-        unfit = self._misfit(pending)
-        for name, digest in definition.migration_hashes.items():
-            recorded = known.get(MIGRATION + name.encode())
-            if recorded and recorded != digest:
-                unfit = f"its migration {name} was edited after it had run; restore its text, and add a new migration"
-        is_restored = LEADING in known and leading.cluster_id != cluster_id
-        return ReleaseStatus(
-            id=definition.release_id,
-            number=int.from_bytes(known.get(RELEASE + definition.release_id.encode(), b"")),
-            leading=leading.number,
-            leading_since=leading.since,
-            pending=(*pending, *(["on_new_cluster"] if is_restored else [])),
-            unfit=unfit,
-            unused_fields=self._unused_fields(),
-        )
+        status = self._code.status(self.records, cluster_id)
+        unfit = status.unfit or self._misfit(self.definition.pending_migrations(known))
+        return replace(status, unfit=unfit, unused_fields=self._unused_fields())
+
+    def trials(self) -> Mapping[str, Trial]:
+        """See :meth:`IEvaluatingMachine.trials`."""
+        return trials_in(self.records.releases)
+
+    def judge(self, release_id: str, trial: Trial | None) -> bytes:
+        """See :meth:`IEvaluatingMachine.judge`."""
+        return judge(self.records.releases, release_id, trial)
+
+    def has_changed(self, method: str) -> bool:
+        """See :meth:`IEvaluatingMachine.has_changed`."""
+        known = self.records.releases
+        return CHANGED in known and method in cbor.loads(known[CHANGED])
 
     def next_due(self, context: ApplyContext) -> int | None:
         """See :meth:`IEvaluatingMachine.next_due`."""

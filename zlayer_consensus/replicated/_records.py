@@ -43,6 +43,14 @@ KEYS: Final = b"Y"
 FIELD: Final = b"D"
 """Followed by the name of a field that a release has declared. The value is empty. Those of the release that leads were
 written after :data:`LEADING`, and all others before it."""
+MIGRATIONS: Final = b"N"
+"""The value has the names of the migrations of the release that leads, each with whether it is additive."""
+CHANGED: Final = b"X"
+"""The value has the names of the methods that the release that leads has removed or declares differently."""
+OVERWRITTEN: Final = b"W"
+"""Followed by the name of a non-additive migration that has run. It is empty until a release without that writes."""
+TRIALS: Final = b"V"
+"""The value lists the releases that are on probation or have failed: each id, followed by its ``Trial``."""
 
 RecordChange: TypeAlias = tuple[bytes, bytes | None]
 """A key, and its new value; None to remove the record."""
@@ -191,8 +199,9 @@ class Records:
                 self.items[key] = value
             if key.startswith(_STORED_CALLS):
                 self._index(key, old, value)
-            elif value is not None and not key.startswith(PAUSE):
-                self.releases = {other: each for other, each in self.releases.items() if other != key} | {key: value}
+            elif not key.startswith(PAUSE):
+                others = {other: each for other, each in self.releases.items() if other != key}
+                self.releases = others if value is None else others | {key: value}
 
     def _index(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         kind = key[:1]
@@ -301,8 +310,13 @@ def describe_records(changes: Iterable[RecordChange]) -> Iterator[str]:
             yield f"{'pause' if value else 'resume'} the timers of {name}"
         elif kind == MIGRATION:
             yield f"record the migration {name}"
-        elif kind == RELEASE:
-            yield f"release {int.from_bytes(value or b'')} ({name}) leads"
+        elif kind == RELEASE and value:
+            yield f"release {int.from_bytes(value)} ({name}) leads"
+        elif kind == OVERWRITTEN and value:
+            yield f"record a write by a release without the migration {name}"
+        elif kind == TRIALS and value:
+            for release_id, _, failure, *_ in cbor.loads(value):
+                yield f"release {release_id} " + (f"has failed: {failure}" if failure else "is on probation")
 
 
 def split_changes(changes: bytes) -> tuple[list[RecordChange], bytes]:

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 from ..replicated import Replicated, command, declared_fields, query, running
 from ._console import run_sql
-from ._database import Database, Migration, check_migration
+from ._database import Database, Migration, check_migration, is_additive
 
 
 class ReplicatedDatabase(Replicated):
@@ -21,6 +21,7 @@ class ReplicatedDatabase(Replicated):
     """
 
     __slots__ = ()
+    _EMPTY_MIGRATION = '""'
     migrations: ClassVar[Mapping[Any, Migration]] = {}
 
     @property
@@ -54,6 +55,10 @@ class ReplicatedDatabase(Replicated):
     @classmethod
     def _check_migration(cls, title: str, migration: Any) -> bytes:
         return check_migration(title, migration)
+
+    @classmethod
+    def _is_additive(cls, migration: Any) -> bool:
+        return isinstance(migration, str) and is_additive(migration)
 
     @classmethod
     def _shape(cls) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache, cached_property
 from hashlib import sha256
-from itertools import islice
+from itertools import islice, takewhile
 from string import ascii_lowercase, ascii_uppercase
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, cast
 from uuid import UUID
@@ -162,6 +162,21 @@ def statements_of(script: str) -> Iterator[tuple[int, str]]:
 
 def _is_complete(statement: str) -> bool:
     return sqlite3.complete_statement(statement.replace("\ufeff", " "))  # unlike the parser, it takes that for a letter
+
+
+def is_additive(script: str) -> bool:
+    """Return whether SQL only creates empty tables, indexes, views or triggers, adds columns, or drops indexes."""
+    for _, statement in statements_of(script):
+        match list(takewhile(lambda word: word != "(", words_of(statement, ("as", "add")))):
+            case ["create", "table", *head] if "as" in head:
+                return False
+            case ["create", *_] | ["drop", "index", *_]:
+                pass
+            case ["alter", "table", _, "add", *_] | ["alter", "table", _, ".", _, "add", *_]:
+                pass
+            case _:
+                return False
+    return True
 
 
 def check_script(script: str) -> None:

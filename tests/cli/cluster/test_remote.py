@@ -382,6 +382,11 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertEqual(found.stderr, "waiting for node-1: it migrates\n")
         self.assertRegex(found.stdout, r"(?s), release 2\n.* RELEASE .* 2 \(abc\) ")
 
+    def test_status_waits_for_the_end_of_a_probation(self) -> None:
+        tried = ReleaseStatus("abc", 2, 2, is_on_probation=True, probation_seconds=12)
+        found = self.wait_through({"release": tried}, {"release": ReleaseStatus("abc", 2, 2)})
+        self.assertEqual(found.stderr, "waiting for the release abc to pass its probation\n")
+
     def test_status_does_not_wait_for_an_unfit_member(self) -> None:
         release = ReleaseStatus("abc", 0, 1, pending=("priority",), unfit="no such table")
         problem = Problem("unfit", "error", "runs no methods: no such table", "", "", "", 9)

@@ -199,6 +199,7 @@ def _no_response(response: Response, subject: str, follows: str = "") -> Finding
     remedy = "on its machine: zconsensus doctor --config /etc/zconsensus/node.toml, and journalctl -u zconsensus"
     if is_loopback(response.address):
         remedy = "see its log, and run zconsensus doctor --config FILE with its configuration file"
+    remedy += "\nif it is gone for good, as after kubectl scale: zconsensus member remove NAME" * bool(follows)
     return Finding(ExitCode.UNAVAILABLE, subject, f"does not respond: {_reason(response)}", follows, remedy)
 
 
@@ -366,7 +367,9 @@ def _migrations(cluster: _ClusterState) -> Iterator[Finding]:
             continue
         name, migrations = cluster.name(node_id), ", ".join(release.pending)
         if release.is_migrating:
-            yield Finding(ExitCode.OK, name, f"runs the migrations {migrations}", "Commands wait meanwhile.", "wait")
+            if not any(problem.kind == "slow_migration" for problem in status.problems):
+                text = f"runs the migrations {migrations}, for {release.migration_seconds:.0f} s so far"
+                yield Finding(ExitCode.OK, name, text, "Commands wait meanwhile.", "wait")
         else:
             remedy = "wait until a voter with its release leads, and runs them"
             yield Finding(ExitCode.OK, name, f"has pending migrations: {migrations}", "It is not ready.", remedy)
@@ -383,6 +386,22 @@ def _unused_fields(cluster: _ClusterState) -> Iterator[Finding]:
             "They take memory, and a release that declares them again gets their old values.",
             "delete them in a migration, once you will not go back",
         )
+
+
+def _probation(cluster: _ClusterState) -> Iterator[Finding]:
+    """Report a probation, and the text of the error that has ended one. The failure is a problem of its member."""
+    for node_id, status in sorted((cluster.reports | cluster.responding).items()):
+        if (release := status.release) is None:
+            continue
+        if release.probation_seconds is not None:
+            text = f"leads with the release {release.id}, on probation for another {release.probation_seconds:.0f} s"
+            follows = "If a method fails much more often than before, the release has failed."
+            yield Finding(ExitCode.OK, cluster.name(node_id), text, follows, "wait")
+        elif release.failure_text:
+            text = f"has seen {release.failed_method} fail with: {release.failure_text}"
+            yield Finding(
+                ExitCode.OK, cluster.name(node_id), text, "", "the log of the leader at that time has the traceback"
+            )
 
 
 def _few_voters(cluster: _ClusterState) -> Iterator[Finding]:
@@ -428,6 +447,7 @@ _CHECKS: Final[Sequence[Callable[[_ClusterState], Iterator[Finding]]]] = (
     _libraries,
     _migrations,
     _unused_fields,
+    _probation,
     _few_voters,
     _clocks,
 )

@@ -31,7 +31,7 @@ _HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", 
 @click.option(
     "--wait",
     is_flag=True,
-    help="First wait until all members are ready, as after a restart; for --timeout at most if it is given.",
+    help="First wait until all members are ready, and a new release has passed its probation; for --timeout at most.",
 )
 @cluster_command
 @click.pass_context
@@ -90,7 +90,7 @@ def _report(responses: Sequence[Response], out: Output, *, clear: bool = False) 
 
 
 async def _all_ready(client: ClusterClient, remote: Remote) -> Sequence[Response]:
-    """Wait until all members are ready or unfit, and return their responses. Print what is missing.
+    """Wait until all members are ready or have failed, and return their responses. Print what is missing.
 
     Each member has to report that itself: the others may not have noticed yet that it was restarted.
 
@@ -109,7 +109,7 @@ async def _all_ready(client: ClusterClient, remote: Remote) -> Sequence[Response
         statuses = _statuses(responses).values()
         has_alarm = any(problem.kind == "states_differ" for status in statuses for problem in status.problems)
         awaited = _awaited(responses) or ("" if has_alarm else _not_upgraded(responses))
-        awaited = awaited or _not_compared(responses, has_alarm)
+        awaited = awaited or _not_passed(responses) or _not_compared(responses, has_alarm)
         # An alarm from before the restart may end with the next comparison. A new one is a result of the restart.
         if not awaited or (has_alarm and had_no_alarm):
             return responses
@@ -131,8 +131,7 @@ def _awaited(responses: Sequence[Response]) -> str:
         reasons = (problem.text for problem in best.problems if problem.kind == "release_differs")
         return f"{best.name}: {next(reasons, best.not_ready)}"
     problems = {
-        node_id: "" if status.release and status.release.unfit else status.not_ready
-        for node_id, status in _statuses(responses).items()
+        node_id: "" if _has_failed(status) else status.not_ready for node_id, status in _statuses(responses).items()
     }
     errors = {each.address: each.error for each in responses}
     found = {
@@ -140,6 +139,26 @@ def _awaited(responses: Sequence[Response]) -> str:
         for member in best.members
     }
     return "; ".join(f"{name}: {problem}" for name, problem in found.items() if problem)
+
+
+def _has_failed(status: Status) -> bool:
+    return status.release is not None and bool(status.release.unfit or status.release.failure)
+
+
+def _not_passed(responses: Sequence[Response]) -> str:
+    """Return what to wait for until the leader's release runs the commands, and has passed; else an empty string."""
+    statuses = _statuses(responses).values()
+    if any(map(_has_failed, statuses)):
+        return ""
+    for status in statuses:
+        if (release := status.release) is None:
+            continue
+        # A release that a later one has replaced is never judged.
+        if release.is_on_probation and release.number >= release.leading:
+            return f"the release {release.id} to pass its probation"
+        if status.role == "leader" and release.number != release.leading:
+            return f"the release {release.id} to take over"
+    return ""
 
 
 def _not_upgraded(responses: Sequence[Response]) -> str:
@@ -224,4 +243,6 @@ def _cells(status: Status | None, commit: int, link: str, out: Output) -> list[s
 
 def _release(release: ReleaseStatus, out: Output) -> str:
     text = f"{release.number or 'new'} ({printable(release.id)})"
-    return out.bad(f"{text}, unfit") if release.unfit else text
+    if release.unfit or release.failure:
+        return out.bad(f"{text}, {'unfit' if release.unfit else 'failed'}")
+    return out.warning(f"{text}, on probation") if release.is_on_probation else text

@@ -6,7 +6,16 @@ from typing import Any
 
 from ..._encoding.method_calls import OWN_PREFIX, method_in, without_types
 from ...errors import CallFailed, StorageError, for_python
-from ...node import MIGRATION_KINDS, Evaluated, EvaluatedKind, application_of, decode_calls, open_reply, shapes_in
+from ...node import (
+    MIGRATION_KINDS,
+    VERDICT,
+    Evaluated,
+    EvaluatedKind,
+    application_of,
+    decode_calls,
+    open_reply,
+    shapes_in,
+)
 from ...storage import any_membership
 from .._output import amount, plain
 from ._directory import DataDirectory
@@ -44,7 +53,9 @@ class EvaluatedEntries:
         kind, _, call, outcome, changes = Evaluated.decode(payload)
         fields: dict[str, Any] = {"evaluated": EvaluatedKind(kind).name.lower(), "change_bytes": len(changes)}
         others: list[str] = []
-        if kind in MIGRATION_KINDS:
+        if call == VERDICT:
+            fields["evaluated"], line = "verdict", "PROBATION"
+        elif kind in MIGRATION_KINDS:
             number, names = int.from_bytes(outcome), call.decode()
             fields |= {"part": number + 1, "migrations": names.split(", ") if names else []}
             which = "last part" if kind == EvaluatedKind.LAST_PART else "part"

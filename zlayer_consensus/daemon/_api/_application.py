@@ -158,7 +158,8 @@ class ApplicationCalls:
 
     def _redirect(self, failure: Failure) -> Failure:
         """Send the client to the leader if this member does not know a call of a class. The leader may."""
-        if failure.check(UnknownCall) and (redirection := self._node.serving.redirection()):
+        error = failure.value
+        if isinstance(error, UnknownCall) and (redirection := self._node.serving.redirection(error.method)):
             raise redirection
         return failure
 

@@ -436,6 +436,16 @@ def _release(release: ReleaseStatus) -> Iterator[Metric]:
         {(release.id,): release.number},
     )
     yield _gauge("zconsensus_leading_release", "The number of the release that runs commands.", release.leading)
+    yield _gauges(
+        "zconsensus_release_failed",
+        "1 if the node's release has failed its probation, with the method that has failed, if any.",
+        ("method",),
+        {(release.failed_method,): int(bool(release.failure))},
+    )
+    text = "For how much longer the node leads on probation; 0 if it does not."
+    yield _gauge("zconsensus_probation_seconds", text, release.probation_seconds or 0)
+    text = "For how long the node has been running migrations; 0 if it is not."
+    yield _gauge("zconsensus_migration_seconds", text, release.migration_seconds)
     state = "failed" if release.unfit else "running" if release.is_migrating else "pending"
     yield _gauges(
         "zconsensus_migration",

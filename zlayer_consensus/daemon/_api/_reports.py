@@ -79,7 +79,7 @@ class Reports:
         """Return what a function yields for the state; nothing if it fails, or if the node has no state now."""
         if not status.incarnation or status.replacing or status.stopped:
             return []
-        if (release := status.release) is not None and (release.pending or release.unfit or not release.number):
+        if (release := status.release) is not None and not release.may_read:
             return []
         found: list[_T] = []
 

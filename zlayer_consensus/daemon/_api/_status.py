@@ -85,7 +85,7 @@ def without_texts(status: Status) -> Status:
         status,
         methods={name: replace(each, text="") for name, each in status.methods.items()},
         tasks={name: replace(each, text="") for name, each in status.tasks.items()},
-        release=replace(release, unfit=HIDDEN) if release is not None and release.unfit else release,
+        release=release and replace(release, unfit=release.unfit and HIDDEN, failure_text=""),
         problems=tuple(replace(each, text=without_details(each.kind, each.text)) for each in status.problems),
     )
 

@@ -297,6 +297,11 @@ def _consensus(file: ConfigFile) -> ConsensusConfig:
     keys = [key for key in signature(ConsensusConfig).parameters if key not in NOT_IN_RAFT]
     refuse_unknown(file.raft, keys, "raft")
     try:
-        return ConsensusConfig(cluster_name=file.node.cluster_name, quota_bytes=file.storage.quota_bytes, **file.raft)
+        return ConsensusConfig(
+            cluster_name=file.node.cluster_name,
+            release_label=file.node.release_label,
+            quota_bytes=file.storage.quota_bytes,
+            **file.raft,
+        )
     except ConfigError as error:
         raise InvalidValue(f"raft.{error.field}", error.value, error.rule) from None

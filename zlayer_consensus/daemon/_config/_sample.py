@@ -27,6 +27,8 @@ data_dir = "data"
 # cluster_name = "zlayer"
 # "kv", or "package.module:attribute" for an application of your own.
 # application = "kv"
+# For a class: the id of your commit, so that a change in any module counts as a new release.
+# release_label = ""
 # How this node calls the others: "stream", or "http" for one HTTP request per call, which takes more processor time.
 # "quic" is for links that lose packets. It needs [tls.peer], the extra quic, and the peer port open for UDP too.
 # transport = "stream"

@@ -128,6 +128,9 @@ class CommandProcessor(Part, ABC):
         """Return whether a call that this member's code does not know is unknown to the whole cluster."""
         return True
 
+    def refused_as_unknown(self, method: str) -> None:
+        """Note that a client's call was not even proposed, because this member cannot decode it."""
+
     def status(self) -> dict[str, Any]:
         """Return the fields of ``Status`` that only this kind of application has."""
         return {}

@@ -21,7 +21,7 @@ from .._parts import Parts
 from .._problems import Found
 from .._replies import KeptReply, SharedReplies, open_reply
 from .._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
-from ._entry import MIGRATION_KINDS, Evaluated, EvaluatedKind, SharedCall, decode_calls, next_checksum
+from ._entry import MIGRATION_KINDS, VERDICT, Evaluated, EvaluatedKind, SharedCall, decode_calls, next_checksum
 from ._interfaces import ChangesDiffer, IEvaluatingMachine
 from ._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY
 
@@ -163,7 +163,7 @@ class ChangeApplier(Part):
         for step in steps:
             value, published = self._finish(step)
             kind, _, call, _, changes = step.evaluated
-            has_changed = step.checksum is not None and bool(changes) and kind != EvaluatedKind.PART
+            has_changed = step.checksum is not None and bool(changes) and kind != EvaluatedKind.PART and call != VERDICT
             yield Outcome(step.entry, has_changed, published, call, value, None, seconds)
 
     def _finish(self, step: _Step) -> tuple[object, Sequence[Change]]:
@@ -182,7 +182,8 @@ class ChangeApplier(Part):
             return self._book.not_leader(), ()
         sessions.checksum = checksum
         if kind in MIGRATION_KINDS:
-            return None, [SnapshotRestored(entry.index)] if kind == EvaluatedKind.LAST_PART else ()
+            is_takeover = kind == EvaluatedKind.LAST_PART and evaluated.call != VERDICT
+            return None, [SnapshotRestored(entry.index)] if is_takeover else ()
         sessions.surplus += len(calls) - 1
         sessions.record(calls, elapsed_ms, entry.index)
         published: list[Change] = []

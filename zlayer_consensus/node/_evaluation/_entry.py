@@ -10,6 +10,8 @@ from zlib import crc32
 
 MAX_ENTRY_BYTES: Final = 8 << 20
 """The limit for the call, the result and the changes of one command together."""
+VERDICT: Final = b"_zconsensus_verdict"
+"""The ``call`` of a last part that only records how a release has done on probation."""
 _HEAD: Final = Struct("<BIII")
 """The kind, the checksum, and the lengths of the call and of the outcome."""
 _CALL_HEAD: Final = Struct("<QQII")

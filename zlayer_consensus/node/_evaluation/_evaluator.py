@@ -24,7 +24,7 @@ from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
 from ._backlog import Backlog
 from ._batch import SLICE_SECONDS, Batch, Call, Done
-from ._entry import Evaluated, EvaluatedKind, next_checksum
+from ._entry import VERDICT, Evaluated, EvaluatedKind, next_checksum
 from ._interfaces import Evaluation, IDraft, IEvaluatingMachine
 from ._releases import Releases
 
@@ -122,7 +122,7 @@ class Evaluator(Part):
         self._timers_are_due &= core.leads
 
     def _has_work(self) -> bool:
-        return bool(self._backlog.queue or self._timers_are_due or self._parts or self._releases.is_to_take_over)
+        return bool(self._backlog.queue or self._timers_are_due or self._parts or self._releases.has_work)
 
     def forget(self) -> None:
         """Drop the draft and the worker's batch. The next draft waits until the log is applied (rule 4)."""
@@ -188,9 +188,11 @@ class Evaluator(Part):
             pass  # until more is applied
         elif self._parts is not None:
             self._append_part()
+        elif (verdict := self._releases.probation.verdict) is not None:
+            self._append_verdict(self._machine.judge(*verdict))
         elif self._releases.is_to_take_over:
             self._start_migration()
-        elif self._releases.is_leading:
+        elif self._releases.may_run_commands:
             self._start_batch()
 
     def _may_evaluate(self) -> bool:
@@ -285,6 +287,7 @@ class Evaluator(Part):
             if not method_in(new.payload).startswith(OWN_PREFIX):
                 self._command_check.check(self._types.decode_request(new.payload), new.session, new.sequence)
         except ConversionError as error:
+            self._releases.probation.unknown(method_in(new.payload))
             return UnknownCall(method_in(new.payload), error.problem)
         except Exception as error:  # the constructor of an argument may raise anything
             return error if isinstance(error, ConsensusError) else InvalidMessage(describe(error))
@@ -362,6 +365,8 @@ class Evaluator(Part):
 
     def _count(self, done: Done, *, is_timer: bool, stack: list[FrameSummary] | None = None) -> None:
         """Record what only the leader knows. Every member counts the calls when it applies them."""
+        if isinstance(done.outcome, UnknownCall):
+            self._releases.probation.unknown(done.outcome.method)
         if not done.method:
             return
         self._counts.ran(done.method, done.seconds)
@@ -393,7 +398,15 @@ class Evaluator(Part):
             }
         self._appended.append(proposals, entries, counts)  # last, because a single node may apply them during the call
 
-    # Migrations
+    # Migrations and verdicts
+
+    def _append_verdict(self, changes: bytes) -> None:
+        """Append it to a log that is applied completely. The next draft waits until that is so again (rule 4)."""
+        if self._draft is not None:
+            self.forget()
+        else:
+            verdict = Evaluated(EvaluatedKind.LAST_PART, self._state.sessions.checksum, VERDICT, bytes(4), changes)
+            self._append([NewEntry(verdict.encode(), frees=True)])
 
     def _start_migration(self) -> None:
         names = ", ".join(self._releases.status().pending)

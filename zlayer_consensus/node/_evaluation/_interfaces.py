@@ -26,6 +26,19 @@ class Evaluation(NamedTuple):
     changes: bytes = b""
 
 
+class Trial(NamedTuple):
+    """What the state records about a release that is on probation, or has failed.
+
+    :param handovers: how often it was given the lead.
+    :param failure, method, text: ``failure``, ``failed_method`` and ``failure_text`` of :class:`ReleaseStatus`.
+    """
+
+    handovers: int
+    failure: str = ""
+    method: str = ""
+    text: str = ""
+
+
 class ChangesTooLarge(Exception):
     """The result and the changes of a command exceed the limit that the node has given."""
 
@@ -158,6 +171,9 @@ class IEvaluatingMachine(IStateMachine, IStateDigest):
             The machine has to stop the executors that it has used.
         """
 
+    def use_label(label: str) -> None:
+        """Receive ``release_label``, which is a part of the release's id."""
+
     def measure() -> tuple[int, int]:
         """Return the number of pending timers, and the approximate size of the state in bytes. It must be quick."""
 
@@ -169,6 +185,15 @@ class IEvaluatingMachine(IStateMachine, IStateDigest):
 
     def release(cluster_id: bytes) -> ReleaseStatus:
         """Return how the code of this member relates to the applied state. It must be quick."""
+
+    def trials() -> Mapping[str, Trial]:
+        """Return the releases that are on probation or have failed, by their ids. It must be quick."""
+
+    def judge(release_id: str, trial: Trial | None) -> bytes:
+        """Return the changes that put a release into :meth:`trials`, or with None that let it pass."""
+
+    def has_changed(method: str) -> bool:
+        """Return whether the leading release has removed a method of the former one, or declares it differently."""
 
     def next_due(context: ApplyContext) -> int | None:
         """Return the cluster time in ms at which a draft of the applied state has a stored call that is due, or None.

@@ -63,6 +63,30 @@ UNFIT: Final = ProblemKind(
     "restart it with a corrected release, or with the former one",
     ended="runs methods again",
 )
+RELEASE_FAILED: Final = ProblemKind(
+    "release_failed",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It leads only if no other release can.",
+    "restart it with a corrected release or with the former one; to accept this one, restart it with probation = 0",
+    ended="no longer has a release that has failed",
+)
+MIGRATION_AWAITED: Final = ProblemKind(
+    "migration_awaited",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "Commands wait, because what the older code wrote now could be lost.",
+    "wait until that member is back; or go on with the rollout or the rollback; or: zconsensus member remove",
+    ended="no longer waits for a member with a migration",
+)
+SLOW_MIGRATION: Final = ProblemKind(
+    "slow_migration",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Commands wait meanwhile.",
+    "wait; or stop this member, which undoes the unfinished migrations, and start it with the former release",
+    ended="is no longer running migrations",
+)
 DATABASE_DAMAGED: Final = ProblemKind(
     "database_damaged",
     ExitCode.DATA_DAMAGED,

@@ -43,22 +43,13 @@ class EvaluatingProcessor(CommandProcessor):
 
     def __init__(self, node: NodeContext, types: RaftTypes, parts: Parts) -> None:
         super().__init__(node)
-        core, driver, state, space, counts = parts.core, parts.driver, parts.applied, parts.space, parts.counts
+        core, driver, state, counts = parts.core, parts.driver, parts.applied, parts.counts
         self._core, self._state, self._types, self._counts = core, state, types, counts
         self._machine = machine = IEvaluatingMachine(state.machine)
         self._appended, self._pauses = parts.appended, parts.pauses
         self._cannot_apply = False
-        self._releases = releases = Releases(
-            node,
-            core,
-            driver,
-            state,
-            machine,
-            space,
-            parts.status.ask,
-            has_caught_up=lambda: parts.readiness.has_passed_barrier(),
-            changed=lambda: self.evaluator.update(),
-        )
+        machine.use_label(node.config.release_label)
+        self._releases = releases = Releases(node, parts, machine, changed=lambda: self.evaluator.update())
         self.evaluator: Evaluator = Evaluator(node, parts, machine, types, releases)
         self.applier = ChangeApplier(node, parts, machine, types, self.evaluator.forget, self._stop_applying)
         self.timers = Timers(
@@ -184,7 +175,11 @@ class EvaluatingProcessor(CommandProcessor):
 
     def is_final(self) -> bool:
         """Return whether this member leads, and its release runs the commands."""
-        return self._core.leads and self._releases.is_leading
+        return self._core.leads and self._releases.may_run_commands
+
+    def refused_as_unknown(self, method: str) -> None:
+        """Count the call against a release on probation."""
+        self._releases.probation.unknown(method)
 
     def status(self) -> dict[str, Any]:
         """Return the release, the tasks, and the number of timers and the size of a state that can be read."""

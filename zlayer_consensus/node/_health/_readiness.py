@@ -106,10 +106,10 @@ class Readiness(Part):
         reason = lag or self._event_log.commit_problem() or self._why_no_methods()
         return reason or ("it is being made a voter" if me in becomes_voter else "")
 
-    def has_passed_barrier(self) -> bool:
-        """Return whether any barrier was completed since the start."""
+    def has_passed_barrier(self, since: float = float("-inf")) -> bool:
+        """Return whether a barrier is complete that has started after a time; by default, whether any is."""
         _ = self._lag()  # notes the barriers that have become complete
-        return self._complete > float("-inf") and not self._state.withheld
+        return self._complete > since and not self._state.withheld
 
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""

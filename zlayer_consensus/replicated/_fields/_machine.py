@@ -78,7 +78,7 @@ class FieldsMachine(ClassMachine):
         if fitted is None or fitted[0] is not shapes or fitted[1] is not known:
             have_run = [key.removeprefix(MIGRATION).decode() for key in known if key.startswith(MIGRATION)]
             lacked = [name for name in have_run if name not in definition.migrations]
-            has_led = RELEASE + definition.release_id.encode() in known
+            has_led = any(key.startswith(RELEASE + definition.declared_hash.encode()) for key in known)
             names = [key.removeprefix(FIELD).decode() for key in known if key.startswith(FIELD)]
             fit = Fit(definition.cls, shapes, lacked, has_led, names, self._unused_fields())
             fitted = self._fitted = shapes, known, fit

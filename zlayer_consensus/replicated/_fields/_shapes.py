@@ -128,7 +128,7 @@ class Fit:
 
     :param recorded: the encoded shapes in the state.
     :param lacked: the migrations that have run, and that the class does not have.
-    :param has_led: whether its release has led before.
+    :param has_led: whether a release with the same declarations has led before.
     :param known: the names of the fields that any release has had.
     :param unused: those that the release that leads lacks already. A new field cannot be one of them, renamed.
     """

@@ -68,13 +68,24 @@ def _change_voters(voters: frozenset[int], node: ConsensusNode, seconds: float) 
     return node.change_membership(voters, True, False, timeout=seconds)
 
 
+def _needs_operator(member: Status, members: list[Status]) -> bool:
+    """Return whether a member rightly runs no methods, because some voters have a migration and others do not."""
+    if member.release is not None and "_after_rollback" in member.release.unfit:
+        return True
+    fit = {each.node_id for each in members if each.release is not None and not each.release.unfit}
+    return any(each.kind == "migration_awaited" for each in member.problems) and not member.voter_ids <= fit
+
+
 def _without_methods(leader: Status, members: list[Status]) -> str:
-    """Return why the leader's release of a class does not work yet, or is not the newest of the voters."""
+    """Return why the leader's release of a class does not work yet, or is not the best of the voters."""
     for member in members:
         own, leading = member.release, leader.release
         if own is None or leading is None or (member.role == "learner" and own.id != leading.id):
             continue
-        if own.unfit or own.pending or not 0 < own.number <= leading.number == leading.leading:
+        if own.id != leading.id and (own.failure or own.is_stale or own.lacks or _needs_operator(member, members)):
+            continue
+        is_better = own.number > leading.number or (leading.failure and not own.failure)
+        if not own.may_read or is_better or leading.number != leading.leading:
             return f"node {member.node_id} is not ready, with node {leader.node_id} as its leader: {own.unfit or own}"
     return ""
 
@@ -116,6 +127,8 @@ class Calm:
         """Whether a node that was healed had not completed its bootstrap or join."""
         self._core: set[int] = set()
         """The ids of the nodes in the healed quorum."""
+        self._is_deployed = False
+        """Whether these have their final release of a class, which has to work."""
 
     def converge(self) -> None:
         """Run the calm phase.
@@ -213,16 +226,34 @@ class Calm:
             host.process.listen_everywhere()
 
     def _finish_deploy(self) -> bool:
-        """Wait until the newest release of a class leads, and give all nodes the same one; False if that cannot be."""
-        hosts = [self._cluster.hosts[each] for each in sorted(self._core)]
-        if any(host.release != self._context.release for host in hosts):
+        """Wait until the best release of a class leads, and give all nodes the same one; False if that cannot be."""
+        context, hosts = self._context, [self._cluster.hosts[each] for each in sorted(self._core)]
+        if any(host.release != context.release for host in hosts):
             if self._await_rest() is None:
                 return False
-            self._context.count("calm: mixed releases")
-            self._rest_since = None
-            for host in hosts:
-                self._heal(host)
+            context.count("calm: mixed releases")
+            self._deploy(hosts)
+        if context.newest:
+            if self._await_rest() is None:
+                return False
+            members = self._metrics()
+            if any(_needs_operator(each, members) for each in members):
+                context.count("calm: back to the leading release")
+                context.release = self._leading_release(members[0].node_id)
+                self._deploy(hosts)
+        self._is_deployed = True
         return True
+
+    def _deploy(self, hosts: list[Host]) -> None:
+        self._rest_since = None
+        for host in hosts:
+            self._heal(host)
+
+    def _leading_release(self, node_id: int) -> int:
+        """Return which of the scenario's versions has led last, according to the state of a node."""
+        [replica] = [each.replica for each in self._processes() if each.host.node_id == node_id]
+        assert isinstance(replica, ClassReplica)
+        return replica.leading_version()
 
     def _break(self, host: Host) -> None:
         """Leave a machine dead, isolated, unable to receive (deaf) or to send (mute), or paused."""
@@ -564,7 +595,8 @@ class Calm:
         used = leader.cluster_toolkit_level, leader.cluster_version
         if understood != used and all(member.node_id in here for member in leader.members):
             return f"all members understand {understood}, and the cluster works at {used}"
-        if wrong_release := _without_methods(leader, seen):
+        may_wait = not self._is_deployed and _needs_operator(leader, seen)
+        if not may_wait and (wrong_release := _without_methods(leader, seen)):
             return wrong_release
         full = {m.node_id for m in seen if m.full}
         full |= {peer for peer, p in leader.replication.items() if p.full and peer in here}

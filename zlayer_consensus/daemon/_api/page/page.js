@@ -186,7 +186,7 @@ function showMembers(state) {
     write(row.disk, status?.needed_bytes ? bytes(status.free_bytes ?? 0) : "–");
     row.disk.classList.toggle("full", Boolean(status?.full));
     const release = status?.release;
-    write(row.version, release ? String(release.number ?? "new") : status ? String(status.application_version) : "–");
+    write(row.version, release ? describeRelease(release) : status ? String(status.application_version) : "–");
     row.version.dataset.label = versionLabel;
     row.version.title = release?.id ?? "";
     row.kept.hidden = !logs.includes(status);
@@ -207,6 +207,14 @@ function showMembers(state) {
   if (elements.length !== body.children.length || elements.some((each, at) => each !== body.children[at])) {
     body.replaceChildren(...elements);
   }
+}
+
+function describeRelease(release) {
+  const name = String(release.number ?? "new");
+  if (release.failure) return `${name}, failed`;
+  if (release.is_migrating) return `${name}, migrating for ${Math.round(release.migration_seconds ?? 0)} s`;
+  if (release.probation_seconds != null) return `${name}, on probation for ${Math.ceil(release.probation_seconds)} s`;
+  return release.is_on_probation ? `${name}, on probation` : name;
 }
 
 function since({ age, silence }) {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple
@@ -15,6 +15,7 @@ from ...._encoding.raft_types import Query
 from ....errors import CallFailed, ConversionError, DomainError, for_python
 from ....node import (
     MIGRATION_KINDS,
+    VERDICT,
     ChangesDiffer,
     Evaluated,
     EvaluatedKind,
@@ -24,8 +25,9 @@ from ....node import (
     next_checksum,
     open_reply,
 )
-from ....raft import Entry, EntryKind, LogId
-from ....replicated import PAUSE, TASK, split_changes, task_id
+from ....raft import ORDERED_LEVEL, Entry, EntryKind, LogId, Membership
+from ....replicated import PAUSE, TASK, Release, split_changes, task_id
+from ....status import ReleaseStatus
 from ....storage import ApplyContext
 from ..._contracts._state_machine import digest_of, result_now
 from ..._difference import short
@@ -87,6 +89,10 @@ class ClassLedger(Ledger):
         """The ids of all tasks that committed entries have enqueued."""
         self._pauses: dict[str, int] = {}
         """By method, the cluster time until which its timers pause, because one has reached the time limit."""
+        self._verdicts: set[int] = set()
+        """The entries that only record a verdict on a release. Subscribers do not see them."""
+        self._runs: dict[str, list[tuple[Callable[[], int], Container[str]]]] = {}
+        """By node, its runs since the last takeover. Each has a function for its id, and its migrations."""
 
     # The log
 
@@ -110,7 +116,7 @@ class ClassLedger(Ledger):
     def _read_entry(self, entry: Entry) -> None:
         time_ms, elapsed_ms, _, _, payload = entry.command()
         kind, builds_on, call, outcome, changes = Evaluated.decode(payload)
-        self._counts[_NAMES[kind]] += 1
+        self._counts["verdict on a release" if call == VERDICT else _NAMES[kind]] += 1
         if kind == EvaluatedKind.REPETITION:
             return
         if builds_on != self._checksum:
@@ -122,8 +128,12 @@ class ClassLedger(Ledger):
             if kind == EvaluatedKind.PART:
                 return
             logged, changes = [Logged(entry.index, elapsed_ms, migrations=call.decode())], b"".join(self._parts)
-            self._counts["migration"] += bool(call)
             commands: list[tuple[bytes | None, bytes]] = [(None, outcome)]
+            if call == VERDICT:
+                self._verdicts.add(entry.index)
+            else:
+                self._counts["migration"] += bool(call)
+                self._runs = {name: runs[-1:] for name, runs in self._runs.items()}
         else:
             calls = decode_calls(call) if kind == EvaluatedKind.CALLS else [(entry.session, 0, call, outcome)]
             both = [self._read_call(entry, kind == EvaluatedKind.TIMER, calls, at) for at in range(len(calls))]
@@ -183,7 +193,14 @@ class ClassLedger(Ledger):
         return index in self._logged and self._logged[index][0][0].call is None and self._previous(index) == previous
 
     def _previous(self, index: int) -> int | None:
-        return self.entries[index].previous if index in self.entries else None
+        return self.last_notified(self.entries[index].previous) if index in self.entries else None
+
+    def last_notified(self, index: int) -> int:
+        """Return the last entry up to an index of which subscribers are notified; 0 if there is none."""
+        index = self.last_change(index)
+        while index in self._verdicts:
+            index = self.entries[index].previous
+        return index
 
     def follows(self, name: str, previous: int, index: int) -> None:
         """Check that a node has neither skipped nor repeated a change."""
@@ -198,6 +215,25 @@ class ClassLedger(Ledger):
         known, first = self._digests.setdefault(index, (digest, name))
         if digest != known:
             raise self._checker.violated("determinism", f"{name} and {first} have different states after entry {index}")
+
+    def starts(self, name: str, node_id: Callable[[], int], migrations: Container[str]) -> None:
+        """Note that a node starts with a release that has these migrations."""
+        self._runs.setdefault(name, []).append((node_id, migrations))
+
+    def evaluates(self, name: str, release: ReleaseStatus, committed: Membership, voters: frozenset[int]) -> None:
+        """Check that every voter has run without each non-additive migration that a leader with a draft lacks."""
+        for migration in release.lacks if committed.levels.toolkit >= ORDERED_LEVEL else ():
+            self._counts["rollback of a migration"] += 1
+            without = {node_id() for runs in self._runs.values() for node_id, known in runs if migration not in known}
+            if voters - without:
+                text = f"{name} evaluates without the migration {migration}, which node {min(voters - without)} has"
+                raise self._checker.violated("validity", text)
+
+    def leading_version(self, machine: Any) -> int:
+        """Return the position among the scenario's versions of the release that leads in a machine's state."""
+        definitions: list[Any] = [each.application.description for each in self._scenario.versions]
+        statuses = [Release(each).status(machine.records, b"") for each in definitions]
+        return [each.number for each in statuses].index(machine.records.leading.number)
 
     def starts_task(self, name: str, task: str, machine: Any) -> None:
         """Check that the task with this id may run, at the node that has this machine."""
@@ -227,7 +263,7 @@ class ClassLedger(Ledger):
             if index:
                 self._apply_to(machines, index)
                 leading = next(machine for machine in machines.values() if _leads(machine))
-                for logged in self._logged[index][0]:
+                for logged in self._logged[index][0] if index not in self._verdicts else ():
                     if model is not None and (wrong := model(logged, leading)):
                         raise self._checker.violated("model", f"{short(logged)}: {wrong}")
             for (reading, result), found in zip(self.readings, matches, strict=True):
@@ -273,7 +309,7 @@ def _leads(machine: Any) -> bool:
 
 def _shows(machine: Any, reading: Reading, result: Any) -> bool:
     """Return whether the release of a read may read a machine's state, and then gets this result."""
-    if machine is None or not (release := _release_of(machine)).number or release.pending:
+    if machine is None or not _release_of(machine).may_read:
         return False
     read = reading.read
     try:

@@ -70,11 +70,16 @@ class ClassReplica:
         """Observe the node that runs the machine."""
         self._node, self._internals = node, NodeInternals(node)
         node.on_state_change(self._state_changed)
+        self._ledger.starts(self._name, lambda: node.node_id, self.machine.definition.migrations)
 
     def next_timer(self) -> int | None:
         """Return the cluster time at which the next timer is due."""
         due_ms: int | None = self.machine.next_due(_LONG_AGO)
         return due_ms
+
+    def leading_version(self) -> int:
+        """See :meth:`ClassLedger.leading_version`."""
+        return self._ledger.leading_version(self.machine)
 
     def untried_tasks(self) -> set[str]:
         """Return the ids of the tasks with substitutes that have no outcome yet, or whose returned call has none."""
@@ -93,6 +98,10 @@ class ClassReplica:
             self._threads.timer_evaluated()
             return evaluation
 
+        core = self._internals.core
+        assert core is not None
+        release = self.machine.release(self.machine.records.leading.cluster_id)
+        self._ledger.evaluates(self._name, release, core.committed_membership, core.membership.all_voters)
         return Proxy(draft, {"evaluate_stored": evaluate_stored})
 
     def _due_tasks(self, elapsed_ms: int, running: Mapping[str, str]) -> list[ITask]:
@@ -147,7 +156,7 @@ class ClassReplica:
             self._compare(change.index)
         else:
             self._ledger.follows(self._name, self.index, change.index)
-        self.index = self._ledger.last_change(change.index)
+        self.index = self._ledger.last_notified(change.index)
         if is_restored or change.index != self._reported:  # calls can share an entry
             self._reported = change.index
             self._changed(change.index, is_restored)

@@ -1,0 +1,136 @@
+"""What the records of a state say about the release of a class, and how they change when it leads or is judged."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from hashlib import sha256
+from itertools import count
+from typing import Any, Final
+
+from .._encoding import cbor
+from ..node import Trial
+from ..status import ReleaseStatus
+from ._definition import Definition
+from ._records import (
+    CALLS,
+    CHANGED,
+    FIELD,
+    LEADING,
+    MIGRATION,
+    MIGRATIONS,
+    OVERWRITTEN,
+    RELEASE,
+    TRIALS,
+    Records,
+    join_changes,
+)
+
+_KEPT: Final = 50
+"""The state remembers so many releases that have led, and so many that have not passed."""
+_AFTER_ROLLBACK: Final = "_after_rollback"
+_MAX_STEM: Final = 60
+"""A longer name of a migration would leave no room for that suffix."""
+
+
+class Release:
+    """The code that a member runs. Its id is a hash of the declarations, a hyphen, and a hash of source and label."""
+
+    def __init__(self, definition: Definition, label: str = "") -> None:
+        self._definition = definition
+        self.id = f"{definition.declared_hash}-{sha256(definition.source_hash + label.encode()).hexdigest()[:6]}"
+        self._key = RELEASE + self.id.encode()
+
+    def status(self, records: Records, cluster_id: bytes) -> ReleaseStatus:
+        """Compare the release with a state. Whether it fits the application's data is not considered."""
+        definition, known, leading = self._definition, records.releases, records.leading
+        pending, trial = definition.pending_migrations(known), trials_in(known).get(self.id)
+        lacked = self._lacked(known)
+        is_stale = bool(lacked) and self._key not in known
+        is_restored = LEADING in known and leading.cluster_id != cluster_id
+        _, failure, method, text = trial or Trial(0)
+        return ReleaseStatus(
+            id=self.id,
+            number=int.from_bytes(known.get(self._key, b"")),
+            leading=leading.number,
+            leading_since=leading.since,
+            pending=(*pending, *(["on_new_cluster"] if is_restored else [])),
+            unfit=self._edited(known) or self._overwritten(known, pending),
+            is_on_probation=trial is not None and not failure,
+            failure=failure,
+            failed_method=method,
+            failure_text=text,
+            lacks=tuple(name for name, is_additive in lacked.items() if not is_additive),
+            is_stale=is_stale,
+            adds=self._additions(known) if is_stale else (),
+        )
+
+    def _lacked(self, known: Mapping[bytes, bytes]) -> dict[str, bool]:
+        """Return the migrations of the leading release that this one lacks, and whether each is additive."""
+        leading = cbor.loads(known[MIGRATIONS]) if MIGRATIONS in known else {}
+        return {name: each for name, each in leading.items() if name not in self._definition.migrations}
+
+    def _additions(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
+        methods = self._definition.types.call_shapes.keys() - cbor.loads(known[CALLS]).keys()
+        fields = (name for name in self._definition.cls._shape() if FIELD + name.encode() not in known)
+        return tuple(sorted([*methods, *fields]))
+
+    def _edited(self, known: Mapping[bytes, bytes]) -> str:
+        for name, digest in self._definition.migration_hashes.items():
+            if known.get(MIGRATION + name.encode()) not in (None, b"", digest):
+                return f"its migration {name} was edited after it had run; restore its text, and add a new migration"
+        return ""
+
+    def _overwritten(self, known: Mapping[bytes, bytes], pending: Mapping[str, Any]) -> str:
+        definition = self._definition
+        for name in definition.non_additive:
+            # One migration settles a name together with the migrations that have followed its earlier rollbacks.
+            prefix = name.partition(_AFTER_ROLLBACK)[0][:_MAX_STEM] + _AFTER_ROLLBACK
+            if known.get(OVERWRITTEN + name.encode()) and not any(each.startswith(prefix) for each in pending):
+                names = (f"{prefix}_{number}".removesuffix("_1") for number in count(1))
+                free = next(each for each in names if MIGRATION + each.encode() not in known)
+                return (
+                    f"a release without its migration {name} has written since that ran; add a migration that converts "
+                    f'those writes, or this one if they need nothing: "{free}": {definition.cls._EMPTY_MIGRATION}'
+                )
+        return ""
+
+    def on_takeover(self, known: Mapping[bytes, bytes]) -> tuple[int, dict[bytes, bytes | None]]:
+        """Return the number of the release, and the records about releases that change when it starts to lead."""
+        definition = self._definition
+        numbers = {key: int.from_bytes(value) for key, value in known.items() if key.startswith(RELEASE)}
+        highest = max(numbers.values(), default=0)
+        number = numbers.get(self._key, highest + 1)
+        # Ids without a hyphen are those of 0.3.0, which numbers a release by counting the records.
+        forgotten = [key for key, each in numbers.items() if each <= max(highest, number) - _KEPT and b"-" in key]
+        former, shapes = cbor.loads(known[CALLS]) if CALLS in known else {}, definition.types.call_shapes
+        return number, {
+            **dict.fromkeys(forgotten),
+            self._key: number.to_bytes(4),
+            MIGRATIONS: cbor.dumps({name: name not in definition.non_additive for name in definition.migrations}),
+            CHANGED: cbor.dumps([name for name in former if cbor.dumps(former[name]) != cbor.dumps(shapes.get(name))]),
+            **{OVERWRITTEN + name.encode(): b"" for name in definition.non_additive},
+        }
+
+    def on_write(self, known: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+        """Return the records that change with the next change of the data by this release."""
+        intact = (key for key, value in known.items() if key.startswith(OVERWRITTEN) and not value)
+        return {key: b"\x01" for key in intact if key[1:].decode() not in self._definition.migrations}
+
+
+def trials_in(known: Mapping[bytes, bytes]) -> Mapping[str, Trial]:
+    """See :meth:`IEvaluatingMachine.trials`."""
+    return _decode_trials(known[TRIALS]) if TRIALS in known else {}
+
+
+@lru_cache(maxsize=8)
+def _decode_trials(value: bytes) -> Mapping[str, Trial]:
+    return {release_id: Trial(*rest) for release_id, *rest in cbor.loads(value)}
+
+
+def judge(known: Mapping[bytes, bytes], release_id: str, trial: Trial | None) -> bytes:
+    """See :meth:`IEvaluatingMachine.judge`."""
+    rows = [[each, *other] for each, other in trials_in(known).items() if each != release_id]
+    if trial is not None:
+        rows.append([release_id, *trial])
+    return join_changes({TRIALS: cbor.dumps(rows[-_KEPT:])}, b"")
