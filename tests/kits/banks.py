@@ -1,0 +1,66 @@
+"""Good and bad releases of one class, for deploys to real processes."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field
+
+import zlayer_consensus as zc
+
+
+@dataclass
+class First(zc.Replicated, name="bank"):
+    receipts: set[int] = field(default_factory=set)
+
+    @zc.command
+    def deposit(self, receipt: int) -> None:
+        self.receipts.add(receipt)
+
+    @zc.query
+    def all(self) -> set[int]:
+        return self.receipts
+
+
+@dataclass
+class Good(First, name="bank"):
+    @zc.command
+    def ping(self) -> None:
+        pass
+
+
+@dataclass
+class BugInBody(Good, name="bank"):
+    @zc.command
+    def deposit(self, receipt: int) -> None:
+        raise KeyError("the text of the bug")
+
+
+@dataclass
+class BugInNewMethod(Good, name="bank"):
+    @zc.command
+    def audit(self) -> None:
+        raise KeyError("the text of the bug")
+
+
+@dataclass
+class Fatal(Good, name="bank"):
+    @zc.command
+    def deposit(self, receipt: int) -> None:
+        os._exit(1)
+
+
+@dataclass
+class Migrated(Good, name="bank"):
+    """It reads only the new field, and so would miss what an older release wrote after its migration."""
+
+    migrations = {"copy": lambda data: data.update(copies=set(data["receipts"]))}
+    copies: set[int] = field(default_factory=set)
+
+    @zc.command
+    def deposit(self, receipt: int) -> None:
+        self.receipts.add(receipt)
+        self.copies.add(receipt)
+
+    @zc.query
+    def all(self) -> set[int]:
+        return self.copies
