@@ -43,15 +43,16 @@ class DeployTests(SynchronousTestCase):
         for each in objects.values():
             kubernetes_validate.validate(each, kubernetes_validate.latest_version(), strict=True)
 
+        [container] = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+        self.assertEqual(container["lifecycle"], {"preStop": {"sleep": {"seconds": 5}}})
+
         root, pod = Path(self.mktemp()).resolve(), "zconsensus-1"
         CertificateAuthority(str(root)).issue({pod: [f"{pod}.members"]})
         text = objects["ConfigMap"]["data"]["node.toml"].replace('"/tls/', f'"{root}/{pod}/')
         for client in ("operator", "prometheus"):
             write_new_file(str(root / client), client.encode() * 8)
         (root / "node.toml").write_text(text.replace('"/tokens/', f'"{root}/'), encoding="utf-8")
-        variables = {
-            each["name"]: pod for each in objects["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]["env"]
-        }
+        variables = {each["name"]: pod for each in container["env"]}
         config = effective_config(load_config(str(root / "node.toml"), variables)).config
         self.assertEqual((config.node_id, config.name, config.warnings), (2, pod, ()))
         self.assertEqual(set(config.certificates), {"peer", "client"})

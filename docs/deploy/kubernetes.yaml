@@ -71,7 +71,7 @@ metadata: {name: zconsensus}
 spec:
   serviceName: members
   replicas: 3
-  podManagementPolicy: Parallel # all start at once; updates still go one by one, and wait for readiness
+  podManagementPolicy: Parallel # all start at once; an update goes one by one only while the others are ready
   selector: {matchLabels: {app: zconsensus}}
   template:
     metadata: {labels: {app: zconsensus}}
@@ -106,6 +106,8 @@ spec:
             - name: ZCONSENSUS_NODE__NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
           ports: [{name: peer, containerPort: 7001}, {name: client, containerPort: 8001}]
+          lifecycle:
+            preStop: {sleep: {seconds: 5}} # it serves until the service has stopped sending it requests
           livenessProbe:
             httpGet: {path: /health, port: client, scheme: HTTPS}
             periodSeconds: 10
