@@ -92,9 +92,11 @@ class Releases(Part):
         """Return the release as it is reported. While the log is replayed, the state says nothing about its fitness."""
         own, core = self._own(), self._core
         can_lead = not (own.unfit or self._space.full or self._lifecycle.leaving)
-        if not (self._has_passed_barrier(-inf) or (core.leads and self._state.term == core.term)):
-            own = replace(own, unfit=self._failure, failure="", failed_method="", failure_text="")
         has_barriers = bool(self._config.barrier_interval_ms)
+        if not (self._has_passed_barrier(-inf) or (core.leads and self._state.term == core.term)):
+            own = replace(own, unfit=self._failure)
+            if has_barriers:  # a later entry may accept the release
+                own = replace(own, failure="", failed_method="", failure_text="")
         return replace(
             own,
             can_lead=can_lead,
@@ -357,8 +359,7 @@ class Releases(Part):
             for each, other in self._voters().items()
             if other is not None
             and each in ranks
-            # A member with a full disk still runs the commands that free space, and an unfit leader runs none.
-            and (ranks[each] > ranks[self._me.node_id] or (own.unfit and self._others[each].full and not other.unfit))
+            and (ranks[each] > ranks[self._me.node_id] or self._can_free_space(each, other))
             and not other.seeks_leader
             and self._others[each].recovered
             and self._others[each].last_applied >= enough
@@ -372,6 +373,10 @@ class Releases(Part):
             self._stays_in = term, own.failure
             self._review()
             self._changed()
+
+    def _can_free_space(self, node_id: int, other: ReleaseStatus) -> bool:
+        """Return whether a voter with a full disk would run commands that free space, while this leader is unfit."""
+        return bool(self._own().unfit) and self._others[node_id].full and not (other.unfit or other.pending)
 
     async def _hand_over(self, target: int) -> None:
         own = self.status()
