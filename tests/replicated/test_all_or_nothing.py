@@ -165,6 +165,7 @@ def test_error_of_an_inner_command_whose_statements_have_changed_nothing_can_be_
         ("SAVEPOINT a; 1; SAVEPOINT a; 2; RELEASE SAVEPOINT a; ROLLBACK TO a", []),
         ("SAVEPOINT a; 1; SAVEPOINT b; SAVEPOINT a; 2; ROLLBACK TO b; ROLLBACK TO a", []),
         ("SAVEPOINT \"It's\"; 1; rollback transaction to savepoint 'IT''S' -- why", []),
+        ("SAVEPOINT ['a']; 1; SAVEPOINT a; ROLLBACK TO ['a']", []),
         ("SAVEPOINT a; 1; ROLLBACK TO missing; RELEASE missing", [1]),
     ],
 )
