@@ -87,6 +87,18 @@ class OverloadTests(ClassTestCase):
         self.cluster.error(self.leader.propose(Work.run(0.05), session=session, sequence=1), DeadlineExceeded)
         self.assertEqual(self.cluster.result(first), 41)
 
+    def test_follower_that_has_seen_a_refusal_still_repeats_a_call_whose_reply_is_lost(self) -> None:
+        self.propose(Work.run(0), self.follower)
+        calls = self.fill_queue()
+        self.cluster.error(self.follower.propose(Work.run(0)), Overloaded)
+        self.outcomes(calls)
+        link = self.cluster.network.link(*(self.cluster.address(each.node_id) for each in (self.follower, self.leader)))
+        link.reply_loss = 1
+        call = self.follower.propose(Work.run(0), timeout=29)
+        self.cluster.run(1)
+        link.reply_loss = 0
+        self.assertEqual(self.cluster.result(call, 10), 42)
+
     def test_end_of_a_task_is_not_refused(self) -> None:
         calls = self.fill_queue()
         ending = Work._zconsensus_end_task("_mail", b"", 0, b"", "")

@@ -268,7 +268,7 @@ class ForwardClient(Part):
 
     def _refuse_for_leader(self, now: float) -> None:
         """Refuse what is held up behind the batches of an overloaded leader. It would arrive too late to run."""
-        while self._overloaded is not None and self._waiting:
+        while self._overloaded is not None and self._waiting and self._awaits_reply(now):
             (error, at), first = self._overloaded, self._waiting[0]
             if now > at + first.timeout or now < first.submitted_at + _SPREAD * first.timeout:
                 return
