@@ -11,6 +11,7 @@ from twisted.internet.defer import CancelledError, Deferred
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
 from tests.kits.node_cluster import parts, propose_all
+from zlayer_consensus.errors import SessionExpired
 from zlayer_consensus.network import MAX_FORWARDED, ProposeRequest
 from zlayer_consensus.node import CommandApplied, _declaration
 from zlayer_consensus.node._commands import _ordered_calls
@@ -195,6 +196,62 @@ class SessionTests(OrderTestCase):
         self.assertEqual(
             self.cluster.result(self.call(range(3 * MAX_FORWARDED))), list(range(1, 3 * MAX_FORWARDED + 1))
         )
+
+    def refuse(self, *errors: zc.ConsensusError) -> None:
+        """Let the leader refuse the next commands that have arrived in their turn, each with one of these errors."""
+        left = list(errors)
+        processor: Any = parts(self.leader).processor
+        self.patch(processor.evaluator, "_refusal", lambda _: left.pop(0) if left else None)
+
+    def test_call_that_was_overtaken_takes_no_effect_in_a_new_session(self) -> None:
+        self.begin(max_sessions=1)
+        self.refuse(zc.NotLeader(None))  # as for a void entry
+        first, second = self.call([1]), self.call([2])
+        self.assertEqual(self.cluster.result(second), [1])
+        self.cluster.result(self.leader.register_session())
+        self.assertIsInstance(self.cluster.result(first)[0], zc.NotLeader)
+        self.assertEqual(self.cluster.result(self.call([3])), [2])
+        self.assert_notes([2, 3])
+
+    def test_calls_that_were_refused_for_now_and_not_overtaken_go_on_in_a_new_session(self) -> None:
+        self.begin(max_sessions=1)
+        self.cluster.result(self.leader.register_session())
+        self.refuse(zc.NotLeader(None), zc.NotLeader(None))
+        self.assertEqual(self.cluster.result(self.call([1, 2])), [1, 2])
+
+    def test_late_news_of_the_expiry_holds_up_no_call_whose_repetition_was_refused(self) -> None:
+        self.begin(max_sessions=1)
+        self.cluster.result(self.leader.register_session())
+        self.cluster.settle()
+        resume = parts(self.leader).pauses.pause()
+        first = self.call([1])
+        self.cluster.run(1)
+        self.refuse(zc.Overloaded("commands", 1))
+        self.cluster.run(4)
+        resume()
+        self.cluster.run(1)
+        self.assertEqual(self.cluster.result(self.call([2]), 1), [2])
+        self.assertEqual(self.successResultOf(first), [1])
+
+    def test_other_caller_cannot_use_up_the_numbers_of_a_session_of_a_node(self) -> None:
+        self.begin()
+        self.cluster.settle()
+        session = parts(self.follower).calls._session
+        for node in (self.leader, self.other):
+            self.cluster.error(node.propose(Notes.note(9), session=session, sequence=1000), SessionExpired)
+        self.assertEqual(self.cluster.result(self.call([1])), [1])
+
+    def test_callback_may_cancel_a_call_that_waits_for_a_session_while_the_node_stops(self) -> None:
+        self.begin()
+        self.cluster.isolate(self.other)
+        self.cluster.until(lambda: self.other.metrics().leader_id is None)
+        first, second, third = (self.other.propose(Notes.note(number)) for number in (1, 2, 3))
+        calls = parts(self.other).calls
+        _ = first.addErrback(lambda _: second.cancel())
+        self.cluster.result(self.other.shutdown())
+        self.failureResultOf(second, CancelledError)
+        self.failureResultOf(third, zc.NodeStopped)
+        self.assertEqual(calls.count, 0)
 
     def test_calls_share_no_entry_until_all_members_know_that_and_then_do_without_a_restart(self) -> None:
         old = self.patch(_declaration, "TOOLKIT_LEVEL", ORDERED_LEVEL - 1)

@@ -58,6 +58,8 @@ class OrderedCall(Deferred[Any]):
     """Why an attempt that has ended may have been applied; empty if none may."""
     refusal: ConsensusError | None = None
     """Why an attempt has last been refused."""
+    is_overtaken = False
+    """Whether a later call may have taken effect in a session that has expired, so that it must not in a new one."""
 
     def __init__(self, calls: OrderedCalls, entry: NewEntry, codec: Codec, timeout: float, now: float) -> None:
         super().__init__(_cancel)
@@ -117,6 +119,8 @@ class OrderedCalls(Part):
         self._unapplied: dict[int, OrderedCall] = {}
         """The calls that their session has refused because it has expired. They get new numbers (rule 6)."""
         self._session = self._last_number = self._acknowledged = 0
+        self._highest_ended = 0
+        """The highest number of a call that has ended while it was open."""
         self._is_ordered = self._has_expired = False
         self._registration: Proposal | None = None
         self._registration_error: ConsensusError | None = None
@@ -166,6 +170,8 @@ class OrderedCalls(Part):
         if self._session and not self._open and self._is_over():
             again = [self._unapplied[number] for number in sorted(self._unapplied)]
             for call in again:
+                # The leader has held later calls back (rule 4), unless it has refused this one.
+                call.is_overtaken = call.refusal is not None and call.number < self._highest_ended
                 call.number = 0
             self._waiting = OrderedDict.fromkeys([*again, *self._waiting])
             self._session, self._unapplied = 0, {}
@@ -178,7 +184,15 @@ class OrderedCalls(Part):
         is_ordered = self._members_know_order()
         entry = NewEntry(SessionSettings.of(self._config).encode(is_ordered=is_ordered), EntryKind.SESSION)
         self._registration = self._submit_own(entry, self._registration_timeout)
+        _ = self._registration.addBoth(self._fail_overtaken)
         _ = self._registration.addCallbacks(self._registered, self._not_registered, (is_ordered,))
+
+    def _fail_overtaken(self, registered: object) -> object:
+        """Do this before the calls that wait are sent. ``_advance`` cannot, since it must run no callback."""
+        for call in [each for each in self._waiting if each.is_overtaken]:
+            assert call.refusal is not None
+            self._fail(call, call.refusal)
+        return registered
 
     def _submit_own(self, entry: NewEntry, timeout: float) -> Proposal:
         proposal = Proposal(entry, timeout, self._clock.seconds(), self._proposals.counts)
@@ -190,7 +204,7 @@ class OrderedCalls(Part):
     def _registered(self, session: int, is_ordered: bool) -> None:
         self._session, self._is_ordered, self._last_number, self._acknowledged = session, is_ordered, 0, 0
         self._registration = self._registration_error = None
-        self._has_expired, self._registration_timeout = False, SILENCE_TIMEOUT
+        self._has_expired, self._highest_ended, self._registration_timeout = False, 0, SILENCE_TIMEOUT
         self._advance()
 
     def _not_registered(self, failure: Failure) -> None:
@@ -268,7 +282,7 @@ class OrderedCalls(Part):
 
     def _session_expired(self, attempt: _Attempt, error: ConsensusError) -> None:
         call, self._has_expired = attempt.call, True
-        if attempt is not call.latest:
+        if attempt is not call.latest and call.attempts:
             return
         if call.attempts:
             call.unknown = call.unknown or "an earlier attempt has had no reply"
@@ -327,6 +341,8 @@ class OrderedCalls(Part):
             self._waiting.pop(call, None)
         elif self._open.pop(call.number, None) is None:
             del self._unapplied[call.number]
+        elif call.number > self._highest_ended:
+            self._highest_ended = call.number
         if self._has_paused and not self._open:
             self._pauses, self._has_paused = pauses(), False
         if not self._lifecycle.running:
@@ -355,6 +371,8 @@ class OrderedCalls(Part):
             self._fail(call, refusal or DeadlineExceeded("propose", call.timeout))
 
     def _fail(self, call: OrderedCall, error: ConsensusError) -> None:
+        if call.called:  # a callback of an earlier one has cancelled it
+            return
         if call.unknown and not isinstance(error, OutcomeUnknown):
             error = OutcomeUnknown(f"{call.unknown}; a repetition ended with: {error}")
         if isinstance(error, DomainError):
@@ -370,8 +388,7 @@ class OrderedCalls(Part):
     def stop(self) -> None:
         """Fail the calls that remain when all attempts have ended."""
         for call in [*self._unapplied.values(), *self._open.values(), *self._waiting]:
-            if not call.called:  # a callback of an earlier one may have cancelled it
-                self._fail(call, NodeStopped(self._lifecycle.cause))
+            self._fail(call, NodeStopped(self._lifecycle.cause))
 
 
 def _cancel(call: Deferred[Any]) -> None:
