@@ -350,7 +350,7 @@ class MalformedMessageTests(SynchronousTestCase):
         body = b"\x9a" + struct.pack(">I", 17 << 20) + b"\x80" * (17 << 20)
         tracemalloc.start()
         try:
-            self.assert_invalid("append", body, "more than 2048 items")
+            self.assert_invalid("append", body, "more than 2304 items")
             self.assertLess(tracemalloc.get_traced_memory()[1], 100_000)
         finally:
             tracemalloc.stop()
@@ -411,11 +411,11 @@ class MalformedMessageTests(SynchronousTestCase):
         plain["fields"]["proposals"] = [good] * MAX_FORWARDED
         decode_request("propose", encode_plain(plain))
         unknown = max(EntryKind) + 1
-        for at, value in enumerate(("", unknown, 1 << 63, 1 << 63, 0, 0)):
+        for at, value in enumerate(("", unknown, 1 << 63, 1 << 63, 0, 0, 1 << 63)):
             row = [*good[:at], value, *good[at + 1 :]]
             self.assert_refuses("propose", f".proposals[1][{at}]", put("proposals", [good, row]))
         late, boolean = [b"", 1, 1, 1, MAX_TIMEOUT_MS + 1, False], [b"", 1, True, 1, 1, False]
-        for rows in ([], [good] * (MAX_FORWARDED + 1), [good[:-1]], [[*good, 1]], [None], [late], [boolean]):
+        for rows in ([], [good] * (MAX_FORWARDED + 1), [good[:-1]], [[*good, 1, 1]], [None], [late], [boolean]):
             self.assert_refuses("propose", ".proposals", put("proposals", rows))
 
     def test_out_of_range_reply_fields_are_refused(self) -> None:

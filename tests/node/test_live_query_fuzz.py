@@ -256,7 +256,8 @@ class ClusterFuzzer(ClassTestCase, ConnectionsTestCase):
         return site
 
     def fuzz(self, seed: int) -> None:
-        self.random, self.releases = Random(seed), dict[int, Any].fromkeys((1, 2, 3), Rooms)
+        self.random = Random(seed)
+        self.releases: dict[int, Any] = dict.fromkeys((1, 2, 3), Rooms)
         self.start(Rooms, 1, 2, 3, snapshot_logs_since_last=5, max_in_snapshot_log_to_keep=0)
         self.setUp()
         self.cluster.step = 0.01

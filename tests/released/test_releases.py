@@ -140,7 +140,10 @@ class LastReleaseTests(RestoringTestCase):
                 body = b64decode(call[side]["body"])
                 version, envelope, number, message = decode(call["rpc"], body, 1)
                 for found, recorded in ((message, call[side]["fields"]), (envelope, call["envelope"])):
-                    self.assertEqual({name: fields_of(found)[name] for name in recorded}, recorded)
+                    fields = fields_of(found)
+                    for proposal in fields.get("proposals", ()):
+                        self.assertIsNone(proposal.pop())  # it is in no ordered session
+                    self.assertEqual({name: fields[name] for name in recorded}, recorded)
                 self.assertEqual(encode(envelope, message, number, version), (call["rpc"], body))
 
     def test_stream_frames_of_the_release_are_parsed_into_the_recorded_rpcs_and_bodies(self) -> None:

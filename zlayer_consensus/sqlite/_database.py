@@ -143,7 +143,7 @@ def as_name(word: str) -> str:
 
 def last_name_in(sql: str) -> str:
     """Return the name with which a statement ends, such as that of a savepoint."""
-    *_, token = filter(None, (found[1] for found in _TOKEN.finditer(sql)))
+    *_, token = filter(None, (found[1] for found in TOKEN.finditer(sql)))
     [word] = words_of(token)
     return as_name(word) if token[0] == "'" else word  # a quoted name may itself begin with that character
 
