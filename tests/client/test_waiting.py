@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -26,6 +27,10 @@ from zlayer_consensus.client._driver import Request
 from zlayer_consensus.daemon import Components, Listener, Principal, Right, TimeBudget, client_resource, make_host
 from zlayer_consensus.daemon._api import _calls, _live_queries
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, RequestRefused
+
+
+async def next_of(results: AsyncIterator[Any]) -> Any:
+    return await anext(results)
 
 
 class WaitingTests(ClassTestCase, ConnectionsTestCase):
@@ -85,6 +90,11 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
             self.assertTrue(timeout - 0.7 < self.clock.seconds() - started <= timeout + 2 * self.cluster.step, timeout)
         self.cluster.run(0.1)
         self.assertEqual((self.waiters(), len(self.connections)), (0, 2))
+
+    def test_short_timeout_is_enough_for_a_query_that_is_true(self) -> None:
+        self.put("job")
+        self.cluster.step = 0.001
+        self.assertEqual(self.cluster.result(self.make().wait_until(Queue.matching(), timeout=0.04)), ["job"])
 
     def test_member_that_is_cut_off_does_not_respond_with_its_stale_state(self) -> None:
         self.put("job")
@@ -170,6 +180,22 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
                 self.put("job")
                 self.assertEqual([self.cluster.result(each) for each in waits], [["job"]] * 4)
                 self.cluster.run(21)
+
+    def test_loop_that_pauses_between_its_results_does_not_use_up_the_limit(self) -> None:
+        self.patch(_live_queries, "_MAX_CLIENT_WAITS", 3)
+        results = self.make().watch(Queue.matching())
+        for job in "abcde":
+            self.put(job)
+            self.assertEqual(self.cluster.result(Deferred.fromCoroutine(next_of(results)), 0.4), [job])
+            self.cluster.run(0.1)
+
+    def test_timeout_of_a_later_wait_has_the_outage_as_its_cause_too(self) -> None:
+        client = self.make()
+        self.put("job")
+        self.cluster.result(self.wait(client))
+        self.frozen = {1, 2, 3}
+        error = self.cluster.error(client.wait_until(Queue.matching(), timeout=10), zc.DeadlineExceeded, 11)
+        self.assertIsInstance(error.__cause__, zc.ConsensusError)
 
     def test_results_that_a_client_does_not_collect_are_limited_and_none_is_lost(self) -> None:
         self.patch(_live_queries, "_MAX_CLIENT_BYTES", 10_000)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from functools import partial
 from itertools import count, islice
 from typing import Final, NamedTuple
@@ -28,6 +29,7 @@ _MANY_LOSSES: Final = 5
 """If so many sets in a row are lost, the members have no room for them."""
 _WARNING_SECONDS: Final = 600.0
 _REQUEST_BYTES: Final = 32 << 10
+_RECENT_SETS: Final = 8
 
 
 class _Results(NamedTuple):
@@ -46,6 +48,8 @@ class LiveQueries:
         self._members = members
         self._calls = calls
         self._sets: WeakValueDictionary[Loop, _Set] = WeakValueDictionary()
+        self._recent: deque[_Set] = deque(maxlen=_RECENT_SETS)
+        """Keeps sets between two waits. Otherwise each result of a loop would leave one at the member for a while."""
         self._member = ""
         """Where new sets go; empty until it is chosen."""
         self._losses = 0
@@ -80,7 +84,9 @@ class LiveQueries:
                 results = await self.send(Changes(b"", 0, [Wait(0, query, known)], []), "", end)
                 reply = results.replies[0] if results.replies else None
             else:
-                own = self._sets.get(loop) or self._sets.setdefault(loop, _Set(self, loop))
+                if (own := self._sets.get(loop)) is None:
+                    own = self._sets[loop] = _Set(self, loop)
+                    self._recent.append(own)
                 reply = await own.wait(query, known, end)
         except RequestRefused as error:
             if error.reason != "invalid_calls":
@@ -209,9 +215,12 @@ class _Set:
             added.append(self._waits[number])
             del self._unsent[number]
         cancelled, self._cancelled = self._cancelled[:MAX_CHANGES], self._cancelled[MAX_CHANGES:]
+        end = math.inf
+        if added and (not self._id or len(added) == len(self._waits)):
+            # No other wait depends on the call. It ends first, so that its callers learn why it has failed.
+            end = max(each.end for each in added)
+            end -= min(_MOMENT_SECONDS, (end - self._client.driver.seconds()) / 10)
         if added or (self._id and cancelled):
-            # The first call of a set ends with its callers, so that they learn why the cluster is unavailable.
-            end = math.inf if self._id else max(each.end for each in added) - _MOMENT_SECONDS
             await self._call(Changes(self._id, None, [each.wait for each in added], cancelled), end)
 
     async def _poll(self, set_id: bytes) -> None:
