@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 import zlayer_consensus as zc
-from tests.kits.classes import ClassTestCase
+from tests.kits.classes import ClassTestCase, spend
 from tests.kits.examples import example
 from tests.kits.live_queries import Follower
 from zlayer_consensus._util.read_sets import ANY_WRITE, LiveResult, ReadSet
@@ -125,6 +126,26 @@ class WaitingTests(ClassTestCase):
         outcomes: list[Deferred[bytes]] = [succeed(b"true"), fail(zc.DeadlineExceeded("query", 5))]
         self.assertEqual(self.cluster.result(self.wait(lambda _: outcomes.pop())), b"true")
         self.assertIn("a live query", "".join(self.lines))
+
+    def test_query_on_fields_that_never_returns_ends_the_wait_and_pauses_the_member_once(self) -> None:
+        DURING_EVALUATION.append(lambda: spend(inf))
+        error = self.cluster.error(self.follower.wait_until(Queue.matching()), zc.CallFailed, 6)
+        self.assertEqual((error.exception, self.evaluations()), ("TimeoutError", 1))
+
+    def test_queries_that_have_timed_out_before_their_first_result_run_one_at_a_time(self) -> None:
+        running: list[Deferred[bytes]] = []
+
+        def evaluate(_reads: ReadSet) -> Deferred[bytes]:
+            running.append(Deferred())
+            return running[-1]
+
+        for key in range(4):
+            _ = self.follower._running().live.wait(key, "endless", evaluate, b"").addErrback(lambda _: None)
+        self.cluster.run(0.1)
+        for _ in range(4):
+            running.pop().errback(zc.DeadlineExceeded("query", 5))
+        self.cluster.run(2)
+        self.assertEqual(len(running), 1)  # a database has only four threads for all queries
 
     def test_slow_evaluation_delays_no_other_query(self) -> None:
         slow: Deferred[bytes] = Deferred()

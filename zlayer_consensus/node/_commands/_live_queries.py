@@ -262,7 +262,7 @@ class LiveQueries(Part):
             queue.due.pop(query, None)
         if not query.waiters:
             return
-        self._meanwhile[query] = set()
+        self._meanwhile[query], outcome = set(), None
         try:
             waiters, outcome = await self._evaluate(query)
             if not self._processor.has_leading_code():
@@ -272,7 +272,8 @@ class LiveQueries(Part):
         finally:
             del self._meanwhile[query]
             if not query.is_current or any(each.known != query.digest for each in query.waiters):
-                self._enqueue(query, query.queue if all(each.known for each in query.waiters) else self._new)
+                is_new = outcome is not None and not all(each.known for each in query.waiters)  # not after a timeout
+                self._enqueue(query, self._new if is_new else query.queue)
                 self._start()
 
     async def _evaluate(self, query: _Query) -> tuple[list[_Waiter], LiveResult | Failure | None]:
