@@ -56,6 +56,7 @@ class ReadSetTests(SynchronousTestCase):
             ("SELECT * FROM messages WHERE room IN (?, ?)", ["a", "c"], [IN_A, IN_B]),
             ("SELECT * FROM messages WHERE room = ?", [1], [IN_A, IN_B]),
             ("SELECT * FROM computed WHERE number = ?", [2], [COMPUTED]),
+            ("SELECT * FROM authors WHERE name = CAST(x'ff' AS TEXT)", [], [IN_A, IN_B, AUTHOR, COMPUTED]),
             ("PRAGMA table_info(authors)", [], [IN_A, IN_B, AUTHOR, COMPUTED]),
         ]:
             parts = self.read(sql, parameters)

@@ -131,7 +131,7 @@ class Planner:
         with_labels, labels = _labelled(sql)
         try:
             real, labelled = self._offered(sql), self._offered(with_labels)
-        except apsw.Error:  # such as INDEXED BY, or sqlite_sequence
+        except (apsw.Error, UnicodeError):  # such as INDEXED BY, sqlite_sequence, or a literal that is not UTF-8
             return None
         # Labels only say which parameter is meant. SQLite simplifies "'text' IS NULL OR ...", and evaluates CAST.
         if _outline(real) != _outline(labelled) or re.search(r"\bcast\b", sql, re.IGNORECASE):
