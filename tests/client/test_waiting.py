@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import AsyncIterator
+from math import inf
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -12,11 +13,11 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
-from tests.kits.classes import ClassTestCase
+from tests.kits.classes import ClassTestCase, spend
 from tests.kits.live_queries import Follower
 from tests.kits.node_cluster import log_lines
 from tests.kits.store_clients import ConnectionsTestCase
-from tests.node.commands.test_waiting_queries import Queue
+from tests.node.commands.test_waiting_queries import DURING_EVALUATION, Queue
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._encoding.calls import NOT_YET, CallKind, decode_calls
 from zlayer_consensus._http import SiteLimits, limited_site
@@ -270,6 +271,30 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         self.clients.refresh()
         self.assertEqual(self.cluster.error(waiting, RequestRefused, 0.5).reason, "unauthorized")
         self.assertEqual(self.waiters(), 0)
+
+    def make_without_loop(self) -> ApplicationClient[Queue]:
+        """Return a client that waits as a blocking one does."""
+        client = self.make()
+        self.patch(client._calls._live.driver, "loop", lambda: None)
+        return client
+
+    def test_query_that_never_returns_ends_the_wait_of_a_thread(self) -> None:
+        DURING_EVALUATION.append(lambda: spend(inf))
+        self.addCleanup(DURING_EVALUATION.clear)
+        error = self.cluster.error(self.wait(self.make_without_loop()), zc.CallFailed, 6)
+        self.assertEqual(error.exception, "TimeoutError")
+
+    def test_wait_of_a_thread_leaves_nothing_at_the_member_after_its_timeout_or_its_result(self) -> None:
+        self.patch(_live_queries, "_MAX_CLIENT_WAITS", 2)  # for one set with one wait
+        client = self.make_without_loop()
+        for timeout in (1, 7):
+            self.cluster.error(self.wait(client, timeout), zc.DeadlineExceeded)
+            self.assertEqual(self.waiters(), 0)
+        waiting = self.wait(client)
+        self.cluster.run(6)
+        self.put("job")
+        self.assertEqual(self.cluster.result(waiting, 0.2), ["job"])
+        self.assertEqual(self.cluster.result(self.wait(client), 0.1), ["job"])
 
     def test_error_of_the_query_ends_the_wait(self) -> None:
         for job, kind in (("closed", zc.DomainError), ("", zc.CallFailed)):

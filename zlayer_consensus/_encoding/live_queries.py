@@ -36,7 +36,7 @@ class WaitReply(NamedTuple):
 class Changes(NamedTuple):
     """A call for a set of waits.
 
-    :param set_id: empty for a new set. That ends with the call if this collects replies.
+    :param set_id: empty for a new set. If this call collects replies, that ends with its first, or a short poll.
     :param collected: how many replies the client has got from the set; None to collect none.
     """
 

@@ -81,8 +81,7 @@ class LiveQueries:
     async def _attempt(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
         try:
             if (loop := self.driver.loop()) is None:
-                results = await self.send(Changes(b"", 0, [Wait(0, query, known)], []), "", end)
-                reply = results.replies[0] if results.replies else None
+                reply = await self._wait_alone(Wait(0, query, known), end)
             else:
                 if (own := self._sets.get(loop)) is None:
                     own = self._sets[loop] = _Set(self, loop)
@@ -97,6 +96,13 @@ class LiveQueries:
         if reply.status != RESULT:
             raise CallResponse.of(Reply(0, reply.status, reply.data, 0), ()).error() or InternalError()
         return LiveResult(reply.digest, reply.data)
+
+    async def _wait_alone(self, own: Wait, end: float) -> WaitReply | None:
+        """Wait in a set of its own. It outlasts a poll, because a new wait would start a slow evaluation over."""
+        results = await self.send(Changes(b"", 0, [own], []), "", end)
+        while results.set_id and not results.replies and self._left(end) > _PAUSE_SECONDS:
+            results = await self.send(Changes(results.set_id, 0, [], []), results.member, end)
+        return results.replies[0] if results.replies else None
 
     async def _ask_former_version(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
         """Send an ordinary query, because a member of 0.3.0 has no live ones."""

@@ -14,7 +14,7 @@ from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
-from ..._encoding.calls import MAX_REPLY_BYTES, RESULT
+from ..._encoding.calls import MAX_REPLY_BYTES, RESULT, WAIT_SECONDS
 from ..._encoding.live_queries import Wait, WaitReply, decode_changes, encode_results
 from ..._http import HttpRequest
 from ..._util.admission import Admission, RequestKind, in_turns
@@ -48,6 +48,8 @@ class _Set:
         self.ready: deque[WaitReply] = deque()
         self.ready_bytes = 0
         self.collected = 0
+        self.is_single = False
+        """Whether it is that of a thread, and ends with its wait."""
         self.poll: Deferred[None] | None = None
         self.expiry: IDelayedCall = clock.callLater(_KEPT_SECONDS, drop, self)
         self._drop = drop
@@ -99,6 +101,7 @@ class LiveQueryCalls:
         if own is None or own.principal.name != request.principal.name:
             return encode_results(b"", [])
         own.expiry.reset(_KEPT_SECONDS)
+        own.is_single |= not given and collected is not None
         is_kept = collected is None  # a poll that fails may have lost its client
         try:
             for number in filter(own.waits.__contains__, cancelled):
@@ -109,8 +112,10 @@ class LiveQueryCalls:
                 if own.id in self._sets and wait.number not in own.waits:
                     self._add(own, handler, request.principal, wait, encode_error)
             replies = await self._collect(own, seconds) if collected == own.collected else None
-            is_kept |= bool(given) and replies is not None
-            return encode_results(own.id if own.id in self._sets and (is_kept or not given) else b"", replies or [])
+            if replies is not None:  # only the last poll before a thread's timeout is short
+                is_kept = not own.is_single or (not replies and seconds >= WAIT_SECONDS)
+            is_known = own.id in self._sets and (is_kept or replies is not None)
+            return encode_results(own.id if is_known else b"", replies or [])
         finally:
             if not is_kept:
                 self._drop(own)
