@@ -11,7 +11,7 @@ import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, spend
 from tests.kits.node_cluster import parts, problems_of
 from zlayer_consensus.daemon._api._status import without_texts
-from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit
+from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, OutOfSpace
 from zlayer_consensus.node._evaluation import _probation
 from zlayer_consensus.raft import ORDERED_LEVEL
 from zlayer_consensus.replicated._records import RELEASE
@@ -101,6 +101,14 @@ class StaleWithMethod(Bank, name="bank"):
         pass
 
 
+class OneTable(ReplicatedDatabase, name="tables"):
+    migrations = {"a": "CREATE TABLE a (x)"}
+
+
+class TwoTables(OneTable, name="tables"):
+    migrations = {"b": "CREATE TABLE b (x)"}
+
+
 def release_of(node: zc.ConsensusNode) -> ReleaseStatus:
     release = node.metrics().release
     assert release is not None
@@ -124,6 +132,10 @@ class BankTestCase(ClassTestCase):
     def failures(self, *calls: Any) -> int:
         """Send commands to the member that has led first; return how many have failed."""
         return sum(self.cluster.outcome(self.old.propose(call)) is not None for call in calls)
+
+    def fill_disk(self, node: zc.ConsensusNode) -> None:
+        self.patch(parts(node).space, "full", True)
+        self.patch(parts(node).space, "check", lambda: None)
 
     def deploy_a_bug(self, kind: Any = Buggy) -> zc.ConsensusNode:
         new = self.deploy(self.one, kind)
@@ -155,6 +167,12 @@ class ProbationTests(BankTestCase):
         self.assertEqual(release_of(new).failure_text, "'secret'")
         self.assertNotIn("secret", repr(without_texts(new.metrics())))
         self.assertEqual(self.cluster.result(new.read_state(lambda bank: bank.euros)), 12)
+
+    def test_member_without_barriers_reports_that_its_release_has_failed(self) -> None:
+        self.deploy_a_bug()
+        new = self.restart(self.one, _barrier_interval_ms=0)
+        self.cluster.run(1)
+        self.assertEqual((new.is_leader, list(problems_of(new, "release_failed"))), (False, ["deposit"]))
 
     def test_failing_queries_at_the_leader_fail_a_release(self) -> None:
         new = self.deploy(self.one, Buggy)
@@ -285,12 +303,31 @@ class MigrationTests(BankTestCase):
         self.assertGreater(release_of(new).probation_seconds or 0, 29)
 
     def test_member_whose_migration_would_wait_for_disk_space_is_unfit_meanwhile(self) -> None:
-        self.patch(parts(self.old).space, "full", True)
-        self.patch(parts(self.cluster.nodes[self.other]).space, "full", True)
-        for node in (self.old, self.cluster.nodes[self.other]):
-            self.patch(parts(node).space, "check", lambda: None)
+        self.fill_disk(self.old)
+        self.fill_disk(self.cluster.nodes[self.other])
         error = self.cluster.error(self.restart(self.one, Cents).wait.ready(), MemberUnfit)
         self.assertIn("cannot run while the disk of node", error.reason)
+
+    def test_members_whose_migration_waits_for_their_full_disks_do_not_pass_the_lead_around(self) -> None:
+        for node_id in (1, 2, 3):
+            self.kill(node_id)
+        # Without barriers, a follower never reports that it is unfit.
+        nodes = [self.restart(node_id, Cents, _barrier_interval_ms=0) for node_id in (1, 2, 3)]
+        for node in nodes:
+            self.fill_disk(node)
+        term = self.cluster.leader().term
+        self.cluster.run(3)
+        self.assertEqual(self.cluster.leader().term, term)
+        self.assertIn("cannot run while the disk", release_of(self.cluster.leader()).unfit)
+
+    def test_only_member_with_a_migration_keeps_the_lead_when_its_disk_is_full(self) -> None:
+        new = self.deploy(self.one, Cents)
+        self.cluster.run(1)
+        self.fill_disk(new)
+        parts(new).driver.disk_full(True)
+        self.cluster.run(2)
+        self.cluster.error(self.old.propose(Bank.deposit(1), timeout=2), OutOfSpace)
+        self.assertTrue(new.is_leader)
 
     def test_leader_that_cannot_apply_its_log_hands_over(self) -> None:
         unfit = self.cluster.nodes[self.one]
@@ -301,6 +338,44 @@ class MigrationTests(BankTestCase):
         parts(unfit).driver.campaign()
         self.cluster.until(lambda: unfit.is_leader)
         self.propose(Bank.deposit(1), self.cluster.nodes[self.other])
+
+
+class ElectionTests(ClassTestCase):
+    """All members start at once, and the one with the worst release wins before the others have caught up."""
+
+    def elect(self, worst: Any, best: Any) -> zc.ConsensusNode:
+        self.cluster.settle()
+        for node_id in (1, 2, 3):
+            self.kill(node_id)
+        node = self.restart(1, worst, probation=30)
+        self.others = [self.restart(node_id, best) for node_id in (2, 3)]
+        self.cluster.run(0.05)
+        parts(node).driver.campaign()
+        self.cluster.until(lambda: node.is_leader)
+        return node
+
+    def test_stale_release_does_not_take_over(self) -> None:
+        self.start(TwoTables, 1, 2, 3)
+        stale = self.elect(OneTable, TwoTables)
+        self.cluster.run(2)
+        self.assertEqual((stale.is_leader, release_of(stale).number), (False, 0))
+
+    def test_failed_release_runs_no_command(self) -> None:
+        self.start(Bank, 1, 2, 3)
+        new = self.restart(1, Buggy, probation=30)
+        self.cluster.result(new.wait.ready())
+        for _ in range(3):
+            self.cluster.error(new.propose(Bank.deposit(1)), zc.CallFailed)
+        self.propose(Bank.deposit(1), new)
+        self.propose(Bank.deposit(1), self.elect(Buggy, Bank))
+
+    @pytest.mark.slow
+    def test_stale_release_takes_over_in_the_end_if_no_other_member_can_call_out(self) -> None:
+        self.start(TwoTables, 1, 2, 3)
+        stale = self.elect(OneTable, TwoTables)
+        for other in self.others:
+            self.patch(parts(other).readiness, "has_passed_barrier", lambda since: False)
+        self.cluster.until(lambda: release_of(stale).number == 2)
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,8 @@ from ._problems import DATABASE_DAMAGED, MIGRATION_AWAITED, RELEASE_FAILED, SLOW
 _POLL_SECONDS: Final = 0.25
 _REFRESH_SECONDS: Final = 5.0
 """How often the leader asks for the others' releases while no member has restarted, and none is better."""
+_DEFER_SECONDS: Final = 10.0
+"""For so long, a leader with a stale or failed release waits for a voter with another one to catch up."""
 _NEW, _PENDING, _NOT_FAILED, _SOUND, _MIGRATED = (1 << bit for bit in range(32, 37))
 """What adds to a rank: a release that has never led, pending migrations, a release that has not failed, sound data, and
 each non-additive migration. They exceed all numbers of releases."""
@@ -67,6 +69,8 @@ class Releases(Part):
         self._ask_again_at = 0.0
         self._stays_in: tuple[int, str] | None = None
         """The term in which this node has found no better leader, and the failure that its release had then."""
+        self._defers_until = 0, 0.0
+        """The latest term in which this node could have taken over, and when it stops to wait for others in that."""
         self._hand_over_at = 0.0
         self._attempted_at = -inf
         """When this node last tried to lead, unless that has succeeded."""
@@ -339,13 +343,20 @@ class Releases(Part):
     def rank_voters(self) -> Mapping[int, int]:
         """Tell the core whom to prefer in every handover, by what the voters have reported last; return the ranks."""
         ranks = {
-            node_id: _rank(self._judged(other)) if other.can_lead else CANNOT_LEAD
+            node_id: _rank(self._judged(other)) if other.can_lead and not self._would_wait(other) else CANNOT_LEAD
             for node_id, other in self._voters().items()
             if other is not None and node_id in self._core.membership.voters
         }
         ranks[self._me.node_id] = _rank(self._own()) if self.status().can_lead else CANNOT_LEAD
         self._core.rank_voters(ranks)
         return ranks
+
+    def _would_wait(self, other: ReleaseStatus) -> bool:
+        """Return whether another leader would run no command, because it lacks a migration of this member's release.
+
+        With a full disk, this member still runs those that free space.
+        """
+        return self.is_leading and not self._lifecycle.leaving and bool(self._judged(other).lacks)
 
     async def _choose_leader(self, applied: int) -> None:
         """Hand over to a better voter, or else stay.
@@ -369,10 +380,23 @@ class Releases(Part):
             if not (own.unfit or self.probation.may_hand_over(release)):
                 return  # until the log has recorded it
             await self._hand_over(-target)
-        if core.leads and core.term == term:
+        if core.leads and core.term == term and not self._defers():
             self._stays_in = term, own.failure
             self._review()
             self._changed()
+
+    def _defers(self) -> bool:
+        """Return whether this leader should not take over yet, since a better voter may only have to catch up.
+
+        That is usual after an election. A stale release that took over would be the newest from then on.
+        """
+        own, now, term = self._own(), self._clock.seconds(), self._core.term
+        if not (own.is_stale or own.failure) or own.unfit or self.is_leading:
+            return False
+        if self._defers_until[0] != term:
+            self._defers_until = term, now + _DEFER_SECONDS
+        others = (each for each in self._voters().values() if each and not each.unfit)
+        return now < self._defers_until[1] and any(each.id != own.id for each in others)
 
     def _can_free_space(self, node_id: int, other: ReleaseStatus) -> bool:
         """Return whether a voter with a full disk would run commands that free space, while this leader is unfit."""
