@@ -218,7 +218,7 @@ class TestWithALeader:
         assert next(results) is None
         calls.propose(Seats.hold(seat, "anna"))
         assert next(results) == "anna"
-        with pytest.raises(zc.DeadlineExceeded):
+        with pytest.raises(zc.DeadlineExceeded, match="a new result of the query"):
             list(calls.watch(Seats.customer(seat), timeout=SHORT))
 
     def test_refusal_or_bug_ends_a_watch(self, calls: blocking.Calls[Seats]) -> None:

@@ -13,6 +13,7 @@ _T = TypeVar("_T")
 MAX_TIMEOUT: Final = 86_400
 """The longest timeout that a caller may ask for, in seconds."""
 WAITING_FOR_STATE: Final = "waiting for a condition on the state"
+WAITING_FOR_RESULT: Final = "waiting for a new result of the query"
 
 
 def check_timeout(seconds: object, *, is_wait: bool = False) -> None:

@@ -13,7 +13,7 @@ from .._encoding.calls import RESULT, Reply
 from .._encoding.live_queries import MAX_CHANGES, Changes, Wait, WaitReply, decode_results, encode_changes
 from .._util.read_sets import LiveResult
 from .._util.retries import is_temporary
-from .._util.timeouts import WAITING_FOR_STATE
+from .._util.timeouts import WAITING_FOR_RESULT
 from .._util.waiting import Event, reply_margin, wait
 from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError, RequestRefused
 from ._calls import Calls, unparsed
@@ -76,7 +76,7 @@ class LiveQueries:
                 if end - driver.seconds() <= _PAUSE_SECONDS + reply_margin(limit):
                     break
                 await self.pause(error)
-        raise (ClientClosed() if driver.closed.is_set else DeadlineExceeded(WAITING_FOR_STATE, limit)) from cause
+        raise (ClientClosed() if driver.closed.is_set else DeadlineExceeded(WAITING_FOR_RESULT, limit)) from cause
 
     async def _attempt(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
         try:
