@@ -368,7 +368,7 @@ class DeclaredClassTests(SynchronousTestCase):
 
     def test_unsupported_types_are_rejected_when_declared(self) -> None:
         for kind, path in (
-            (Outer, "Outer.inner.what: Unsupported has no conversion: use an attrs class or a dataclass"),
+            (Outer, "Outer.inner.what: Unsupported has no conversion: use a plain type such as str, or a dataclass"),
             (object, "object"),
             (dataclasses.make_dataclass("Table", [("x", int)], bases=(dict,)), "its items would be lost"),
             (OrderedDict[str, int], "OrderedDict"),

@@ -219,7 +219,10 @@ class Colour(Enum):
         (create_model("Open", __config__=ConfigDict(extra="allow")), 'Open .* extra="allow"'),
         (create_model("Raw", __config__=ConfigDict(use_enum_values=True), colour=(Colour, ...)), "use_enum_values"),
         (RootModel[int], "RootModel; use the type of its root"),
-        (create_model("Link", url=(HttpUrl, ...)), "App.items.url: HttpUrl has no conversion"),
+        (
+            create_model("Link", url=(HttpUrl, ...)),
+            "App.items.url: HttpUrl has no conversion: use a plain type such as str",
+        ),
         (type("Open", (BaseModel,), {"__annotations__": {"other": "Missing"}, "__module__": __name__}), "Missing"),
     ],
 )
