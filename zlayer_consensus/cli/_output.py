@@ -43,6 +43,8 @@ def amount(number: int, noun: str) -> str:
 
 def size(count: int) -> str:
     """Return a number of bytes with three digits and a unit."""
+    if count == 1:
+        return "1 byte"
     number, unit = float(count), 0
     while number >= 999.5 and unit < len(_UNITS) - 1:
         number, unit = number / 1000, unit + 1

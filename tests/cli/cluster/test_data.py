@@ -84,6 +84,10 @@ def test_fields_are_listed_with_their_types_and_sizes(depot: Operator) -> None:
     assert re.search(r"^last +Parcel \| None +14 bytes$", depot("fields").stdout, re.MULTILINE)
 
 
+def test_size_of_one_byte_is_in_the_singular(depot: Operator) -> None:
+    assert re.search(r"^last +Parcel \| None +1 byte$", depot("fields").stdout, re.MULTILINE)
+
+
 def test_field_or_item_is_printed_in_json_and_found_by_the_key_that_is_printed(depot: Operator) -> None:
     depot("propose", "take", '{"parcel": {"address": "Köln"}, "count": 2}')
     parcel = '{"address": "Köln", "price": "1.10", "size": "s"}'
