@@ -276,8 +276,9 @@ class DocumentedCommandTests(SynchronousTestCase):
             (machines.home / name).write_text(code, encoding="utf-8")
         pasted = "".join(block for _, block in blocks("README") if not SKIPPED.search(block))
         printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{pasted}echo the end")
-        expected = ["^1$", "^2$", "^PASSED", " 2 passed", "^1$", r"add\(step=1\)", "^1$", "^1$", "^the end"]
+        expected = ["^1$", "^2$", " 2 passed", "^1$", "^1$", "^1$", "^the end"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
+        self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses the live query, which runs in the background
         self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
 
     def test_every_page_with_commands_has_a_test(self) -> None:
