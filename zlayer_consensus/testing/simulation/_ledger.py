@@ -95,6 +95,8 @@ class Ledger:
         """The reads of all clients: the index of the state, the function that read it, and the result."""
         self.replies: list[tuple[Any, int, tuple[int, int], str]] = []
         """For each proposal that was sent once: its process, its order at that process, its rank, and its name."""
+        self.proposals = Counter[bytes]()
+        """How often each command was proposed, also if that was refused."""
         self.without_session: set[bytes] = set()
         """The commands that were written to a log without a session."""
         self.without_effect = False
@@ -313,6 +315,7 @@ class Ledger:
     def proposed(self, raw: bytes, times: float = 1) -> None:
         """Record that a client proposes a command, which may then be applied so many times."""
         self._allowed[raw] = self._allowed.get(raw, 0) + times
+        self.proposals[raw] += 1
 
     def refused(self, raw: bytes) -> None:
         """Record that a proposal was rejected with a definite failure."""

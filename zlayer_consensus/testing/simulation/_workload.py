@@ -394,7 +394,8 @@ class Workload:
         """
         last: dict[Process, tuple[tuple[int, int], str]] = {}
         for process, task in self._ordered:
-            place = self._ledger.place(task.raw) if task.sent == 1 else None
+            is_unique = task.sent == self._ledger.proposals[task.raw] == 1  # equal commands cannot be told apart
+            place = self._ledger.place(task.raw) if is_unique else None
             if place is None or task.raw in self._ledger.without_session:
                 continue
             before, name = last.get(process, ((0, 0), ""))
