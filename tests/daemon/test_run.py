@@ -65,7 +65,7 @@ class Program:
         """Request the counter's page. The status is 0 if the connection fails."""
         request = urllib.request.Request(f"http://127.0.0.1:{self.clients[number - 1]}/app/", method=method)
         try:
-            with urllib.request.urlopen(request, timeout=10) as response:
+            with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
                 return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
@@ -129,7 +129,7 @@ class ReadmeExampleTests(SynchronousTestCase):
         wiped.kill()
         wiped.wait()
 
-        # Node 1 has stepped down by now. A leader would wait for the others until the proposal timed out.
+        # Node 1 has stepped down by now, and its proposal waits for a leader until it times out.
         status, body = program.request(1, "POST")
         self.assertIn(status, (421, 503, 504), body)
         self.assertRegex(body, '"code":"(not_leader|no_leader|outcome_unknown)"')

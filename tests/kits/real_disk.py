@@ -28,7 +28,8 @@ def mount(test: SynchronousTestCase, size: int) -> str:
     )
     if done.returncode:
         raise SkipTest(f"cannot mount a tmpfs: {done.stderr.decode(errors='replace').strip()}")
-    test.addCleanup(subprocess.run, ["umount", directory], check=True)
+    # A stopped node does not wait for the thread of an interrupted query, which may still have its file open.
+    test.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
     return directory
 
 

@@ -135,6 +135,7 @@ messages = st.one_of(
                 i63,
                 st.integers(1, 86_400_000),
                 st.booleans(),
+                st.none() | i63,
             ),
             min_size=1,
             max_size=9,

@@ -27,6 +27,7 @@ from twisted.trial.unittest import TestCase
 
 import zlayer_consensus as zc
 from tests.kits.node_cluster import problems_of
+from zlayer_consensus._util.threads import Interrupted
 from zlayer_consensus.errors import ConsensusError
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.storage import FileLogStore, FileStateMachine
@@ -166,6 +167,9 @@ class StressTests(TestCase):
         self.addCleanup(shutil.rmtree, self.directory)
         self.addCleanup(sys.setswitchinterval, sys.getswitchinterval())
         sys.setswitchinterval(1e-6)
+        # An interruption can arrive in a finalizer, where Python only reports it. The node then sends another one.
+        report = sys.unraisablehook
+        self.patch(sys, "unraisablehook", lambda each: None if each.exc_type is Interrupted else report(each))
         self.random = Random(1)
         self.network = MemoryNetwork(reactor, self.random)
         self.nodes: dict[int, zc.ConsensusNode] = {}
