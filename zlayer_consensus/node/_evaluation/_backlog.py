@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from itertools import chain
+from math import inf
 from statistics import median
 from typing import Final
 
@@ -44,7 +45,7 @@ class Backlog(Part):
         self._is_new = is_new
         self._samples = defaultdict[str, deque[float]](lambda: deque([0.0] * _SAMPLES, _SAMPLES))
         self._costs: dict[str, float] = {}
-        self._timer = Timer(node.clock, self._refuse_late)
+        self._timer = Timer(node.clock, self._examine)
         self._examined_at = 0.0
 
     def measured(self, method: str, seconds: float) -> None:
@@ -58,8 +59,16 @@ class Backlog(Part):
         if len(self.queue) > 1 and len(self.queue) * max(self._costs.values(), default=0) > _HARMLESS_SECONDS:
             self._timer.start_by(self._examined_at + len(self.queue) * _REST_PER_CALL)
 
-    def _refuse_late(self) -> None:
-        now, costs, running = self._clock.seconds(), self._costs, list(self._running())
+    def _examine(self) -> None:
+        """Look at each call only if one could be late. That costs a quarter of the time of quick methods."""
+        now, running = self._clock.seconds(), list(self._running())
+        longest = (len(running) + len(self.queue)) * max(self._costs.values())
+        if now + longest > min([each.submitted_at + _ON_ARRIVAL * each.timeout for each in self.queue], default=inf):
+            self._refuse_late(now, running)
+        self._examined_at = now
+
+    def _refuse_late(self, now: float, running: list[Proposal]) -> None:
+        costs = self._costs
         done_at = now + sum(costs.get(method_in(each.entry.payload), 0) for each in running)
         # A repetition costs nothing. It goes right behind its original, or to the front if that has left the queue.
         front, late = list[Proposal](), list[Proposal]()
@@ -78,7 +87,6 @@ class Backlog(Part):
                 done_at, places[key] = end, [proposal]
                 kept.append(places[key])
         self.queue = deque(chain.from_iterable(kept))
-        self._examined_at = now
         if late:
             text = f"refuses commands, because those that wait take {done_at - now:.1f} s"
             self._problems.report(Found(TOO_MANY_COMMANDS, text), _SHOWN_SECONDS)
