@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
+from weakref import WeakSet
 
 import pytest
 
@@ -75,6 +76,17 @@ def check_client(name: str, command: zc.Command[Any, Seats]) -> None:
 APPLICATION = zc.Application(Seats, check_client=check_client)
 
 
+WATCHES = WeakSet[Generator[Any, None, None]]()
+
+
+@pytest.fixture(autouse=True)
+def close_watches() -> Iterator[None]:
+    """Do not leave that to the garbage collector, which may run in another event loop."""
+    yield
+    for each in list(WATCHES):
+        each.close()
+
+
 class Waited(blocking.Calls[Any, Any]):
     """Makes the calls of an object of another style, and waits for their results."""
 
@@ -82,6 +94,10 @@ class Waited(blocking.Calls[Any, Any]):
         self._target = target
 
     def watch(self, query: Any, /, *, timeout: float | None = None) -> Iterator[Any]:
+        WATCHES.add(results := self._watch(query, timeout))
+        return results
+
+    def _watch(self, query: Any, timeout: float | None) -> Generator[Any, None, None]:
         results = self._target.watch(query, timeout=timeout)
 
         async def take() -> Any:

@@ -132,13 +132,14 @@ class OrderTests(OrderTestCase):
 
     def test_call_that_has_timed_out_holds_up_no_later_one_and_never_takes_effect_after_it(self) -> None:
         link = self.link(self.follower, self.leader)
-        link.straggle, link.straggle_delay = 1, 4
+        link.clogged = True
         first = self.call([1], timeout=0.2)
         self.cluster.run(0.05)
-        link.straggle = 0
+        link.clogged = False  # what it holds stays there
         second = self.call([2])
         self.assertIsInstance(self.cluster.result(first)[0], zc.OutcomeUnknown)
         self.assertEqual(self.cluster.result(second), [1])
+        self.cluster.network.unclog(*(self.cluster.address(each.node_id) for each in (self.follower, self.leader)))
         self.cluster.run(5)
         self.assert_notes([2])
 

@@ -1,6 +1,6 @@
 """The calls of the node's own program: they take effect in their order, each once or not at all.
 
-``docs/internals/calls.rst`` has the rules, to whose numbers the comments refer.
+``docs/internals/ordered-calls.rst`` has the rules, to whose numbers the comments refer.
 """
 
 from __future__ import annotations
