@@ -50,8 +50,8 @@ for seed in map(int, sys.argv[1:]):
 @pytest.mark.slow
 class SeedTests(SynchronousTestCase):
     def test_sample_seeds_pass_and_cover_the_main_faults(self) -> None:
-        """Six seeds are a quick check of the simulator; ``make simulate`` runs many more."""
-        outcomes = [run_seed(seed) for seed in range(64, 70)]
+        """Seven seeds are a quick check of the simulator; ``make simulate`` runs many more."""
+        outcomes = [run_seed(seed) for seed in range(63, 70)]
         self.assertEqual([str(outcome) for outcome in outcomes if outcome.failed], [])
         self.assertGreaterEqual(sum(outcome.verdict == "passed" for outcome in outcomes), 4)
         counted = {name for outcome in outcomes for name in outcome.counts}
