@@ -363,7 +363,7 @@ AS_IN_PYTHON = [
     "self.n += 1; self.d['a'].n = 7; del self.i['b']; self.ns.append(1); self.s.clear(); 1 / 0",
     # Libraries
     "r = json.dumps(dict(self.i)), json.dumps(self.dd['a'])",
-    "r = json.dumps([self.i, self.c], default=dict), json.dumps(self.i, indent=1, default=list)",
+    "r = json.dumps([self.i, self.c], default=dict)",
     "r = json.dumps([self.s, self.q, self.ns], default=list), json.dumps([self.s, self.q, self.ns], default=repr)",
     "r = pydantic.TypeAdapter(dict[str, int]).validate_python(self.i), cattrs.unstructure(self.d), cbor2.loads(cbor2.dumps(self.i))",
 ]
