@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from threading import Thread, current_thread
+from threading import Lock, Thread, current_thread
 from traceback import FrameSummary
 from typing import Protocol
 
@@ -41,6 +41,8 @@ class _ThreadWorker:
         self._executor = ThreadExecutor(reactor, name)
         self._thread: Thread | None = None
         """The thread, while it runs a job."""
+        self._leaving = Lock()
+        """Keeps an interruption from arriving after the job, where it would end the thread without a result."""
 
     def run(self, steps: Iterator[None]) -> Deferred[None]:
         return self._executor.run(self._work, steps)
@@ -50,15 +52,20 @@ class _ThreadWorker:
         try:
             _take(steps)
         finally:
-            self._thread = None
+            with self._leaving:
+                self._thread = None
 
     def stack(self) -> list[FrameSummary]:
         thread = self._thread
         return [] if thread is None else stack_of(thread)
 
     def interrupt(self) -> None:
-        if (thread := self._thread) is not None:
-            interrupt(thread)
+        if self._leaving.acquire(blocking=False):  # otherwise the job is over
+            try:
+                if (thread := self._thread) is not None:
+                    interrupt(thread)
+            finally:
+                self._leaving.release()
 
     def stop(self) -> None:
         _ = self._executor.stop()
