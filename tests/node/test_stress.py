@@ -11,7 +11,6 @@ import contextlib  # trial takes a global named suppress for a list of warnings
 import shutil
 import sys
 import tempfile
-import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -171,9 +170,6 @@ class StressTests(TestCase):
         # An interruption can arrive in a finalizer, where Python only reports it. The node then sends another one.
         report = sys.unraisablehook
         self.patch(sys, "unraisablehook", lambda each: None if each.exc_type is Interrupted else report(each))
-        # It may also end a thread that was given up, which pytest would report.
-        end = threading.excepthook
-        self.patch(threading, "excepthook", lambda each: None if each.exc_type is Interrupted else end(each))
         self.random = Random(1)
         self.network = MemoryNetwork(reactor, self.random)
         self.nodes: dict[int, zc.ConsensusNode] = {}

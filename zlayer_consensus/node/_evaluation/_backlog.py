@@ -60,7 +60,7 @@ class Backlog(Part):
             self._timer.start_by(self._examined_at + len(self.queue) * _REST_PER_CALL)
 
     def _examine(self) -> None:
-        """Look at each call only if one could be late. That costs a quarter of the time of quick methods."""
+        """Refuse the calls that would be late. Checking each is expensive, so first see whether any could be."""
         now, running = self._clock.seconds(), list(self._running())
         longest = (len(running) + len(self.queue)) * max(self._costs.values())
         if now + longest > min([each.submitted_at + _ON_ARRIVAL * each.timeout for each in self.queue], default=inf):
