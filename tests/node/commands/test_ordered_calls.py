@@ -143,6 +143,11 @@ class OrderTests(OrderTestCase):
         self.cluster.run(5)
         self.assert_notes([2])
 
+    def test_error_of_a_call_that_times_out_in_its_first_attempt_names_no_repetition(self) -> None:
+        self.link(self.follower, self.leader).clogged = True
+        [error] = self.cluster.result(self.call([1], timeout=0.2))
+        self.assertEqual(error.reason, "no result within 0.2 s")
+
     def test_refusal_bug_and_cancellation_each_end_only_their_own_call(self) -> None:
         before = self.call([1, -1, 2, -2])
         cancelled, after = self.follower.propose(Notes.note(8)), self.call([3])

@@ -368,7 +368,8 @@ class OrderedCalls(Part):
             refusal = call.refusal if call.number else self._registration_error
             if not call.number and self._registration is not None:
                 refusal = self._registration.refusal or refusal
-            self._fail(call, refusal or DeadlineExceeded("propose", call.timeout))
+            late = OutcomeUnknown(call.unknown) if call.unknown else DeadlineExceeded("propose", call.timeout)
+            self._fail(call, refusal or late)
 
     def _fail(self, call: OrderedCall, error: ConsensusError) -> None:
         if call.called:  # a callback of an earlier one has cancelled it
