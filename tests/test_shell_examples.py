@@ -56,6 +56,18 @@ CURL = 'curl() { command curl --silent --show-error --fail "$@"; }'
 FOURTH = """from embedding import counter, zc
 zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "counter4", counter, join=["127.0.0.1:7001"])"""
 """The node that node.rst adds."""
+BAD_DEPLOY = r"""
+probation() {{ ssh root@10.0.0.1 "sed -i 's/^probation = .*/probation = $1/' /etc/zconsensus/node.toml"; }}
+sleep() {{ command sleep 0.1; }}
+probation 100
+set +e
+{}echo the deploy has ended with $?
+set -e; kill $!
+for n in 2 3; do ssh root@10.0.0.$n '! grep trim /etc/zconsensus/jobs.py'; done
+until zconsensus propose add '{{"body": "meanwhile"}}'; do sleep 0.1; done
+probation 1
+"""
+"""Wraps the tutorial's deploy of a bad release. Its probation is so long that it cannot pass on a slow machine."""
 
 
 def normalize(text: str) -> str:
@@ -138,13 +150,15 @@ class DocumentedCommandTests(SynchronousTestCase):
         machines = Machines()
         self.addCleanup(machines.close)
         text, steps, files = PAGES["tutorial"].read_text(encoding="utf-8"), [], dict[str, str]()
-        for name, diff, indented in re.findall(
-            r"(?:as ``(\S+)``:\n\n.*python|code-block:: (diff)|\w::)\n\n((?:   .*\n|\n)+)", text
+        for name, diff, console, indented in re.findall(
+            r"(?:as ``(\S+)``:\n\n.*python|code-block:: (?:(diff)|(console))|\w::)\n\n((?:   .*\n|\n)+)", text
         ):
             block = dedent(indented).strip() + "\n"
             if path := "jobs.py" if diff else name:
                 files[path] = edited(files[path], block) if diff else block
                 steps.append(f"cat >{path} <<'END'\n{files[path]}END\n")
+            elif console:
+                steps.append(BAD_DEPLOY.format("".join(re.findall(r"(?m)^\$ (.*\n)", block))))
             elif "priority" in block:  # the reader waits for the reload
                 steps.append(f"until {block.strip()}; do sleep 0.2; done\n")
             elif not SKIPPED.search(block):
@@ -153,11 +167,15 @@ class DocumentedCommandTests(SynchronousTestCase):
                 steps[-1] = steps[-1].replace("workers\n", "workers >printed\n")
                 steps.append(r"printf '\n[raft]\nprobation = 1\n' | tee -a queue/*/node.toml" + "\n")
                 steps.append(r". <(sed -nE 's/^ +(start=|tar )/\1/p' printed)" + "\n")
-            if body := re.search(r'"body": "(\w+)"', block):
+            if not console and (body := re.search(r'"body": " ?(\w+)', block)):
                 steps.append(f"until grep -q 'working on {body[1]}' jobs.log; do sleep 0.1; done\n")
-        printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{''.join(steps)}kill %%; cat jobs.log", timeout=300)
+        printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{''.join(steps)}cat jobs.log", timeout=300)
         expected = [" 1 passed", *(f"^working on {each}$" for each in ("hello", "urgent", "deployed", "changed"))]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
+        [shown] = [output for _, output in examples("tutorial") if output]
+        for line in filter(None, shown.replace("…", "").splitlines()):  # two programs print these, in any order
+            self.assertRegex(printed, re.sub(r"\w*\d\w*", r"\\w+", re.escape(line)))
+        self.assertIn("the deploy has ended with 9", printed)
 
     def test_installation_and_deployment_commands_print_the_documented_output(self) -> None:
         self.follow("install", "deploy", "security", before=f"{INIT}PAGE_BOOTSTRAPS=yes")
