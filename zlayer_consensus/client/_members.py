@@ -164,7 +164,11 @@ class Members:
                 tried.clear()
                 continue
             if not url or started >= last_start:
-                raise attempts.error()
+                failure = attempts.error()
+                if isinstance(failure, DeadlineExceeded) and retry is not Retry.NEVER:
+                    # A member knows only the time that was left for the last attempt.
+                    raise DeadlineExceeded(failure.operation, timeout)
+                raise failure
             tried.add(url)
             silence = attempts.silence
             if retry is Retry.NEVER and not others:

@@ -376,6 +376,8 @@ class OrderedCalls(Part):
             return
         if call.unknown and not isinstance(error, OutcomeUnknown):
             error = OutcomeUnknown(f"{call.unknown}; a repetition ended with: {error}")
+        elif isinstance(error, DeadlineExceeded):  # the leader knows only the time that was left for the last attempt
+            error = DeadlineExceeded(error.operation, call.timeout)
         if isinstance(error, DomainError):
             error = self._processor.own_error(error)
         else:
