@@ -20,6 +20,7 @@ from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.kv._commands import encode
 from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
 from zlayer_consensus.network._stream import _frames as frames
@@ -130,12 +131,17 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
     def propose(command: object) -> Any:
         return send(command).addErrback(lambda failure: failure.trap(CallFailed))
 
+    async def propose_all(commands: Sequence[Any]) -> None:
+        """Let the client send the first command, and node 1 the others at once, so that they can share an entry."""
+        await propose(commands[0])
+        calls = [services[0].node.propose(encode(each) if name == "kv" else each) for each in commands[1:]]
+        await gatherResults([call.addErrback(lambda failure: failure.trap(CallFailed)) for call in calls])
+
     def read() -> Any:
         return client.range() if name == "kv" else client.query(case.query)
 
     await admin.transfer_leadership(2)  # so that node 1 forwards
-    for command in case.in_snapshot:
-        await propose(command)
+    await propose_all(case.in_snapshot)
     await read()
     await second.snapshot()
     await admin.add_member(3, relays[2].address, role="learner", wait=False)
@@ -145,8 +151,7 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
     await second.transfer_leadership(1)
     await admin.remove_member(2)
     await admin.snapshot()
-    for command in case.in_log:
-        await propose(command)
+    await propose_all(case.in_log)
     await deferLater(reactor, 2)  # the log records a digest, which a node checks at its start
 
     # While the node runs, because it takes another snapshot when it stops.

@@ -141,7 +141,7 @@ class LastReleaseTests(RestoringTestCase):
                 version, envelope, number, message = decode(call["rpc"], body, 1)
                 for found, recorded in ((message, call[side]["fields"]), (envelope, call["envelope"])):
                     fields = fields_of(found)
-                    for proposal in fields.get("proposals", ()):
+                    for proposal in fields.get("proposals", ()) if self.release.name == "0.3.0" else ():
                         self.assertIsNone(proposal.pop())  # it is in no ordered session
                     self.assertEqual({name: fields[name] for name in recorded}, recorded)
                 self.assertEqual(encode(envelope, message, number, version), (call["rpc"], body))
@@ -281,6 +281,10 @@ class TooOldDataTests(RestoringTestCase):
         self.assertIn("with 0.3.0 first", self.restore("database", file, exit_code=2))
 
 
-class CurrentVersionTests(CliTestCase):
+class CurrentVersionTests(LastReleaseTests):
+    """The same with the data of this version, which the next one has to read."""
+
+    release = RELEASES / VERSION
+
     def test_compatibility_data_has_been_recorded_for_the_current_version(self) -> None:
-        self.assertTrue((RELEASES / VERSION).is_dir(), "run python -m tests.released")
+        self.assertTrue(self.release.is_dir(), "run python -m tests.released")
