@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from statistics import median
 
+from zlayer_consensus._util.version import VERSION
+
 from ._clusters import Etcd
 
 __all__ = ["Steal", "describe", "sync_ms"]
@@ -27,7 +29,7 @@ def describe(directory: str) -> dict[str, str]:
     python = f"Python {platform.python_version()}"
     if sys.base_prefix == "/usr":  # it makes a difference of a third (docs/tutorials/install.rst)
         python += f" of {platform.freedesktop_os_release()['PRETTY_NAME']}"
-    versions = [f"zlayer-consensus {version('zlayer-consensus')}", python]
+    versions = [f"zlayer-consensus {VERSION}", python]
     if not Etcd.missing():
         versions.append(f"etcd {Etcd.version()}")
     with suppress(PackageNotFoundError):
