@@ -7,6 +7,7 @@ import pickle
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -404,6 +405,11 @@ def hang(seed: int) -> Outcome:
     return outcome(seed, "passed")
 
 
+def leave_directory(seed: int) -> Outcome:
+    """Create a temporary directory, as a node with SQLite does, and report its path as the text."""
+    return Outcome(seed=seed, verdict="passed", text=tempfile.mkdtemp())
+
+
 class WorkerPoolTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_parallel_and_serial_runs_have_the_same_outcomes(self) -> None:
@@ -424,6 +430,11 @@ class WorkerPoolTests(SynchronousTestCase):
         outcomes = sorted(run_many(iter(range(4)), hang, 2, lambda: False, timeout=3.0), key=lambda each: each.seed)
         self.assertEqual([each.verdict for each in outcomes], ["passed", "crash", "passed", "passed"])
         self.assertIn("longer than 3 s", outcomes[1].text)
+
+    @pytest.mark.slow
+    def test_temporary_files_of_workers_are_removed(self) -> None:
+        paths = [each.text for each in run_many(iter(range(2)), leave_directory, 2, lambda: False)]
+        self.assertEqual([os.path.exists(path) for path in paths], [False, False])
 
     def test_no_seed_is_started_once_the_stop_condition_is_true(self) -> None:
         seen: list[Outcome] = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import signal
+import tempfile
 import time
 from collections.abc import Callable, Generator, Iterator
 from multiprocessing.connection import Connection, wait
@@ -48,6 +49,8 @@ class _Pool:
         self._timeout = timeout
         self._jobs = jobs
         self._workers: list[_Worker] = []
+        # Workers are killed, so they cannot remove their temporary files, such as the databases of crashed nodes.
+        self._directory = tempfile.TemporaryDirectory(prefix="zconsensus-")
 
     def run(self, seeds: Iterator[int], stop: Callable[[], bool]) -> Iterator[Outcome]:
         while True:
@@ -74,7 +77,7 @@ class _Pool:
             if seed is None:
                 return
             if idle is None:
-                idle = _Worker(self._context, self._run)
+                idle = _Worker(self._context, self._run, self._directory.name)
                 self._workers.append(idle)
             idle.begin(seed)
 
@@ -101,14 +104,15 @@ class _Pool:
     def end(self) -> None:
         for worker in self._workers:
             worker.end()
+        self._directory.cleanup()
 
 
 class _Worker:
     """A process that runs seeds, one at a time."""
 
-    def __init__(self, context: multiprocessing.context.SpawnContext, run: Run) -> None:
+    def __init__(self, context: multiprocessing.context.SpawnContext, run: Run, directory: str) -> None:
         self.connection, theirs = context.Pipe()
-        self.process = context.Process(target=_work, args=(theirs, run), daemon=True)
+        self.process = context.Process(target=_work, args=(theirs, run, directory), daemon=True)
         self.process.start()
         theirs.close()
         self.seed: int | None = None
@@ -133,7 +137,8 @@ class _Worker:
         self.process.join()
 
 
-def _work(connection: Connection, run: Run) -> None:
+def _work(connection: Connection, run: Run, directory: str) -> None:
+    tempfile.tempdir = directory
     # Ctrl-C is handled by the parent, which then ends this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     connection.send(None)
