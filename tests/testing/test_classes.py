@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import time
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from uuid import uuid4
 import pytest
 
 import zlayer_consensus as zc
+from zlayer_consensus.sqlite._writer import Writer
 from zlayer_consensus.testing.simulation import Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation._checker import Checker, Violation
 from zlayer_consensus.testing.simulation._classes._ledger import ClassLedger, Reading
@@ -151,6 +153,20 @@ def test_run_of_a_database_through_deploys_follows_from_its_seed() -> None:
     assert first.counts["migration"] > 1
     assert first.counts["task started"]
     assert run_seed(10, _shop.scenario) == first
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", [2, 20], ids=["a leader crashes", "it crashes after a command that SQLite rolled back"]
+)
+def test_run_of_a_database_leaves_no_connection_behind(seed: int) -> None:
+    def connections() -> int:
+        gc.collect()
+        return sum(issubclass(type(each), Writer) for each in gc.get_objects())
+
+    before = connections()
+    assert run_seed(seed, _shop.scenario).verdict == "passed"
+    assert connections() <= before
 
 
 @pytest.mark.slow

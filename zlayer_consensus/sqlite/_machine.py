@@ -105,10 +105,11 @@ class DatabaseMachine(ClassMachine):
     # Changes
 
     def _workspace(self) -> Workspace:
+        # The workspace's finalizer holds the connection, which holds this callback. A strong reference would keep a
+        # machine that has crashed in a simulation, and its open files, for ever.
+        note_damage = partial(DatabaseMachine._note_damage, weakref.proxy(self))
         try:
-            workspace = DatabaseWorkspace(
-                self._writer.path, self.definition.cls, self._release_workspace, self._note_damage
-            )
+            workspace = DatabaseWorkspace(self._writer.path, self.definition.cls, self._release_workspace, note_damage)
         except sqlite3.Error as error:
             raise StorageFailed("the opening", self._writer.path, str(error)) from error
         self._workspaces.append(workspace)

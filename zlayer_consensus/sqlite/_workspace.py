@@ -89,6 +89,10 @@ class _Evaluator(Writer):
         self.abort(error)
         return error
 
+    def forget_abort(self) -> None:
+        """Drop the error of a command that has ended. Its traceback would keep a node alive after a simulated crash."""
+        self._aborted = None
+
     def check_space(self, log_bytes: int) -> None:
         """Check that this transaction could be applied: its pages go to the write-ahead log, and then to the database.
 
@@ -214,6 +218,7 @@ class DatabaseWorkspace:
         self.is_batch_over = False
 
     def _undo_command(self) -> None:
+        self._writer.forget_abort()
         if self._writer.raw.in_transaction and self._writer.failure is None:
             self._writer.control(f"ROLLBACK TO {_COMMAND}")
             self._end_command()
