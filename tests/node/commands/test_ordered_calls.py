@@ -6,15 +6,16 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, fail
 
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase
 from tests.kits.node_cluster import parts, propose_all
-from zlayer_consensus.errors import SessionExpired
+from zlayer_consensus.errors import PeerUnreachable, SessionExpired
 from zlayer_consensus.network import MAX_FORWARDED, ProposeRequest
 from zlayer_consensus.node import CommandApplied, _declaration
 from zlayer_consensus.node._commands import _ordered_calls
+from zlayer_consensus.node._members._peers import Peers
 from zlayer_consensus.raft import ORDERED_LEVEL
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
@@ -119,6 +120,17 @@ class OrderTests(OrderTestCase):
         self.assertGreater(self.cluster.network.disturbed, 5)
         self.cluster.network.restore()
         self.assert_notes(range(600))
+
+    def test_lost_registration_is_repeated_soon_although_connections_were_reset_before(self) -> None:
+        call, resets = Peers.call, iter(range(5))
+
+        def reset(peers: Peers, peer: int, request: Any, *arguments: Any, **options: Any) -> Deferred[Any]:
+            if isinstance(request, ProposeRequest) and (number := next(resets, None)) is not None:
+                return fail(PeerUnreachable("the leader", "reset", sent=True)) if number < 4 else Deferred()
+            return call(peers, peer, request, *arguments, **options)
+
+        self.patch(Peers, "call", reset)
+        self.assertEqual(self.cluster.result(self.other.propose(Notes.note(1), timeout=10), 20), 1)
 
     def test_call_waits_for_an_earlier_one_whose_message_is_lost(self) -> None:
         link = self.link(self.follower, self.leader)

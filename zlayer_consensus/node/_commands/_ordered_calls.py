@@ -208,10 +208,12 @@ class OrderedCalls(Part):
         self._advance()
 
     def _not_registered(self, failure: Failure) -> None:
-        error, self._registration = failure.value, None
-        assert isinstance(error, ConsensusError)
-        if isinstance(error, OutcomeUnknown):  # the cluster may only be slow
-            self._registration_timeout = min(2 * self._registration_timeout, _LONGEST_REGISTRATION_SECONDS)
+        error, registration, self._registration = failure.value, self._registration, None
+        assert isinstance(error, ConsensusError) and registration is not None
+        if isinstance(error, OutcomeUnknown):
+            # The cluster may only be slow. But a connection that was reset early says nothing about that.
+            took = self._clock.seconds() - registration.submitted_at
+            self._registration_timeout = min(max(self._registration_timeout, 2 * took), _LONGEST_REGISTRATION_SECONDS)
         elif isinstance(error, OutOfSpace):
             # Full disks accept no new session, but they accept a command that frees space: the way out.
             while self._waiting:
