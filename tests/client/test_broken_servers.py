@@ -121,6 +121,12 @@ class BrokenServerTests(ClientTestCase):
             for call in WRITES.values():
                 self.error(kind, call(self.client))
 
+    def test_request_that_has_arrived_too_slowly_for_a_node_continues_at_another_member(self) -> None:
+        self.cluster.replace_responses(408, error_body("request_timeout"), ONE)
+        client = self.make(ONE, TWO, discover=False)
+        self.assertEqual(self.result(client.put("a", "")).version, 2)
+        self.assertEqual(self.result(self.make(ONE, TWO, discover=False).get("a")).version, 2)
+
     def test_watch_continues_at_another_member(self) -> None:
         self.cluster.silent = {TWO}
         lines = (b"[]\n", b'{"result": {"compact_revision": 1e999}}\n', b'{"error": 1}\n')

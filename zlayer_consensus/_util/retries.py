@@ -8,7 +8,7 @@ from typing import Final
 from ..errors import ClientClosed, ConsensusError, RequestRefused, WrongCluster
 from .backoff import backoff
 
-RETRY_STATUSES: Final = frozenset({421, 429, 502, 503, 504})
+RETRY_STATUSES: Final = frozenset({408, 421, 429, 502, 503, 504})
 """The HTTP statuses of the errors after which another attempt may succeed."""
 SILENCE_TIMEOUT: Final = 3.0
 """Seconds of silence after which a first attempt ends."""

@@ -382,8 +382,9 @@ class _Attempts:
             self.foreign.add(url)
             self._reasons[url] = str(error)
             return error
-        if isinstance(error, RequestRefused | NodeStopped | NodeRemoved) and response.status == 503:
-            self._reasons[url] = str(error)  # a member that starts or stops is as good as one that is down
+        if isinstance(error, RequestRefused | NodeStopped | NodeRemoved) and response.status in (408, 503):
+            # A member that starts, stops, or has not got the whole request in time is as good as one that is down.
+            self._reasons[url] = str(error)
         else:
             self._last = error
         self.wait = response.retry_after if response.status == 429 else 0.0
