@@ -279,6 +279,13 @@ class MigrationTests(BankTestCase):
         error = self.cluster.error(self.restart(self.one, CentsAgain).wait.ready(), MemberUnfit)
         self.assertIn('"cents_after_rollback_2"', error.reason)
 
+    def test_follower_without_barriers_reports_that_it_is_unfit(self) -> None:
+        self.deploy(self.one, Cents)
+        self.roll_back()
+        node = self.restart(self.one, Cents, _barrier_interval_ms=0)
+        self.cluster.run(2)
+        self.assertIn("cents_after_rollback", problems_of(node, "unfit")[""])
+
     def test_deploy_after_a_rollback_without_writes_needs_nothing(self) -> None:
         self.deploy(self.one, Cents)
         self.deploy(self.one, Bank)

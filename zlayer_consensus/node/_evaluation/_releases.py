@@ -97,10 +97,9 @@ class Releases(Part):
         own, core = self._own(), self._core
         can_lead = not (own.unfit or self._space.full or self._lifecycle.leaving)
         has_barriers = bool(self._config.barrier_interval_ms)
-        if not (self._has_passed_barrier(-inf) or (core.leads and self._state.term == core.term)):
-            own = replace(own, unfit=self._failure)
-            if has_barriers:  # a later entry may accept the release
-                own = replace(own, failure="", failed_method="", failure_text="")
+        if has_barriers and not (self._has_passed_barrier(-inf) or (core.leads and self._state.term == core.term)):
+            # A later entry may make the release fit, or accept it.
+            own = replace(own, unfit=self._failure, failure="", failed_method="", failure_text="")
         return replace(
             own,
             can_lead=can_lead,
