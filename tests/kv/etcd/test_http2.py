@@ -151,6 +151,14 @@ class CallTests(Http2TestCase):
             call = self.client.call("/t/Echo", b"", headers={"trace": Random(size).randbytes(size // 2).hex()})
             self.assertEqual((call.status, chat.status, self.client.goaway), (code, None, None))
 
+    def test_frames_of_extensions_are_ignored(self) -> None:
+        chat = self.client.call("/t/Chat", end=False)
+        for kind in range(frame.ContinuationFrame.type + 1, 256):
+            for stream_id, payload in ((0, b"\0\0\0\1u=3"), (0, b""), (1, b"\xff")):
+                self.client.protocol.dataReceived(raw_frame(kind, stream_id, payload))
+        chat.send(b"a")
+        self.assertEqual((chat.messages, self.client.goaway), ([b"a"], None))
+
     def test_incomplete_headers_count_towards_the_limit_for_memory(self) -> None:
         self.client.protocol.dataReceived(frame.HeadersFrame(1, bytes(10_000)).serialize())
         self.assertGreater(self.site.admission.kept, 10_000)
@@ -406,6 +414,10 @@ class GoAwayTests(Http2TestCase):
 BLOCK = Encoder().encode(request_headers("/t/Chat"), huffman=False)
 
 
+def raw_frame(kind: int, stream_id: int, payload: bytes) -> bytes:
+    return len(payload).to_bytes(3) + bytes([kind, 0]) + stream_id.to_bytes(4) + payload
+
+
 def headers_frame(stream_id: int) -> frame.Frame:
     return frame.HeadersFrame(stream_id, BLOCK, flags=["END_HEADERS"])
 
@@ -471,6 +483,13 @@ class FloodTests(Http2TestCase):
         self.assert_flood_is_stopped(
             [frame.HeadersFrame(1), *[frame.ContinuationFrame(1)] * 100], ErrorCodes.PROTOCOL_ERROR
         )
+
+    def test_flood_of_extension_frames_closes_the_connection(self) -> None:
+        self.assert_flood_is_stopped(raw_frame(0x10, 0, b"\0\0\0\1u=3") for _ in count())
+
+    def test_extension_frame_within_headers_closes_the_connection(self) -> None:
+        frames = [frame.HeadersFrame(1), raw_frame(0x10, 0, b"\0\0\0\1\xff")]
+        self.assert_flood_is_stopped(frames, ErrorCodes.PROTOCOL_ERROR)
 
     def test_hpack_bomb_closes_the_connection(self) -> None:
         block = Encoder().encode([*request_headers("/t/Echo"), *[("bomb", "x" * 2000)] * 1000])

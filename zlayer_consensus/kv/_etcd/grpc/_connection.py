@@ -262,7 +262,11 @@ class Http2Connection(protocol.Protocol):
             self._credit -= 1
         if self._credit < 0:
             raise _OverLimit("it sends many frames that lead to no response")
-        if kind == GoAwayFrame.type:  # h2 would refuse to finish the open calls
+        # After GOAWAY, h2 would refuse to finish the open calls. Frames of extensions have to be ignored (RFC 9113,
+        # section 5.5), but h2 raises KeyError for those that only hyperframe knows, such as PRIORITY_UPDATE.
+        if kind == GoAwayFrame.type or kind > ContinuationFrame.type:
+            if self._header_bytes:
+                raise ProtocolError("a frame interrupts the headers of a call")
             return
         for event in self._h2.receive_data(frame):
             self._handle(event)
