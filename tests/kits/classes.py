@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from math import inf
 from traceback import FrameSummary
 from typing import Any
@@ -22,7 +23,7 @@ _SPENT: list[tuple[float, bool]] = []
 
 
 def spend(seconds: float, *, can_be_interrupted: bool = True) -> None:
-    """In a method, let the call take so many seconds on the cluster's clock, or for ever."""
+    """Let the call take so many seconds on the cluster's clock, or for ever. Outside a method, it delays a worker."""
     _SPENT.append((seconds, can_be_interrupted))
 
 
@@ -35,7 +36,7 @@ class _TimedWorker:
 
     def run(self, steps: Iterator[None]) -> Deferred[None]:
         self._done: Deferred[None] = Deferred()
-        self._take(steps)
+        self._take(chain([None], steps))
         return self._done
 
     def _take(self, steps: Iterator[None]) -> None:

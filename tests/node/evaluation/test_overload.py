@@ -128,6 +128,19 @@ class OverloadTests(ClassTestCase):
         self.cluster.run(2)
         self.assertEqual(RUNS, [0, 2])
 
+    def test_call_that_the_worker_has_not_started_at_the_time_limit_runs_in_the_next_batch(self) -> None:
+        spend(6, can_be_interrupted=False)
+        self.assertEqual(self.cluster.result(self.leader.propose(Work.run(0), timeout=20, retry=False)), 1)
+        self.assertEqual(RUNS, [0])
+
+    def test_call_that_is_known_not_to_have_run_is_not_recorded_as_failed_at_the_time_limit(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        spend(2)
+        self.cluster.error(self.leader.propose(Work.run(0), session=session, sequence=1, timeout=1), DeadlineExceeded)
+        spend(inf)  # the worker skips the call, and stalls before it has reported that
+        self.cluster.run(6)
+        self.assertEqual(self.cluster.result(self.leader.propose(Work.run(0), session=session, sequence=1)), 1)
+
     def test_queries_behind_one_that_reaches_the_time_limit_are_answered(self) -> None:
         calls = [self.leader.query(Work.count(seconds)) for seconds in [inf, *[0] * 40]]
         self.assertEqual(self.outcomes(calls), {"CallFailed": 1, "ok": 40})

@@ -350,8 +350,7 @@ class Evaluator(Part):
         """Return the failure of the call after those that are done, if it has not ended or could not start."""
         limit = self._config.method_timeout
         position, stored = batch.stored or (-1, None)
-        is_started = len(done) < len(batch.calls) and batch.calls[len(done)].is_new and is_late
-        if not (is_started or position == len(done)):
+        if not ((is_late and self._may_be_running(batch, len(done))) or position == len(done)):
             return None
         error = time_limit_error(limit, batch.draft.progress()) if is_late else still_running_error()
         if stored is None:
@@ -362,6 +361,12 @@ class Evaluator(Part):
         failed = batch.done_with(new, method_in(new.payload), Evaluation(error=error, changes=changes))
         failed.seconds = limit * is_late
         return failed
+
+    def _may_be_running(self, batch: Batch, position: int) -> bool:
+        """Return whether the worker may be in a client's call. It can also stall before one, or while it skips one."""
+        if position >= min(batch.started, len(batch.calls)):
+            return False
+        return batch.calls[position].is_new and self._running[position].term != 0  # see ``_expire``
 
     def _count(self, done: Done, *, is_timer: bool, stack: list[FrameSummary] | None = None) -> None:
         """Record what only the leader knows. Every member counts the calls when it applies them."""
