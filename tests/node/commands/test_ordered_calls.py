@@ -132,6 +132,21 @@ class OrderTests(OrderTestCase):
         self.patch(Peers, "call", reset)
         self.assertEqual(self.cluster.result(self.other.propose(Notes.note(1), timeout=10), 20), 1)
 
+    def test_lost_registration_is_repeated_sooner_with_a_short_proposal_timeout(self) -> None:
+        self.begin(proposal_timeout=0.5)
+        link = self.link(self.other, self.leader)
+        link.clogged = True
+        first = self.other.propose(Notes.note(1))
+        self.cluster.run(0.05)
+        link.clogged = False  # what it holds stays there
+        self.cluster.error(first, zc.TemporaryError)
+        self.assertEqual(self.cluster.result(self.other.propose(Notes.note(2), timeout=2)), 1)
+
+    def test_registration_that_takes_longer_than_proposal_timeout_succeeds_for_a_patient_call(self) -> None:
+        self.begin(proposal_timeout=0.1)
+        self.cluster.network.default.delay = (0.04, 0.04)
+        self.assertEqual(self.cluster.result(self.other.propose(Notes.note(1), timeout=5)), 1)
+
     def test_call_waits_for_an_earlier_one_whose_message_is_lost(self) -> None:
         link = self.link(self.follower, self.leader)
         link.loss = 1

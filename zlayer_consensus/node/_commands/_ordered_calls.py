@@ -124,7 +124,8 @@ class OrderedCalls(Part):
         self._is_ordered = self._has_expired = False
         self._registration: Proposal | None = None
         self._registration_error: ConsensusError | None = None
-        self._registration_timeout = SILENCE_TIMEOUT
+        self._first_registration_timeout = min(SILENCE_TIMEOUT, node.config.effective_proposal_timeout)
+        self._registration_timeout = self._first_registration_timeout
         self._pauses, self._has_paused = pauses(), False
         self._leader: tuple[int | None, int] = core.leader_id, core.term
         self._repeat_timer = Timer(node.clock, self._repeat_all)
@@ -204,13 +205,14 @@ class OrderedCalls(Part):
     def _registered(self, session: int, is_ordered: bool) -> None:
         self._session, self._is_ordered, self._last_number, self._acknowledged = session, is_ordered, 0, 0
         self._registration = self._registration_error = None
-        self._has_expired, self._highest_ended, self._registration_timeout = False, 0, SILENCE_TIMEOUT
+        self._has_expired, self._highest_ended = False, 0
+        self._registration_timeout = self._first_registration_timeout
         self._advance()
 
     def _not_registered(self, failure: Failure) -> None:
         error, registration, self._registration = failure.value, self._registration, None
         assert isinstance(error, ConsensusError) and registration is not None
-        if isinstance(error, OutcomeUnknown):
+        if isinstance(error, OutcomeUnknown | DeadlineExceeded):
             # The cluster may only be slow. But a connection that was reset early says nothing about that.
             took = self._clock.seconds() - registration.submitted_at
             self._registration_timeout = min(max(self._registration_timeout, 2 * took), _LONGEST_REGISTRATION_SECONDS)
